@@ -39,7 +39,11 @@ class ProposalVerdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """The epochs that an array adopts when it reconnects, and the pairs whose prepared epochs are aborted."""
+    """The changes that bring an array up to date with its peer after a reconnection.
+
+    ``epochs`` are the missed epochs to commit, by pair name. ``aborted`` names further pairs whose prepared epoch can
+    never commit and must be dropped.
+    """
 
     epochs: dict[str, PairEpoch]
     aborted: tuple[str, ...]
@@ -68,9 +72,10 @@ def in_doubt_proposals(records: RecordsByPair) -> list[dict[str, PairEpoch]]:
 def evaluate_proposal(
     records: RecordsByPair, values: EpochsByPair, follows: EpochsByPair, sender: str, serials: Iterable[str]
 ) -> ProposalVerdict:
-    """Decide the follower's vote on the proposal ``values`` from the array ``sender``.
+    """Decide whether this array, the follower, commits a pair change that the array ``sender`` proposes.
 
-    ``follows`` holds the leader's committed epochs, and ``records`` the follower's records, of the same pairs.
+    ``values`` are the proposed epochs, ``follows`` the sender's committed epochs on which they build, and ``records``
+    the local pair records. All three are keyed by pair name. ``serials`` are the serial numbers of both arrays.
     """
     if all(records[name].committed == value for name, value in values.items()):
         return ProposalVerdict.ALREADY_COMMITTED
@@ -84,15 +89,16 @@ def evaluate_proposal(
 
 
 def can_prepare(records: RecordsByPair, values: EpochsByPair) -> bool:
-    """Return True if each value is the next epoch of its pair and none of the pairs has an epoch in doubt."""
+    """Return True if each epoch in ``values`` directly follows its pair's committed epoch, and no pair is in doubt."""
     proposed = ((records[name], value) for name, value in values.items())
     return all(record.prepared is None and value.epoch == record.committed.epoch + 1 for record, value in proposed)
 
 
 def plan_catch_up(records: RecordsByPair, peer_epochs: EpochsByPair) -> CatchUp:
-    """Compare the local records with the epochs that the peer has committed, and return the changes to apply.
+    """Return the epochs to commit and to abort so that this array catches up with its reconnected peer.
 
-    The peer's epochs may cover only some pairs. An in-doubt proposal is resolved only once they cover all of its pairs.
+    ``peer_epochs`` are the peer's committed epochs, by pair name, and may omit pairs. An in-doubt proposal is resolved
+    only if they include all of its pairs.
     """
     values = {name: value for name, value in peer_epochs.items() if records[name].prepared is None}
     aborted: list[str] = []

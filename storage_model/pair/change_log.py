@@ -33,7 +33,7 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
 
 
 def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]:
-    """Return the logged properties by name. The pair state comes first and has no name."""
+    """Return the properties of a pair record whose changes are logged, by label. The first is the state, unlabelled."""
     state, epoch = compute_replica_state(record, identity), record.committed
     arbiter = "none"
     if epoch.arbiter and record.state is PairState.PAIR:
@@ -49,7 +49,10 @@ def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]
 
 
 def _epoch_cause(before: PairRecord, new: PairEpoch) -> str:
-    """Return the operation that produces the epoch ``new``. If epochs were missed, it describes their net effect."""
+    """Return text for the log that names the operation, such as a split or a resync, that led to the epoch ``new``.
+
+    If this array missed epochs in between, the text describes their net effect.
+    """
     old = before.committed
     if new.state is PairState.SMPL:
         return "the pair was deleted"

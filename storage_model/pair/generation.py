@@ -19,7 +19,10 @@ class Generation:
     peer: int = 0
 
     def detect_rollback(self, other: "Generation") -> tuple[bool, bool]:
-        """Return whether this array was rolled back, and whether the peer, which reported ``other``, was."""
+        """Return two booleans: whether this array, and whether the peer, was restored to an earlier state.
+
+        ``other`` holds the generation numbers that the peer has reported.
+        """
         return self.own < other.peer, other.own < self.peer
 
     def advance(self, other: "Generation") -> "Generation":

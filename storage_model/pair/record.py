@@ -54,17 +54,26 @@ class PairEpoch:
     s_vol_writable: bool = False
     owner: Owner | None = None
     should_arm: bool = False
-    """True if the P-VOL's array must split the pair once it is in sync, because the owner released it earlier."""
+    """True if the pair must be split as soon as it is in sync, so that hosts can race for the quorum volume again.
+
+    It is set if the owner released the volume at a time when the pair could not be split.
+    """
     superseded: str = ""
-    """The array whose replica a takeover left behind, or "". It is stale until a resync names the source."""
+    """The serial number of the array whose peer has taken over, or "" if there was no takeover.
+
+    That array's replica counts as stale until the next resync.
+    """
     group: str = ""
-    """The consistency group whose pairs share this proposal, or "". An in-doubt proposal resolves for all or none."""
+    """The name of the consistency group if this epoch changes several of its pairs together; otherwise "".
+
+    The epochs of those pairs commit or abort as one, even after they have been in doubt.
+    """
     is_forced: bool = False
     """True if an operator forced this epoch, for example to resync from a ``source`` that lacks data."""
     wwid: str = ""
     """The WWID that hosts see on both replicas: normally the one that the P-VOL had when the pair was created."""
     wwid_holder: str = ""
-    """The array whose volume keeps ``wwid`` after the pair is deleted: the one that had the P-VOL."""
+    """The serial number of the array whose volume keeps the pair's WWID after a delete: the one that had the P-VOL."""
     arbiter: str = ""
     """The arbiter of a stretched pair, which selects the survivor of a partition (``storage_model.pair.tiebreak``)."""
 
@@ -80,9 +89,10 @@ class PairEpoch:
         return PairRole.P_VOL if serial == self.p_serial else PairRole.S_VOL
 
     def wwid_at(self, serial: str, volume_id: str) -> str:
-        """Return the WWID that hosts see at the array ``serial``, whose volume has the WWID ``volume_id`` by itself.
+        """Return the WWID that hosts see for this pair's volume at the array ``serial``.
 
-        The replicas of a pair share one WWID. Two unpaired volumes never do, even if they were paired before.
+        ``volume_id`` is that volume's own WWID, which it has before any pairing. The replicas of a pair share one WWID.
+        Two unpaired volumes never do, even if they were paired before.
         """
         if self.wwid and (self.state is not PairState.SMPL or self.wwid_holder == serial):
             return self.wwid
@@ -146,7 +156,10 @@ class PairEpoch:
 
 
 def derive_wwid(wwid: str, number: int) -> str:
-    """Return a new WWID for a volume that, from epoch ``number`` on, hosts must not confuse with ``wwid``."""
+    """Return a new WWID, hashed from the old ``wwid`` and the epoch ``number``.
+
+    It is used when hosts must treat a volume as a different disk, for example a former S-VOL after a delete.
+    """
     return sha256(f"{wwid} {number}".encode()).hexdigest()[:32]
 
 
@@ -156,19 +169,23 @@ class PairRecord:
 
     committed: PairEpoch = PairEpoch()
     state: PairState = PairState.SMPL
-    """The current state, which may have moved on from ``committed.state``."""
+    """The current pair state.
+
+    It can differ from the state in which the epoch began: COPY -> PAIR, or a fault -> PSUE.
+    """
     prepared: PairEpoch | None = None
     """The next epoch, if this array has voted for it but does not know whether it was committed (in doubt)."""
     was_in_sync: bool = False
     """True if the replicas reached PAIR after the last copy started.
 
-    In PSUE, it distinguishes a broken mirror, whose P-VOL has all data, from an interrupted copy, in which only the
-    ``source`` has. In PSUS, it means that the S-VOL is a complete image from the time of the split.
+    In PSUE, True means that a complete mirror broke, so the P-VOL has all data. False means that a copy was
+    interrupted, so only the source of that copy has all data. In PSUS, True means that the S-VOL is a complete image
+    from the time of the split.
     """
     withdrawn: tuple[ITNexus, ...] = ()
-    """Local nexuses that must not become the owner even if their claim commits later, oldest first.
+    """The local nexuses that have withdrawn their claim to own the quorum volume, oldest first.
 
-    Their claim was rejected, or they have released it.
+    Their claim was rejected, or they have released the volume. If such a claim commits later, it is released again.
     """
     swap_in_doubt: bool = False
     """True if a writable S-VOL has requested a swap in this epoch and does not know the result.
@@ -184,7 +201,8 @@ class PairRecord:
     forces it.
     """
     ahead: tuple[str, ...] = ()
-    """The arrays whose replicas are known to have acknowledged writes since a fault stopped mirroring."""
+    """The serial numbers of the arrays known to have acknowledged unmirrored writes since a fault suspended the pair.
+    """
     suspended_at: int = 0
     """The Unix time, by this array's clock, at which a fault stopped mirroring. 0 if none did or if it is unknown."""
 
@@ -219,16 +237,16 @@ class PairRecord:
 
     @property
     def inconsistent_side(self) -> Side:
-        """The target of a copy that a fault interrupted, or NONE if there is no such copy."""
+        """The side (P-VOL or S-VOL) that is incomplete because a fault interrupted a copy to it; otherwise NONE."""
         if self.was_in_sync or self.state is not PairState.PSUE:
             return Side.NONE
         return Side.S_VOL if self.committed.source is Side.P_VOL else Side.P_VOL
 
     @property
     def is_owner_in_doubt(self) -> bool:
-        """True if the in-doubt epoch changes the owner or the roles.
+        """True if a prepared pair change, whose outcome is unknown, would change the quorum owner or the roles.
 
-        Writes are blocked until it is resolved, except on a writable S-VOL that is not a quorum volume.
+        Writes are blocked until the outcome is known, except on a writable S-VOL that is not a quorum volume.
         """
         prepared, committed = self.prepared, self.committed
         return prepared is not None and (prepared.owner, prepared.p_serial) != (committed.owner, committed.p_serial)
@@ -246,7 +264,10 @@ class PairRecord:
 
     @property
     def is_s_vol_writable(self) -> bool:
-        """True if the pair was split read-write and no swap, which would ignore later S-VOL writes, is in doubt."""
+        """True if hosts may write the S-VOL: the pair was split read-write, and no swap request is unresolved.
+
+        A pending swap blocks writes, because it would not take them into account when it chooses the resync source.
+        """
         return self.state is PairState.PSUS and self.committed.s_vol_writable and not self.swap_in_doubt
 
     def alua_state_at(self, serial: str) -> AccessState:
@@ -296,9 +317,10 @@ MIRRORED_STATES = (PairState.COPY, PairState.PAIR)
 
 
 def transition_in_epoch(record: PairRecord, epoch: int, states: tuple[PairState, ...], to: PairState) -> PairRecord:
-    """Return ``record`` in state ``to`` if it is in ``epoch`` and in one of ``states``, and otherwise unchanged.
+    """Return ``record`` with its pair state changed to ``to``, as a compare-and-set that starts no new epoch.
 
-    Reaching PAIR also sets ``was_in_sync`` and clears ``disk_failed``.
+    The record is returned unchanged unless its epoch number is ``epoch`` and its state is one of ``states``. A change
+    to PAIR also sets ``was_in_sync`` and clears ``disk_failed``.
     """
     if record.committed.epoch != epoch or record.state not in states:
         return record
@@ -313,19 +335,25 @@ def suspend_record(record: PairRecord, now: int) -> PairRecord:
 
 
 def with_disk_failed(record: PairRecord, serials: Collection[str]) -> PairRecord:
-    """Return ``record`` with the arrays ``serials`` added to ``disk_failed``. An SMPL record is returned unchanged."""
+    """Return a copy of ``record`` noting that the disks of the arrays ``serials`` have lost acknowledged writes.
+
+    The record of an unpaired (SMPL) volume is returned unchanged.
+    """
     if record.state is PairState.SMPL:
         return record
     return replace(record, disk_failed=tuple(sorted({*record.disk_failed, *serials})))
 
 
 def without_disk_failed(record: PairRecord, serial: str) -> PairRecord:
-    """Return ``record`` with the array ``serial`` removed from ``disk_failed``."""
+    """Return a copy of ``record`` in which the disk of the array ``serial`` no longer counts as having lost writes."""
     return replace(record, disk_failed=tuple(each for each in record.disk_failed if each != serial))
 
 
 def with_swap_in_doubt(record: PairRecord) -> PairRecord:
-    """Return ``record`` with ``swap_in_doubt`` set if the pair was split read-write, and otherwise unchanged."""
+    """Return ``record`` with S-VOL writes blocked by a pending swap request (``swap_in_doubt``).
+
+    The record is returned unchanged unless the pair was split read-write.
+    """
     is_writable = record.state is PairState.PSUS and record.committed.s_vol_writable
     return replace(record, swap_in_doubt=True) if is_writable else record
 
@@ -355,10 +383,10 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
 
 
 def _remaining_disk_failures(record: PairRecord, value: PairEpoch) -> tuple[str, ...]:
-    """Return the entries of ``disk_failed`` that still apply once ``value`` is committed.
+    """Return the arrays whose disks still count as having lost writes once the epoch ``value`` is committed.
 
-    A copy repairs its target, which counts as inconsistent until then. A failed source stays listed, because its lost
-    blocks may be only in the page cache and must be rewritten. A takeover clears the entry of the new P-VOL.
+    The target of a new copy is dropped, because the copy overwrites it. The source stays listed, because its lost
+    blocks may be only in the page cache and must be rewritten. After a takeover, the new P-VOL's array is dropped.
     """
     if value.state in (PairState.SMPL, PairState.PAIR):
         return ()
@@ -368,7 +396,10 @@ def _remaining_disk_failures(record: PairRecord, value: PairEpoch) -> tuple[str,
 
 
 def _starts_in_sync(record: PairRecord, value: PairEpoch) -> bool:
-    """Return ``was_in_sync`` for the epoch ``value``. A split, RELEASE or takeover keeps the previous value."""
+    """Return True if the replicas count as having reached PAIR when the epoch ``value`` begins.
+
+    An epoch that begins in PAIR does. A split, RELEASE or takeover keeps the previous answer, and a new copy resets it.
+    """
     suspended = value.state in (PairState.PSUS, PairState.PSUE)
     return value.state is PairState.PAIR or (suspended and record.was_in_sync)
 

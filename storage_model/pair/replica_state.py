@@ -70,10 +70,16 @@ class ReadMode(Enum):
     LOCAL = auto()
     """Read the local volume."""
     RECHECK = auto()
-    """Read the local volume on the general path, which checks access again. An epoch is in doubt or a disk of the
-    group has failed, so the P-VOL may be moving to the peer."""
+    """Read the local volume, but first check again that reads are allowed.
+
+    The P-VOL may be moving to the peer, because a pair change is in doubt or a disk of the group has failed.
+    """
     LEASE = auto()
-    """Read the local volume if this array holds the lease or wins by default; otherwise proceed as for CONFIRM."""
+    """Read the local volume without contacting the peer, if the peer cannot have taken over.
+
+    That holds while this array has the read lease, or if the peer cannot replace it automatically. Otherwise the peer
+    must confirm the read, as in CONFIRM.
+    """
     CONFIRM = auto()
     """Read the local volume, then have the peer confirm that it has not taken over (as in Raft's ReadIndex)."""
     FETCH = auto()
@@ -91,12 +97,14 @@ class ReplicaState:
     write: WriteMode
     read: ReadMode
     arbiter: Arbiter
-    """NONE unless the pair is failover-ready. Otherwise the replica needs a tiebreak to become standalone."""
+    """The arbiter that selects the surviving array after a link loss. NONE if the pair is not failover-ready."""
     is_leader: bool
     """True if this array orders the pair's requests and proposes its epochs."""
     wins_by_default: bool
-    """True for a P-VOL that the peer cannot replace automatically, because no witness register is the arbiter and no
-    swap is in doubt."""
+    """True for a P-VOL that keeps its role after a link loss, because the peer cannot take over automatically.
+
+    That is the case if the witness is not the arbiter and no role swap is in doubt.
+    """
 
 
 def compute_replica_state(
@@ -172,5 +180,8 @@ def _is_copy_target(record: PairRecord, role: PairRole) -> bool:
 
 
 def _is_peer_ahead(record: PairRecord, serial: str) -> bool:
-    """Return True if the peer is ahead after a fault. After a takeover epoch, ``superseded`` decides instead."""
+    """Return True if the peer has acknowledged writes that this replica lacks, since a fault suspended the pair.
+
+    This test does not apply after a takeover, when the epoch's ``superseded`` field names the stale replica.
+    """
     return record.state is PairState.PSUE and not record.committed.superseded and record.is_stale(serial)

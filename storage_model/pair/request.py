@@ -73,11 +73,12 @@ class PairRequest:
 
 
 def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch | None) -> bool:
-    """Return True if the claiming nexus already owns the pair, so that its repeated RESERVE needs no new epoch.
+    """Return True if ``request`` is a repeated RESERVE by the quorum volume's owner that can succeed without a commit.
 
-    In COPY, PAIR and PSUE, Figure 4 refuses all other hosts, so the owner gets GOOD at once. In PSUS the pair is armed
-    and a swap resync from the other site would succeed, so the owner must win a new epoch like any other host (Figure
-    12). If an epoch is pending (``coming``), the result is True only if that epoch has the same owner.
+    In COPY, PAIR and PSUE, no other host can win the volume (patent Figure 4), so the owner gets GOOD at once. In PSUS
+    a host at the other site could win it, so the owner must commit a new epoch like any other host (Figure 12).
+    ``coming`` is the epoch that is in doubt or being saved, if any. If there is one, the result is True only if it has
+    the same owner.
     """
     claims = request.claim is not None and request.verb not in (PairVerb.RELEASE, PairVerb.TAKEOVER)
     expected = request.expected_epoch in (0, record.committed.epoch)
@@ -153,11 +154,11 @@ def next_epoch(
 
 
 def _stretched_claim_epoch(record: PairRecord, request: PairRequest, alone: bool) -> PairEpoch:
-    """Return the epoch for a claim or release of a stretched pair, which acts like one LU across both arrays.
+    """Return the epoch in which a host gains or releases the ownership of a stretched quorum volume.
 
-    The P-VOL moves to the new owner's array, which needs no copy. An existing owner is ignored if its array is
-    superseded, or is the peer of a standalone array. The owner can be at the S-VOL's array if the disk there has
-    failed.
+    The P-VOL moves to the new owner's array, which needs no copy. A claim raises PairRefused if the volume already has
+    an owner, unless that owner's array is out of service: it was superseded by a takeover, or the requesting array is
+    standalone (``alone``). The owner can be at the S-VOL's array if the disk there has failed.
     """
     committed, claim = record.committed, request.claim
     assert claim is not None
@@ -298,8 +299,9 @@ def proposed_epochs(
 ) -> dict[str, PairEpoch]:
     """Return the next epoch of each pair that ``request`` changes, by pair name.
 
-    The expected epoch and the claim apply only to the pair ``addressed``, which is never skipped. If several pairs
-    change, their epochs are tagged with ``group``. Raises PairRefused, naming the pair, if any pair refuses.
+    ``addressed`` is the pair to which the command was sent. It is never skipped, and the request's expected epoch and
+    ownership claim apply only to it. If several pairs change, their epochs are tagged with the group name ``group``, so
+    that they commit together. Raises PairRefused, naming the pair, if any pair refuses.
     """
     values = {}
     for name in lock_order(records):
@@ -327,7 +329,7 @@ def proposed_epochs(
 
 
 def _is_copy_interrupted(record: PairRecord) -> bool:
-    """Return True if a fault interrupted a copy. A group resync then keeps that copy's direction."""
+    """Return True if a fault suspended the pair during a copy, so that only the source of that copy is complete."""
     return record.state is PairState.PSUE and not record.was_in_sync
 
 

@@ -129,7 +129,7 @@ _P, _S = PairRole.P_VOL, PairRole.S_VOL
 _SMPL = (PairRole.SMPL, PairState.SMPL)
 
 RoleState = tuple[PairRole, PairState]
-"""The role and state of one replica. (SMPL, SMPL) is the ninth row of Figure 4."""
+"""The role and pair state of one replica, which select a row of the transition table. Unpaired is (SMPL, SMPL)."""
 
 TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     # paircreate: SMPL -> COPY. The role is the caller's choice; here the local volume becomes the P-VOL.
@@ -240,4 +240,4 @@ ROLE_STATES: tuple[RoleState, ...] = (
     _SMPL,
     *((role, state) for role in (_P, _S) for state in (_COPY, _PAIR, _PSUS, _PSUE)),
 )
-"""The nine rows of Figure 4, in the order of the figure."""
+"""The nine valid combinations of role and pair state, in the order of the rows of the patent's Figure 4."""

@@ -22,23 +22,24 @@ _P_VOL_PREFIX = "p-vol:"
 
 
 def p_vol_arbiter(register: str) -> str:
-    """Return the arbiter string that makes the P-VOL's array win.
+    """Return the value for an epoch's ``arbiter`` field that lets the P-VOL's array win a tiebreak without the witness.
 
-    ``register`` is then used only to publish forced takeovers. Any other arbiter string is the name of a register.
+    The value is ``register``, a unique name, with a prefix. The name only serves to build the witness keys under which
+    forced takeovers are recorded. An arbiter without the prefix is the name of a witness register.
     """
     return _P_VOL_PREFIX + register
 
 
 def is_p_vol_arbiter(arbiter: str) -> bool:
-    """Return True if ``arbiter`` was made by :func:`p_vol_arbiter`."""
+    """Return True if ``arbiter`` means that the P-VOL's array wins a tiebreak, instead of naming a witness register."""
     return arbiter.startswith(_P_VOL_PREFIX)
 
 
 def possible_arbiters(record: PairRecord) -> dict[str, PairEpoch]:
-    """Return the arbiters that the peer may be using, each with the committed or prepared epoch that names it.
+    """Return every arbiter that the peer might use in a tiebreak, mapped to the epoch that names it.
 
-    The prepared epoch counts because the peer may have committed it. A takeover epoch lists all arbiters that were
-    possible before it, separated by spaces.
+    The arbiter of a prepared epoch is included, because the peer may have committed that epoch. A takeover epoch can
+    name several arbiters, separated by spaces: all that were possible before the takeover.
     """
     values = (record.committed, record.prepared)
     return {arbiter: value for value in values if value is not None for arbiter in value.arbiter.split()}
@@ -50,9 +51,10 @@ def is_failover_ready(record: PairRecord) -> bool:
 
 
 def registers_to_win(record: PairRecord, serial: str) -> tuple[str, ...] | None:
-    """Return the witness registers that the array ``serial`` must win to become standalone.
+    """Return the witness registers in which the array ``serial`` must be the first writer to continue alone.
 
-    None means that it must not become standalone, because the peer may be the arbiter.
+    An empty result means that it wins without the witness. None means that it must not continue alone, because the
+    arrays may have agreed that the peer wins.
     """
     possible = possible_arbiters(record)
     if any(is_p_vol_arbiter(arbiter) and value.p_serial != serial for arbiter, value in possible.items()):
@@ -61,9 +63,10 @@ def registers_to_win(record: PairRecord, serial: str) -> tuple[str, ...] | None:
 
 
 def make_forced_epoch(record: PairRecord, value: PairEpoch, number: int) -> PairEpoch:
-    """Return ``value`` as epoch ``number``, for an operator to force at one array without the peer.
+    """Return the epoch ``value``, renumbered to ``number``, for a takeover or delete that is forced without the peer.
 
-    The takeover of a stretched pair keeps the possible arbiters, so that it can be published at the witness.
+    A takeover of a stretched pair keeps the names of the pair's arbiters. They identify the witness keys under which
+    the takeover is recorded for the peer to find.
     """
     known = " ".join(possible_arbiters(record)) if value.superseded else ""
     return replace(value, epoch=number, is_forced=bool(known), arbiter=known)
@@ -72,9 +75,9 @@ def make_forced_epoch(record: PairRecord, value: PairEpoch, number: int) -> Pair
 def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, number: int) -> PairEpoch:
     """Return the epoch with which the array ``serial`` takes over after winning the tiebreak.
 
-    The result builds on the prepared epoch, if there is one, because the owner that it names may have received GOOD. A
-    prepared epoch that leaves PAIR is returned unchanged, so both arrays continue with it. Raises PairRefused if the
-    local replica is not up to date.
+    If a pair change is in doubt, the takeover builds on it, because the peer may have committed it and reported success
+    to a new quorum owner. If that change takes the pair out of PAIR, its epoch is returned unchanged, so that both
+    arrays continue with the same epoch. Raises PairRefused if the local replica is not up to date.
     """
     if record.prepared is not None and record.prepared.state is not PairState.PAIR:
         return record.prepared

@@ -40,7 +40,10 @@ class WitnessHealth(Protocol):
 
 
 class ArbiterSelection:
-    """The polling loop that proposes the arbiter of one group. Only the P-VOL's array proposes."""
+    """The loop that decides in advance whether the witness or the P-VOL's array breaks a tie for one group.
+
+    Only the P-VOL's array proposes a change, and both arrays commit it.
+    """
 
     def __init__(
         self,
@@ -56,7 +59,10 @@ class ArbiterSelection:
         self._failed_polls = 0
 
     async def watch(self) -> None:
-        """Keep the arbiter up to date until cancelled."""
+        """Switch the group's arbiter between the witness and the P-VOL's array as the witness comes and goes.
+
+        Runs until cancelled.
+        """
         while True:
             arbiter = self._choose_arbiter()
             if arbiter:
@@ -64,7 +70,11 @@ class ArbiterSelection:
             await self._sleep(ARBITER_POLL_SECONDS)
 
     def _choose_arbiter(self) -> str:
-        """Return the arbiter to propose, or an empty string if no change is due."""
+        """Return the new arbiter for the group's tiebreaks, or "" if no change is due.
+
+        The witness is chosen if both arrays can use it, and is kept until neither can. Otherwise the P-VOL's array is
+        chosen.
+        """
         replicas = list(self._replicas.values())
         ready = (replica.is_leader and replica.state is PairState.PAIR and replica.is_connected for replica in replicas)
         if self._replicas.is_partitioned or not all(ready):

@@ -35,7 +35,7 @@ class TakeoverRegisters(Protocol):
 
 
 class ForcedTakeover:
-    """The polling loop that publishes and detects forced takeovers for one stretched group."""
+    """The loop that records a group's forced takeovers at the witness, and checks there for those of the peer."""
 
     def __init__(
         self, replicas: ReplicaGroup, witness: TakeoverRegisters, sleep: Callable[[float], Awaitable[None]]
@@ -45,7 +45,10 @@ class ForcedTakeover:
         self._sleep = sleep
 
     async def watch(self) -> None:
-        """Publish and poll for every standalone replica until cancelled."""
+        """Write this array's forced takeovers to the witness, and check there for the peer's, until cancelled.
+
+        This covers each replica that is serving hosts without the peer.
+        """
         for attempt in count():
             for replica in list(self._replicas.values()):
                 if replica.is_standalone and not replica.is_rolled_back:
@@ -55,7 +58,10 @@ class ForcedTakeover:
             await self._sleep(TAKEOVER_PUBLISH_RETRY_SECONDS)
 
     async def _publish(self, replica: Replica) -> None:
-        """Record the committed epoch at the witness if it was forced. After a failure, the next call retries."""
+        """If an operator forced a takeover at this array, write it to the witness so that the peer stops serving hosts.
+
+        Does nothing if it is already recorded. After a failure, the next call retries.
+        """
         name, committed = replica.identity.name, replica.record.committed
         if not committed.is_forced or replica.peer.published_epoch == committed.epoch:
             return
@@ -71,7 +77,10 @@ class ForcedTakeover:
         replica.peer.on_takeover_published(committed.epoch)
 
     async def _append(self, registers: Callable[[int], str], entry: str) -> bool:
-        """Append an entry to the log unless it is already there. Return False if the outcome is unknown."""
+        """Append ``entry`` to a pair's log of forced takeovers at the witness, unless it is already there.
+
+        ``registers`` maps a position in the log to its key. Return False if the outcome is unknown.
+        """
         for number in count(1):
             found = await self._witness.set_if_absent(registers(number), entry)
             if found in (None, entry):
@@ -79,7 +88,7 @@ class ForcedTakeover:
         raise AssertionError("there is always a next number")
 
     async def _poll(self, replica: Replica) -> None:
-        """Self-fence if the last forced takeover at the witness is the peer's."""
+        """Stop serving hosts if the pair's last forced takeover, as logged at the witness, is the peer's."""
         for arbiter in possible_arbiters(replica.record):
             registers, last = _takeover_keys(arbiter, replica.identity.name), ""
             for number in count(1):
@@ -94,10 +103,11 @@ class ForcedTakeover:
                 return
 
     async def _self_fence(self, replica: Replica) -> None:
-        """Stop serving hosts and record that in the pair record; the next poll retries if the replica still serves.
+        """Stop serving hosts from ``replica``, because an operator has forced a takeover at the peer.
 
-        A replica that had itself superseded the peer is marked as rolled back, so it stays offline until an operator
-        names the resync source. Any other replica is marked as stale.
+        If this array had taken over too, the replica is saved as rolled back, so it stays offline until an operator
+        names the resync source. Otherwise it is saved as stale. If the replica keeps serving because the save failed,
+        the next poll of the witness retries.
         """
         log.warning(
             "pair %s: self-fencing: the witness shows a forced takeover by array %s; this replica stops serving hosts",

@@ -88,10 +88,11 @@ class FailoverMonitor:
         self._tasks: tuple[Task[None], ...] = ()
 
     async def watch(self, groups: Iterable[PairGroup], peer_serial: str) -> None:
-        """Enable failover for each stretched group that lacks it. Call after its pairs are added, before they start.
+        """Start the failover tasks of each stretched group in ``groups`` that does not have them yet.
 
-        After a power loss the groups self-fence, because acknowledged writes that were in the page cache now exist
-        only at the peer.
+        Call this after the pairs have been added to their groups and before they are started. If the machine crashed or
+        lost power, the groups also stop serving hosts (self-fence), because acknowledged writes that were in the page
+        cache now exist only at the peer.
         """
         has_lost_power = False
         for group in groups:
@@ -121,10 +122,12 @@ class FailoverMonitor:
             await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
 
     def send_heartbeat(self, flags: HeartbeatFlag = HeartbeatFlag.NONE) -> None:
-        """Send a heartbeat, which also acknowledges the peer's latest one and so grants it a read lease.
+        """Send a heartbeat to the peer.
 
-        Does nothing without stretched pairs, because the peer may not know the frame type, or while the link is down,
-        because the grant would only delay a takeover.
+        It acknowledges the peer's latest heartbeat, which grants the peer a read lease.
+
+        No heartbeat is sent if there are no stretched pairs, because the peer may not know the frame type. None is sent
+        while the link is down either, because the lease grant would only delay a takeover by this array.
         """
         if self._tasks and self._link.is_up:
             sequence, acknowledged = self._heartbeat.next_sequence(), self._heartbeat.last_received
@@ -147,9 +150,10 @@ class FailoverMonitor:
         self._heartbeat.on_disconnected()
 
     async def stop(self, groups: Iterable[PairGroup]) -> None:
-        """Stop the array's tasks and hand ``groups`` over to the peer. Call while the link is still up.
+        """Stop the failover tasks for a planned shutdown, and let the peer take over ``groups``.
 
-        Unless a replica can still serve reads by lease, a last heartbeat releases the peer from its lease grant.
+        Call this while the link is still up. A last heartbeat reports that this array no longer uses its read lease, so
+        that the peer need not wait for the lease to expire. It is omitted if a replica can still serve reads by lease.
         """
         for task in self._tasks:
             task.cancel()

@@ -18,7 +18,10 @@ log = logging.getLogger("pairvol.pair")
 
 
 class GenerationSaver(Protocol):
-    """The source of the generation number, whose periodic saves serve as a probe of the state directory."""
+    """The component that periodically saves the array's generation number to the state directory.
+
+    A save that stays in ``pending_save`` for too long shows that the state directory is stalled.
+    """
 
     pending_save: Generation | None
 
@@ -46,7 +49,10 @@ class SelfFencing:
         """True while this array keeps the link down. It must not attempt a tiebreak in that state."""
 
     def tick(self) -> None:
-        """Drop the link if a save has timed out, or allow it again once none is pending. Call once per heartbeat."""
+        """Drop the replication link if a write to the state directory is stalled, and allow it again after recovery.
+
+        Call this once per heartbeat interval.
+        """
         saving = self._generations.pending_save
         self._ticks = self._ticks + 1 if saving is not None and saving is self._pending_save else 0
         self._pending_save = saving

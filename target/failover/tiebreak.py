@@ -49,11 +49,11 @@ class Witness(Protocol):
 
 
 class Tiebreak:
-    """The tiebreak of one stretched group; at most one runs at a time.
+    """Decides which array keeps serving a stretched group after the two lose contact. One tiebreak runs at a time.
 
-    ``on_reconnected`` is called at the P-VOL's array if the arrays reconnect before either has taken over. The pairs
-    are then suspended, and differ only in the writes that were in flight. While the link is down and ``must_wait``
-    returns True, for example during a lease grant, the array does not attempt the tiebreak.
+    If the arrays reconnect before either has taken over, the P-VOL's array suspends the pairs and calls
+    ``on_reconnected`` to resync the writes that were in flight. ``must_wait`` returns True while this array must not
+    take over, for example while the peer may still hold a read lease. It is consulted only while the link is down.
     """
 
     def __init__(
@@ -93,7 +93,10 @@ class Tiebreak:
         return "" if is_obsolete else self._result_text
 
     def on_connected(self) -> None:
-        """Discard the last result and end the startup grace period, because the arrays have connected."""
+        """Clear the last tiebreak's status message, because the arrays have connected.
+
+        From now on, a link loss gets the short link-flap delay before a tiebreak, not the longer delay used at startup.
+        """
         self._result_text, self._grace_seconds = "", LINK_FLAP_SECONDS
 
     def start(self, reason: str) -> None:
@@ -104,10 +107,10 @@ class Tiebreak:
             self._tasks.add(self._task)
 
     async def hand_over(self) -> None:
-        """Before a planned shutdown, write the peer's serial number to the registers and self-fence.
+        """Let the peer take over before a planned shutdown: record it as the winner at the witness, and self-fence.
 
-        The peer then wins its own tiebreak. Nothing is handed over if the peer is disconnected, if the arbiter is the
-        P-VOL's array, or if the witness does not confirm. No new tiebreak starts after this call.
+        The peer finds that result when it runs its own tiebreak. Nothing is handed over if the peer is disconnected, if
+        the arbiter is the P-VOL's array, or if the witness does not confirm. No new tiebreak starts after this call.
         """
         self._is_stopping = True
         ready = self._ready_replicas()
@@ -127,15 +130,18 @@ class Tiebreak:
         await self._tasks.stop()
 
     def wake_waiters(self) -> None:
-        """Release the commands that wait inside a write gate, so that a pair change can drain the gate."""
+        """Fail the host commands that are waiting for the tiebreak result while they hold the write gate.
+
+        They get a retryable error, which lets a pair change close the gate.
+        """
         self._resolved.set()
 
     async def wait_for_result(self, *, inside: bool) -> None:
         """Hold a host command until the running tiebreak ends, for at most ``MAX_IO_HOLD_SECONDS``.
 
-        Raises InTransition if the result is still unknown. ``inside`` is True if the caller is inside a write gate.
-        Such a caller does not wait during a handshake, which needs the gate drained, and gets InTransition whenever the
-        group is still failover-ready.
+        Raises InTransition if the result is still unknown. ``inside`` is True if the command holds the write gate. It
+        then does not wait during a handshake with the peer, which must close that gate. It also gets InTransition
+        whenever the pairs are still failover-ready, because this array may not act alone in that state.
         """
         task = self._task
         in_handshake = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.values())
@@ -149,7 +155,7 @@ class Tiebreak:
             raise InTransition("the tiebreak between the arrays is not decided yet")
 
     async def _run(self, reason: str) -> None:
-        """Retry until the arrays have reconnected, or this array has won or lost."""
+        """Run the tiebreak, retrying until this array has won or lost it, or the arrays have reconnected."""
         log.warning(
             "pair %s: tiebreak started: %s; host I/O is held until it is decided", ", ".join(self._replicas), reason
         )
@@ -210,7 +216,10 @@ class Tiebreak:
         return not is_stalled and await self._take_over(ready, registers, reason)
 
     def _is_unchanged(self, ready: Sequence[Replica], registers: Collection[str]) -> bool:
-        """Return False if the group changed or reconnected during a witness request, whose reply is then obsolete."""
+        """Return True if the witness's reply still applies after the wait for it.
+
+        It applies if the same replicas (``ready``) still need the same ``registers``, and the peer has not reconnected.
+        """
         return (
             self._ready_replicas() == ready
             and _required_registers(ready) == registers
@@ -218,10 +227,10 @@ class Tiebreak:
         )
 
     def _can_take_over(self, ready: Sequence[Replica]) -> bool:
-        """Return False if this array may lack data, and so must concede: by winning it would only block the peer.
+        """Return True if this array has the data to take over the failover-ready replicas ``ready``.
 
-        That is the case if a replica was rolled back or its disk has failed, or if only part of the group is
-        failover-ready and that part includes an S-VOL.
+        It does not if a replica was rolled back or its disk has lost writes. Nor may it take over an S-VOL if only part
+        of the group is failover-ready. It must then concede the tiebreak, because winning would only block the peer.
         """
         is_complete = len(ready) == len(self._replicas) or all(replica.role is PairRole.P_VOL for replica in ready)
         return is_complete and not any(
@@ -229,11 +238,11 @@ class Tiebreak:
         )
 
     async def _resolve_with_peer(self, ready: Sequence[Replica], reason: str) -> bool:
-        """End the tiebreak over the restored link, without the witness. Return True if it is over.
+        """End the tiebreak without the witness, because the link is back. Return True if it is over, False to retry.
 
         The P-VOL's array suspends the pairs at the peer, then locally, and starts a resync. The S-VOL's array only
-        confirms with the peer that its epoch is still mirrored: it may have noticed the link loss late, or the resync
-        may already have finished.
+        checks that the peer still has the pairs in PAIR in the same epoch. That happens if it noticed the link loss
+        late, or if the resync has already finished.
         """
         p_vols = [replica for replica in ready if replica.role is PairRole.P_VOL]
         for replica in p_vols or ready:
@@ -245,9 +254,10 @@ class Tiebreak:
         return len(p_vols) in (0, len(ready))  # with P-VOLs at both arrays, each array suspends its own
 
     async def _take_over(self, ready: Sequence[Replica], registers: Collection[str], reason: str) -> bool:
-        """Continue as the standalone array after winning ``registers``. Return False to retry.
+        """Start serving the replicas ``ready`` without the peer, after winning the tiebreak. Return False to retry.
 
-        P-VOLs are suspended. S-VOLs and in-doubt pairs also need a new epoch, which is committed without the peer.
+        ``registers`` are the witness registers that this array has won. A P-VOL is only suspended. An S-VOL, or a pair
+        with a change in doubt, also needs a new epoch, which is committed without the peer.
         """
         names = [replica.identity.name for replica in ready]
         p_vols = all(replica.role is PairRole.P_VOL for replica in ready)
@@ -288,7 +298,10 @@ class Tiebreak:
 
 
 def _required_registers(ready: Sequence[Replica]) -> list[str] | None:
-    """Return the registers that this array must win, or None if an arbiter is the peer's array."""
+    """Return the witness registers that this array must win to take over the replicas ``ready``.
+
+    Return None if it cannot win, because the arrays may have agreed that the peer wins without the witness.
+    """
     needed: dict[str, None] = {}
     for replica in ready:
         registers = registers_to_win(replica.record, replica.identity.serial)

@@ -15,10 +15,10 @@ _MAX_PAYLOAD_BYTES = 4096
 
 
 class AluaSync:
-    """Sender of the local port groups and receiver of the peer's.
+    """Sends this array's ALUA target port group states to the peer, and stores the states that the peer sends.
 
-    The local groups are sent when the link opens and whenever a state changes. The peer's groups are retained after a
-    link loss, because their numbers remain the peer's.
+    The local states are sent when the link opens and whenever one changes. The peer's groups are retained after a link
+    loss, because their group numbers still belong to the peer.
     """
 
     def __init__(

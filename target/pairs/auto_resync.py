@@ -41,7 +41,10 @@ class AutoResync:
         self._sleep = sleep
 
     def start(self) -> None:
-        """Resync the eligible pairs in the background. Call once both arrays agree on the pairs' state."""
+        """Start resyncing, in the background, the suspended pairs for which a resync discards no acknowledged write.
+
+        Call this once both arrays agree on the state of the pairs.
+        """
         self._requests.tasks.add(create_task(self._recover()))
 
     async def retry_forever(self) -> None:
@@ -66,7 +69,10 @@ class AutoResync:
                 pair.replica.disk_health.clear_fault()
 
     async def _resync_all(self, to_bad_disk: bool) -> None:
-        """Resync the eligible pairs, retrying after transient refusals. ``to_bad_disk`` allows a failed destination."""
+        """Resync the suspended pairs that need no operator decision, and retry after transient refusals.
+
+        With ``to_bad_disk``, a pair is resynced even if the disk that would receive the copy has lost writes.
+        """
         for _ in range(MAX_RESYNC_ATTEMPTS):
             suspended = [name for name, pair in self._pairs.items() if _needs_resync(pair.replica)]
             if not suspended:
@@ -105,7 +111,10 @@ class AutoResync:
 
 
 def _make_request(replica: Replica, group: bool) -> PairRequest:
-    """Build the resync request: a swap on the peer's behalf if the P-VOL's disk has failed, else a plain resync."""
+    """Build the request for an automatic resync of the pair or, with ``group``, of its whole consistency group.
+
+    If a local disk has failed and the peer has all data, the request is a swap that moves the P-VOL to the peer.
+    """
     # In a group request, a pair with an interrupted copy uses its complete side, whichever side is named.
     source = Side.P_VOL if group and not replica.is_fenced else _resync_source(replica)
     verb, serial = PairVerb.RECOVER, replica.identity.serial

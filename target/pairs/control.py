@@ -44,7 +44,7 @@ _VERIFY_REFUSALS = {
 
 
 class PairedUnit(SharedUnit, ForwardingUnit, Protocol):
-    """The local logical unit, as the peer's forwarded commands, resets and parameter changes use it."""
+    """The local logical unit, to which the peer's forwarded commands, resets and mode page changes are applied."""
 
 
 class PairControl:
@@ -79,12 +79,15 @@ class PairControl:
 
     @property
     def replicates_reserve(self) -> bool:
-        """True if SCSI-2 RESERVE is replicated: on stretched pairs, except quorum volumes, which record an owner."""
+        """True if a SCSI-2 RESERVE is replicated to the peer, as it is for stretched pairs.
+
+        Quorum volumes are the exception: their holder is recorded as the owner in the pair's epoch instead.
+        """
         return self.replica.identity.is_stretched and not self.replica.identity.is_quorum
 
     @property
     def allows_all_access(self) -> bool:
-        """True while :meth:`access_status` returns GOOD for every nexus."""
+        """True while the pair's state lets every host read and write, so that commands skip the access check."""
         return self.replica.allows_all_access
 
     def access_status(self, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
@@ -102,7 +105,10 @@ class PairControl:
         return None if self.replica.peer.heartbeat is None else self.replica.peer.heartbeat.last_received
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
-        """Execute a command at the peer. Return its outcome, or None if the caller must route it again."""
+        """Execute a host's SCSI command at the P-VOL's array, and return its outcome.
+
+        Return None if a read could not be executed there; the caller must then decide again where to execute it.
+        """
         return await self.forwarding.forward(command, writes=writes, beat=beat)
 
     async def check_ready(self) -> None:
@@ -115,7 +121,10 @@ class PairControl:
 
     @property
     def is_change_pending(self) -> bool:
-        """True while an epoch is being saved or is in doubt. Operations that need SMPL must not start then."""
+        """True while a pair change is being saved or is in doubt.
+
+        The volume may be about to become paired, so operations that need an unpaired volume must not start.
+        """
         return not self.replica.has_nothing_prepared
 
     def access_states(self, near: bool | None = None) -> tuple[AccessState, AccessState | None]:
@@ -159,7 +168,7 @@ class PairControl:
         return self.pair.reserve_holder is not None and self.pair.reserve_holder.release_if_orphaned()
 
     async def wait_reserve_released(self) -> None:
-        """Wait for the release that :meth:`is_releasing_reserve` started, up to the commit timeout."""
+        """Wait for the background release of a SCSI-2 reservation whose holder is gone, up to the commit timeout."""
         if self.pair.reserve_holder is not None:
             await self.pair.reserve_holder.wait_for_release()
 
@@ -168,7 +177,7 @@ class PairControl:
         await self.quorum_owner.on_released(nexus)
 
     async def withdraw(self, nexus: ITNexus) -> None:
-        """Withdraw the ownership claim of ``nexus``, which lost or timed out at its host."""
+        """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out."""
         await self.quorum_owner.withdraw(nexus)
 
     async def replicate_unit_change(self, change: UnitChange) -> None:
@@ -264,7 +273,11 @@ class PairControl:
         return Frame(FrameType.ANSWER)
 
     async def start(self) -> None:
-        """Recover after a start or reload: withdraw an in-doubt claim, then proceed as after a link loss."""
+        """Recover the pair after an array start or a reload.
+
+        A quorum ownership claim that was in doubt is withdrawn. As after a link loss, a mirroring pair is then
+        suspended or, if it is failover-ready, starts a tiebreak.
+        """
         self.quorum_owner.on_restart()
         await self.replica.handle_link_loss("the array was restarted")
 
@@ -284,7 +297,7 @@ class PairControl:
                 replica.saving.retire()
 
     def inherit_from(self, before: "PairControl") -> None:
-        """Copy the volatile state of the retired predecessor ``before``."""
+        """Copy in-memory state, such as the copy rate limit, from ``before``, the object that a reload has replaced."""
         self.replica.copy.set_throttle(before.replica.copy.throttle)
         self.replica.peer.inherit_grace_period(before.replica.peer)
         self.lu_sync.is_current = before.lu_sync.is_current

@@ -43,7 +43,10 @@ _WRITE_16: Final = Struct(">BxQI2x")
 _OUTGOING_LIMITS = 128, 8 << 20
 """Commands and data bytes in flight per pair, so that one slow disk does not block the forwarding of other pairs."""
 _INCOMING_LIMITS = 128, 16 << 20
-"""FORWARD_WRITES frames and payload bytes in flight per pair: twice what the peer sends over one connection."""
+"""The limits on the peer's FORWARD_WRITES frames in progress for one pair: number of frames, and payload bytes.
+
+They are twice the amount that the peer keeps in flight on one connection.
+"""
 
 
 class ForwardingUnit(Protocol):
@@ -86,10 +89,11 @@ class CommandForwarder:
         return self._replica.is_stretched_s_vol and (writes or self._replica.state is not PairState.PAIR)
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
-        """Execute a command at the P-VOL's array and return its outcome. Raises CheckCondition or VolumeError.
+        """Execute a host's command at the P-VOL's array and return its outcome. Raises CheckCondition or VolumeError.
 
         If the link fails or the P-VOL has moved, a write ends with BUSY, and a read returns None so that the caller
-        routes it again. ``beat`` is the peer's latest heartbeat when the command arrived; None means now.
+        routes it again. ``beat`` is the number of the last heartbeat received from the peer when the command arrived;
+        None means the latest one. The peer uses it to reject a command that is too old.
         """
         replica = self._replica
         if replica.peer.pair is None or replica.peer.heartbeat is None:
@@ -117,10 +121,10 @@ class CommandForwarder:
             return _BUSY_OUTCOME if writes else None
 
     async def handle_command(self, frame: Frame) -> Frame:
-        """Execute a FORWARD frame and return the reply. Raises RemoteProtocolError.
+        """Execute a host command that the S-VOL's array has forwarded, and return the reply frame.
 
-        The outcome is BUSY if the command has expired, if the peer admitted it under an outdated epoch or reservation
-        state, or if this replica is fenced.
+        The command gets BUSY if it is too old, if the peer admitted it under an outdated epoch or reservation state, or
+        if this replica is fenced. Raises RemoteProtocolError.
         """
         replica = self._replica
         command = ForwardedCommand.decode(frame.payload, frame.data_in_length)
@@ -190,7 +194,10 @@ class CommandForwarder:
 
 
 class _WriteResults:
-    """Collector of one ``Answer`` code per write of a batch; calls ``complete`` with all ``count`` codes."""
+    """Collects one result code for each of the ``count`` forwarded writes in a batch.
+
+    When the last write has ended, ``complete`` is called with all codes, to send the reply to the peer.
+    """
 
     __slots__ = ("_codes", "_on_complete", "_remaining")
 
@@ -215,7 +222,10 @@ class _WriteResults:
 
 
 def _result_code(outcome: ForwardedOutcome | Exception) -> int:
-    """Map a write's outcome to an ``Answer`` code. Any status without a code of its own becomes DISK_STALLED."""
+    """Return the one-byte ``Answer`` code that reports a forwarded write's outcome to the peer.
+
+    A SCSI status that has no code of its own is reported as DISK_STALLED, which makes the host retry.
+    """
     if isinstance(outcome, Exception):
         log.error("internal error in a write forwarded by the peer; failing the write", exc_info=outcome)
         return Answer.MEDIUM_FAILURE

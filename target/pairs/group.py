@@ -21,7 +21,7 @@ from target.runtime.background_tasks import WaitWithTimeout
 
 
 class GroupTiebreak(Tiebreaker, Protocol):
-    """The tiebreak of a stretched group (``target.failover.tiebreak``), as the group drives it."""
+    """The interface of a stretched group's tiebreak, which selects the surviving array after a link loss."""
 
     @property
     def problem(self) -> str:
@@ -29,7 +29,7 @@ class GroupTiebreak(Tiebreaker, Protocol):
         ...
 
     def on_connected(self) -> None:
-        """Discard the last result, because the arrays have completed a handshake."""
+        """Clear the last tiebreak's status message, because the arrays have completed a handshake."""
         ...
 
     async def hand_over(self) -> None:
@@ -86,7 +86,7 @@ class PairGroup:
         self.tiebreak = self.replicas.tiebreak = tiebreak
 
     def add(self, pair: Pair) -> None:
-        """Add a pair. Call before the pair is advertised to the peer."""
+        """Add a pair to this consistency group. Call before the pair is advertised to the peer."""
         self.pairs[pair.replica.identity.name] = pair
         self.requests.tasks.label = ", ".join(self.pairs)
 
@@ -109,7 +109,10 @@ class PairGroup:
         await self._reconnection.handle_status(name, PeerStatus.decode(frame))
 
     async def receive(self, name: str, frame: Frame) -> Frame:
-        """Handle a PROPOSE or REQUEST frame and return the reply. Raises RemoteProtocolError."""
+        """Handle the peer's proposed pair change (PROPOSE) or forwarded pair-control command (REQUEST).
+
+        Return the reply frame. Raises RemoteProtocolError.
+        """
         if frame.type is FrameType.PROPOSE:
             vote = await self.votes.handle_proposal(frame)
             if self.tiebreak and any(

@@ -22,7 +22,10 @@ _SUSPENDED_OFFLINE_REASON = "the peer suspended the pair while the arrays were d
 
 
 class Handshake:
-    """One pair's handshake state. ``peer_pair`` is the peer's advertisement; None if absent or rejected."""
+    """The exchange of one pair's status with the peer after the link comes up.
+
+    ``peer_pair`` is the peer's description of its volume. It is None if the peer lacks the pair or was rejected.
+    """
 
     def __init__(self, replica: Replica, resync: Resync, reservations: PairReservations | None, unit: LuSync) -> None:
         self._replica = replica
@@ -31,7 +34,7 @@ class Handshake:
         self._lu_sync = unit
         self.peer_pair: AdvertisedPair | None = None
         self.reject_reason = ""
-        """The :attr:`volume_mismatch` that keeps an existing pair from connecting; empty if there is none."""
+        """How the peer's volume differs from the local one, if that keeps an existing pair from connecting; else ""."""
         self._last_sent = (
             replica.record.committed.epoch,
             replica.state,
@@ -39,11 +42,18 @@ class Handshake:
             True,
             PeerStatusFlag.NONE,
         )
-        """Epoch, state, reservation state, nothing-prepared flag and health flags of the last PAIR_STATUS sent."""
+        """A summary of the last PAIR_STATUS frame sent, used to detect that the peer needs a new one.
+
+        It holds the epoch number, pair state, reservation state, whether no change was prepared, and the health flags.
+        """
         self._peer_superseded_serial = ""  # from the peer's last PAIR_STATUS
 
     def on_link_up(self, advertised: AdvertisedPair | None) -> None:
-        """Check the peer's advertised pair (None if it has none), and send the local status unless it is rejected."""
+        """Begin the handshake: check that the peer's volume matches the local one, and send the local pair status.
+
+        ``advertised`` describes the peer's volume. No status is sent if it is None, because the peer lacks the pair, or
+        if the volumes of an existing pair no longer match.
+        """
         replica = self._replica
         self.peer_pair, self.reject_reason = advertised, ""
         if advertised is None:
@@ -138,16 +148,18 @@ class Handshake:
         return flags
 
     def stays_rolled_back(self, status: PeerStatus) -> bool:
-        """Return True if this replica is rolled back and had not prepared the peer's committed epoch.
+        """Return True if this replica must remain marked as rolled back after it adopts the peer's committed epoch.
 
-        Such an epoch was committed without knowledge of the rollback, so adopting it must not clear the flag.
+        Adopting an epoch can clear that mark. This is correct only if this array had itself prepared the epoch. Any
+        other epoch was committed without knowledge of the rollback.
         """
         return self._replica.is_rolled_back and status.committed != self._replica.record.prepared
 
     async def merge_rollback_flags(self, status: PeerStatus, *, stays: bool) -> None:
-        """Durably merge the peer's view of which replicas were rolled back. The caller holds ``change_lock``.
+        """Durably record which replicas the peer reports as restored to an earlier state (rolled back).
 
-        ``stays`` is the result of :meth:`stays_rolled_back` before the peer's epoch was adopted.
+        ``stays`` is True if the local replica must be marked as rolled back again, because adopting the peer's epoch
+        may have wrongly cleared the mark. The caller holds ``change_lock``.
         """
         replica, health_flags = self._replica, status.rollback_flags
         if stays:
@@ -181,7 +193,10 @@ class Handshake:
         return epoch < committed.epoch or suspended or changed or was_resolved or bool(new_flags)
 
     async def merge_faults(self, status: PeerStatus) -> None:
-        """Adopt the peer's suspension, disk-failed flags and unmirrored writes, if the epochs match."""
+        """Copy the faults in the peer's status into the local pair record, if both arrays are in the same epoch.
+
+        The peer may have suspended the pair, seen a disk lose writes, or acknowledged writes that it did not mirror.
+        """
         replica = self._replica
         if status.committed.epoch != replica.record.committed.epoch:
             return
@@ -201,7 +216,7 @@ class Handshake:
                 await replica.save_ahead(replica.identity.peer_serial)
 
     def resolves_swap_doubt(self, status: PeerStatus) -> bool:
-        """Return True if a swap that was requested over an earlier connection can no longer commit."""
+        """Return True if the peer's status shows that a swap requested before the link loss can no longer commit."""
         return status.has_nothing_prepared and status.committed == self._replica.record.committed
 
     def on_connected(self, status: PeerStatus) -> None:
@@ -212,14 +227,19 @@ class Handshake:
 
     @property
     def may_peer_still_write(self) -> bool:
-        """True until a superseded peer has reported the takeover epoch; only then are all its writes known."""
+        """True after a takeover, until the peer reports that it has learned of the takeover.
+
+        Until then the replica that was replaced may still accept host writes, so an automatic resync could discard
+        some.
+        """
         return self._replica.record.committed.superseded not in ("", self._peer_superseded_serial)
 
     def try_reconcile(self, status: PeerStatus) -> bool:
-        """Return False on a split brain, in which both arrays committed epochs without each other.
+        """Return True if the peer's status can be merged with the local pair record, and False on a split brain.
 
-        The pair then stays disconnected and nothing is merged. The higher epoch does not win, because each array may be
-        serving hosts and must not be demoted without an operator.
+        In a split brain, both arrays have committed pair changes without each other. The pair then stays disconnected.
+        The higher epoch does not win, because each array may be serving hosts and must not be demoted without an
+        operator.
         """
         replica = self._replica
         local_epoch, peer_epoch = replica.record.committed, status.committed
@@ -252,11 +272,11 @@ class Handshake:
 
 
 def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_prepared: bool) -> bool:
-    """Return True if the array that ``forced`` superseded went on to commit ``later`` alone.
+    """Return True if one array took over (epoch ``forced``) while the other kept committing alone (epoch ``later``).
 
-    That happens, for example, when it grants ownership of a quorum volume. The higher number of ``later`` then does not
-    make it a successor. If the array that committed ``forced`` has since prepared an epoch, ``later`` may be that
-    epoch, and the result is False.
+    This is a split brain, although ``later`` has the higher number. It happens, for example, if the array that was
+    replaced grants ownership of a quorum volume. ``nothing_prepared`` is True if the array that took over has no epoch
+    in doubt. If it has one, ``later`` may be that very epoch, so the result is False.
     """
     alone = later.state is PairState.PSUE and later.p_serial == forced.superseded
     return alone and nothing_prepared and later.epoch > forced.epoch

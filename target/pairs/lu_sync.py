@@ -28,9 +28,9 @@ class SharedUnit(Protocol):
         ...
 
     def set_parameters(self, parameters: UnitParameters, *, tell: bool) -> None:
-        """Apply the parameters.
+        """Set the LU's mode pages and its started or stopped state from ``parameters``.
 
-        With ``tell``, a changed mode page raises a unit attention for every nexus (SPC-4 6.9).
+        If ``tell`` is True, a changed mode page raises a unit attention for every nexus (SPC-4 6.9).
         """
         ...
 
@@ -48,23 +48,26 @@ class LuSync:
         self._wait_for = wait_for
         self._unit: SharedUnit | None = None
         self.is_current = False
-        """True once a host or the peer has set the parameters since the array started. False in SMPL."""
+        """True once a host or the peer has set the LU's mode pages or started state since the array started.
+
+        After a reconnection, such values win over startup defaults. False in SMPL.
+        """
         self._peer_state: UnitState | None = None
-        """The peer's parameters, held until the local handshake has finished."""
+        """The mode pages and started state that the peer has sent, held until the local handshake has finished."""
         self._send_lock = Lock()
         self._receive_lock = Lock()
-        """Applies the peer's changes one at a time, in order of arrival."""
+        """The lock that makes the peer's LU changes apply one at a time, in order of arrival."""
 
     def attach(self, unit: SharedUnit) -> None:
         """Set the local logical unit. Call before hosts are served."""
         self._unit = unit
 
     async def replicate(self, change: UnitChange) -> None:
-        """Send a host's change to the peer, and wait up to the commit timeout until the peer has applied it.
+        """Send a host's MODE SELECT, START STOP UNIT or reset to the peer, and wait until the peer has applied it.
 
-        For a quorum volume this does not wait, and a reset replicates only the resulting parameters. Hosts at both
-        sites reset that LU just before they race to RESERVE it, and one site's reset must not abort the other's
-        commands, clear its reservation or replace its GOOD status.
+        The wait is limited to the commit timeout. For a quorum volume there is no wait, and a reset replicates only the
+        resulting parameters. Hosts at both sites reset that LU just before they race to RESERVE it, and one site's
+        reset must not abort the other's commands, clear its reservation or replace its GOOD status.
         """
         replica = self._replica
         if self._unit is None or replica.role is PairRole.SMPL:
@@ -81,7 +84,10 @@ class LuSync:
                 await self._wait_for(task, COMMIT_TIMEOUT_SECONDS)
 
     async def _send_change(self, unit: SharedUnit, change: UnitChange) -> int:
-        """Send one change at a time, so that queued changes do not fill the link. The result is always 0."""
+        """Send a mode page change, start, stop or reset to the peer, and wait for the reply.
+
+        Changes are sent one at a time, so that they do not fill the link. The return value, 0, has no meaning.
+        """
         replica = self._replica
         async with self._send_lock:
             if replica.peer.pair is None or not replica.is_connected:
@@ -95,7 +101,10 @@ class LuSync:
         return 0
 
     async def handle_change(self, frame: Frame) -> Frame:
-        """Apply a UNIT_CHANGE from the peer and return the reply. Raises RemoteProtocolError."""
+        """Apply a mode page change, start, stop or reset from the peer to the local LU, and return the reply frame.
+
+        Raises RemoteProtocolError.
+        """
         change = UnitChange.decode(frame.payload)
         async with self._receive_lock:
             if self._unit is not None and self._replica.role is not PairRole.SMPL:
@@ -109,19 +118,28 @@ class LuSync:
     # Reconnection and epoch changes
 
     def on_connected(self) -> None:
-        """Send the local parameters, and reconcile with the peer's if they have arrived."""
+        """Send the LU's mode pages and started state to the peer after the handshake.
+
+        If the peer's values have already arrived, decide which array's values apply.
+        """
         self._send_state()
         self._reconcile()
 
     def on_epoch_applied(self) -> None:
-        """Exchange the parameters if the pair is new, or discard the replication state if it was deleted."""
+        """After a pair change, exchange the LU's mode pages and started state with the peer if the pair is new.
+
+        If the pair was deleted, discard the values received from the peer.
+        """
         if self._replica.role is PairRole.SMPL:
             self.is_current, self._peer_state = False, None
         elif not self.is_current:
             self.on_connected()
 
     async def handle_state(self, frame: Frame) -> None:
-        """Store the peer's UNIT_STATE, and reconcile if the pair is connected. Raises RemoteProtocolError."""
+        """Store the mode pages and started state from the peer's UNIT_STATE frame. Raises RemoteProtocolError.
+
+        If the pair is connected, also decide which array's values apply.
+        """
         state = UnitState.decode(frame.payload)
         async with self._receive_lock:
             self._peer_state = state
@@ -140,7 +158,10 @@ class LuSync:
             replica.link.send(Frame(FrameType.UNIT_STATE, replica.peer.pair.ldev, payload=payload))
 
     def _reconcile(self) -> None:
-        """Use the parameters of the only array that is current; if both or neither are, use the P-VOL's."""
+        """Decide whether the local or the peer's mode pages and started state apply, and set them on the local LU.
+
+        Values that were set since an array started win over startup defaults. In a tie, the P-VOL's values win.
+        """
         peer_state, replica = self._peer_state, self._replica
         if peer_state is None or self._unit is None or replica.role is PairRole.SMPL:
             return
@@ -151,6 +172,9 @@ class LuSync:
         self._apply(self._unit, peer_state.parameters if peer_wins else UnitParameters())
 
     def _apply(self, unit: SharedUnit, parameters: UnitParameters) -> None:
-        """Apply parameters. A quorum volume raises no unit attention, which could replace GOOD for a RESERVE."""
+        """Set the local LU's mode pages and started state, with a unit attention if a mode page changes.
+
+        A quorum volume gets no unit attention, because that could make a host's RESERVE fail.
+        """
         unit.set_parameters(parameters, tell=not self._replica.identity.is_quorum)
         self.is_current = True

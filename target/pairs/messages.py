@@ -68,13 +68,16 @@ def decode_epoch(text: bytes) -> PairEpoch:
 
 
 def encode_refusal(error: PairRefused, *, vote_is_free: bool = False) -> Frame:
-    """Build the reply that refuses a REQUEST or READY. ``vote_is_free`` means that no epoch is prepared."""
+    """Build the reply that refuses the peer's pair-control request (REQUEST) or pairing check (READY).
+
+    ``vote_is_free`` reports that this array has no pair change prepared, so the request cannot commit later.
+    """
     document = {"refusal": error.refusal.name, "vote_is_free": vote_is_free}
     return Frame(FrameType.ANSWER, flags=Answer.REFUSED, payload=json.dumps(document).encode())
 
 
 def decode_refusal(reply: Frame) -> PairRefused:
-    """Return the error in a reply from :func:`encode_refusal`. An unknown refusal becomes NO_VOTE."""
+    """Return the PairRefused error that the peer's refusal frame describes. An unknown reason becomes NO_VOTE."""
     name = decode_json(reply.payload).get("refusal", "") if reply.payload else ""
     return PairRefused(Refusal.__members__.get(str(name), Refusal.NO_VOTE))
 
@@ -97,7 +100,7 @@ def encode_pr_refusal(**details: Any) -> Frame:
 
 
 def encode_pr_error(error: CheckCondition | PairRefused) -> Frame:
-    """Build the reply from which :func:`decode_pr_outcome` raises the same error at the peer."""
+    """Build the reply for a forwarded PR OUT request that failed, so that the peer raises the same error."""
     if isinstance(error, PairRefused):
         return encode_pr_refusal(refusal=error.refusal.name)
     where = error.field_pointer, error.bit_pointer, error.in_parameter_list
@@ -105,7 +108,10 @@ def encode_pr_error(error: CheckCondition | PairRefused) -> Frame:
 
 
 def decode_pr_outcome(answer: Frame) -> bool:
-    """Return True for GOOD, False for RESERVATION CONFLICT. Raises CheckCondition, PairRefused or MediumFailure."""
+    """Decode the peer's reply to a forwarded PR OUT request: True for GOOD, False for RESERVATION CONFLICT.
+
+    Other results are raised as CheckCondition, PairRefused or MediumFailure.
+    """
     if answer.flags == Answer.DONE:
         return True
     if answer.flags != Answer.REFUSED:

@@ -36,12 +36,16 @@ class Pair:
         )
         self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
         self.release_if_withdrawn: Callable[[], None] = lambda: None
-        """Callback that releases the quorum volume if a withdrawn claim has made its nexus the owner."""
+        """Callback that releases the quorum volume if its owner is a local nexus that has withdrawn its claim."""
         self.on_copy_done: Callable[[PairEpoch], None] = lambda value: None
         """Callback for the transition COPY -> PAIR; receives the epoch that started the copy."""
 
     def on_epoch_applied(self, value: PairEpoch) -> None:
-        """Start the work that follows a committed epoch: its copy, reservation cleanup, LU sync and owner release."""
+        """Start the work that follows the commit of a pair change, whose epoch is ``value``.
+
+        Where applicable, this starts the copy, clears the reservations of a deleted pair, exchanges mode pages with the
+        peer, and releases a quorum volume whose new owner has already withdrawn its claim.
+        """
         self.resync.start(value)
         if self.reservations is not None:
             self.reservations.on_epoch_applied()

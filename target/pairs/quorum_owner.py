@@ -52,7 +52,10 @@ class QuorumOwner:
         return epoch
 
     async def _claim_with_retry(self, request: PairRequest) -> int:
-        """Submit a claim. If it fails because of a partition, retry once after the tiebreak."""
+        """Submit a host's request to own the quorum volume, and return the resulting epoch number.
+
+        If the request fails because the link is lost, wait for the tiebreak and retry once.
+        """
         replica = self._replica
         try:
             return await self._request(request)
@@ -66,7 +69,10 @@ class QuorumOwner:
         return await self._request(request)
 
     async def _check_still_owner(self, nexus: ITNexus) -> None:
-        """Confirm a repeated claim that committed no epoch. Raises PairRefused if the peer may have taken over."""
+        """Check that ``nexus`` still owns the stretched quorum volume, after a repeated RESERVE that needed no commit.
+
+        Raises PairRefused if it no longer does, or if the peer may have taken over.
+        """
         replica = self._replica
         try:
             await check_up_to_date(replica)
@@ -76,16 +82,19 @@ class QuorumOwner:
             raise PairRefused(Refusal.EPOCH_MOVED, "this I_T nexus is no longer the owner")
 
     async def on_released(self, nexus: ITNexus) -> None:
-        """Handle a successful RELEASE: withdraw the claim of ``nexus`` if it is the owner or an epoch is in doubt."""
+        """Handle a successful SCSI RELEASE from ``nexus`` by ending its ownership of the quorum volume.
+
+        If a pair change is in doubt, its claim is withdrawn too, because that change could still make it the owner.
+        """
         name = self._replica.owner.resolve(nexus)
         if name is not None and (self._is_owner(name) or self._replica.is_in_doubt):
             await self._withdraw(name)
 
     async def withdraw(self, nexus: ITNexus) -> None:
-        """Withdraw a claim that lost or timed out at its host, and release the volume if the claim has committed.
+        """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out.
 
-        The withdrawal also applies if an in-doubt claim commits later. It is durable on return, or held in memory if it
-        cannot be saved.
+        If the claim has committed, or commits later, the volume is released. The withdrawal is durable on return, or
+        held in memory if it cannot be saved.
         """
         name = self._replica.owner.resolve(nexus)
         if name is not None:  # None: the nexus belongs to an earlier session of the owner
@@ -131,7 +140,10 @@ class QuorumOwner:
         return self._replica.record.committed.is_owned_by(self._replica.identity.serial, nexus)
 
     def _split_if_armed(self, value: PairEpoch) -> None:
-        """Arm the pair for the next race by splitting it, if its owner released it before the copy had finished."""
+        """After a copy, split the quorum pair if its owner released it before the replicas were in sync.
+
+        The split lets hosts at both sites race for the next RESERVE. ``value`` is the epoch that started the copy.
+        """
         if value.should_arm:
             self._pair.tasks.add(create_task(self._split_armed(value.epoch)))
 

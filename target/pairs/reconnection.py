@@ -27,7 +27,10 @@ class Reconnection:
         self._votes = votes
         self._peer_statuses: dict[str, PeerStatus] = {}
         self.on_connected: Callable[[], None] = lambda: None
-        """Callback for when both arrays have the same committed epochs, after the attempt to resolve in-doubt ones."""
+        """Callback for the end of a handshake in which both arrays have the same committed epoch for every pair.
+
+        It runs after the attempt to resolve in-doubt pair changes.
+        """
 
     def on_link_up(self, advertised: Mapping[str, AdvertisedPair]) -> None:
         """Start the handshakes, given all pairs that the peer advertises.
@@ -79,9 +82,10 @@ class Reconnection:
                 self.on_connected()
 
     async def _reconcile(self, statuses: Mapping[str, PeerStatus]) -> bool:
-        """Adopt the peer's later epochs in one transaction, then merge its faults, rollback flags and reservations.
+        """Bring the local pair records up to date from the peer's ``statuses``, and mark the pairs as connected.
 
-        Returns True if both arrays now have the same committed epochs.
+        Epochs that this array missed are committed in one transaction. The faults, rollbacks and reservations that the
+        peer reports are merged afterwards. Return True if both arrays now have the same committed epochs.
         """
         async with self._replicas.lock_and_quiesce(self._pairs):
             agreed = {name: pair for name, pair in self._pairs.items() if pair.handshake.try_reconcile(statuses[name])}
@@ -116,7 +120,7 @@ class Reconnection:
             return all(each.committed == self._replicas[name].record.committed for name, each in statuses.items())
 
     async def _resolve_in_doubt(self) -> None:
-        """Propose the in-doubt epochs and reservation updates again.
+        """After a reconnection, send the pair changes and reservation updates that are in doubt to the peer again.
 
         To avoid a distributed deadlock, this waits for the peer only while holding locks of pairs that this array
         leads.

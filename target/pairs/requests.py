@@ -42,10 +42,11 @@ log = logging.getLogger("pairvol.pair")
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """A request with its scope: ``replica`` is the addressed replica, ``names`` are all pairs that it may affect.
+    """A pair-control request, together with the pairs that it may affect.
 
-    ``written_s_vols`` are the pairs whose S-VOL was written since the split. ``precondition`` is evaluated just before
-    the prepare.
+    ``replica`` belongs to the pair to which the command was sent, and ``names`` lists all affected pairs.
+    ``written_s_vols`` are the pairs whose S-VOL was written since the split. ``precondition`` must return True just
+    before the change is prepared, or the request is refused.
     """
 
     replica: Replica
@@ -60,7 +61,10 @@ class _Change:
 
 
 class Requests:
-    """The request handler of one group. ``send_status`` sends the group's PAIR_STATUS to the peer."""
+    """Executes the pair-control requests (create, split, resync, swap, delete and others) of one consistency group.
+
+    ``send_status`` sends the status of the group's pairs to the peer.
+    """
 
     def __init__(
         self,
@@ -108,9 +112,9 @@ class Requests:
         return await self._wait(task, COMMIT_TIMEOUT_SECONDS + FORWARD_MARGIN_SECONDS, request)
 
     def _make_change(self, replica: Replica, request: PairRequest, written: Collection[str] = ()) -> _Change:
-        """Determine the pairs that a request affects.
+        """Determine the pairs that ``request`` affects: the pair of ``replica``, or its whole consistency group.
 
-        A swap that claims a group's only quorum volume moves them all.
+        The whole group is affected by a group request, and by a swap that claims the group's only quorum volume.
         """
         quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
         follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
@@ -122,14 +126,20 @@ class Requests:
         return common_leader(self._replicas.records(names), (identity.serial, identity.peer_serial))
 
     def _is_forced(self, change: _Change) -> bool:
-        """Return True for a forced takeover, and for a forced delete while none of the pairs is connected."""
+        """Return True if ``change`` is committed without the peer's vote.
+
+        That applies to a takeover, and to a forced delete while none of the pairs is connected.
+        """
         if change.request.verb is PairVerb.TAKEOVER:
             return True
         ends = change.request.verb is PairVerb.DELETE and change.request.force
         return ends and not any(self._replicas[name].is_connected for name in change.names)
 
     def _effective_records(self, change: _Change) -> dict[str, PairRecord]:
-        """Return the affected records. For a forced change, a pair that awaits its tiebreak counts as suspended."""
+        """Return the pair records against which ``change`` is validated, by pair name.
+
+        For a forced change during a tiebreak, failover-ready pairs are shown in PSUE, although they are still in PAIR.
+        """
         records = self._replicas.records(change.names)
         if self._is_forced(change) and self._replicas.is_partitioned:
             return {
@@ -139,9 +149,10 @@ class Requests:
         return records
 
     async def _wait(self, task: Task[int], seconds: float, request: PairRequest) -> int:
-        """Wait for a request's task and return its epoch.
+        """Wait up to ``seconds`` for the task that executes ``request``, and return the resulting epoch number.
 
-        On timeout, raise PairRefused and cancel the task, unless it is irrevocable or a release.
+        On a timeout, raise PairRefused and cancel the task. The task keeps running if it has begun to prepare or commit
+        the change, or if the request releases a quorum volume.
         """
         self.tasks.add(task)
         try:
@@ -156,7 +167,10 @@ class Requests:
     # Forwarding between the arrays
 
     async def _forward(self, change: _Change, names: Sequence[str]) -> int:
-        """Send a request to the peer, which leads the pairs ``names``, and return the resulting epoch."""
+        """Forward a pair-control request to the peer, and return the resulting epoch number.
+
+        The peer is the leader of the pairs ``names``, and only the leader can commit a change.
+        """
         replica, request, replicas = change.replica, change.request, [self._replicas[name] for name in names]
         self._check_connected(names)
         # Quiesce the S-VOLs first: the resync source must not change while the swap is being committed.
@@ -227,9 +241,10 @@ class Requests:
                 return await self._commit(change, led)
 
     async def _commit(self, change: _Change, led: Collection[str]) -> int:
-        """Commit a change with the pairs ``led`` locked and quiesced, and return the addressed pair's epoch.
+        """Commit a pair change as the leader, and return the resulting epoch number of the addressed pair.
 
-        Without the peer, a standalone array commits alone; any other array can only renew the current owner.
+        The caller has locked and quiesced the pairs ``led``. If the peer is disconnected, a standalone array commits
+        alone. Any other disconnected array accepts only a repeated claim by the quorum volume's current owner.
         """
         await self._resolve_in_doubt(led)
         epochs = self._next_epochs(change)
@@ -269,9 +284,9 @@ class Requests:
         return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)
 
     async def _resolve_in_doubt(self, led: Collection[str]) -> None:
-        """Resolve the in-doubt epochs and reservation updates of ``led``, so that none is pending during the change.
+        """Resolve in-doubt pair changes and reservation updates before a new change of the pairs ``led``.
 
-        An epoch can be in doubt while the link is up, if a disk error kept this array from applying it. Raises
+        A change can be in doubt even while the link is up, if a disk error kept this array from applying it. Raises
         PairRefused if one stays in doubt.
         """
         for proposal in self._in_doubt_proposals(led):
@@ -290,10 +305,10 @@ class Requests:
         return [proposal for proposal in proposals if not proposal.keys().isdisjoint(names)]
 
     async def _keep_ownership(self, change: _Change, epochs: EpochsByPair) -> None:
-        """Renew the current owner's claim while disconnected. Raises PairRefused for any other request.
+        """While the peer is disconnected, accept a repeated claim by the quorum volume's current owner.
 
-        This is safe because no other host can have won without this array's vote, and preparing the next epoch for the
-        owner keeps it so. The epoch commits after the reconnection.
+        Raises PairRefused for any other request. This is safe because no other host can win without this array's vote.
+        The owner's new epoch is saved as prepared, which blocks any other vote, and commits after the reconnection.
         """
         committed, request = change.replica.record.committed, change.request
         if (
@@ -332,7 +347,10 @@ class Requests:
     # Preconditions
 
     def _check_before_vote(self, change: _Change, epochs: EpochsByPair) -> None:
-        """Raise PairRefused if the change has become invalid. This is the last check: a prepare cannot be undone."""
+        """Check one last time, just before a pair change is prepared, that it is still wanted and possible.
+
+        Raises PairRefused otherwise. Once the change is prepared, it can no longer be withdrawn.
+        """
         _check_not_superseded(change.replica, change.request)
         if change.precondition is not None and not change.precondition():
             raise PairRefused(Refusal.BUSY, "the precondition of the request no longer holds")
@@ -349,7 +367,7 @@ class Requests:
             self._pairs[name].handshake.check_connected()
 
     def _check_not_reserved(self, change: _Change, names: Iterable[str]) -> None:
-        """Raise PairRefused for a claim or an unforced delete while hosts have registrations or a reservation.
+        """Raise PairRefused if registrations or reservations forbid a quorum ownership claim or an unforced delete.
 
         Ownership amounts to a SCSI-2 RESERVE, which excludes persistent reservations (SPC-2 5.5.1), and a delete would
         drop the reservations. A claim checks only the addressed pair; the pairs that move with it keep their
@@ -395,7 +413,10 @@ def _is_owner_renewal(replica: Replica, request: PairRequest) -> bool:
 
 
 def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
-    """Raise PairRefused for a local claim that was withdrawn since, or a release that a later claim has overtaken."""
+    """Raise PairRefused if a local host's claim or release of a quorum volume has been overtaken while it waited.
+
+    A claim is overtaken by its withdrawal, and a release by a new claim from the same nexus.
+    """
     if request.claim is None or request.serial != replica.identity.serial:
         return
     if (request.claim in replica.saving.withdrawn_claims) is not (request.verb is PairVerb.RELEASE):
@@ -403,7 +424,10 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
 
 
 def _with_forced_flag(replica: Replica, value: PairEpoch) -> PairEpoch:
-    """Carry the forced flag over to the next epoch until the forced takeover has been recorded at the witness."""
+    """Return the next epoch ``value``, with ``is_forced`` set if a forced takeover is not yet recorded at the witness.
+
+    The takeover is written to the witness only while the committed epoch has ``is_forced``, so it must not be lost.
+    """
     committed = replica.record.committed
     is_unpublished = committed.is_forced and value.superseded and replica.peer.published_epoch != committed.epoch
     return replace(value, is_forced=True) if is_unpublished else value
@@ -434,9 +458,10 @@ def _check_transition(name: str, record: PairRecord, request: PairRequest) -> Pa
 async def _send_request(
     frame: Frame, replicas: Sequence[Replica], clear_swap_doubt: Callable[[], Awaitable[None]]
 ) -> Frame:
-    """Send a REQUEST and return the reply. Raises PairRefused if the link goes down first.
+    """Send a pair-control request to the peer and return the reply. Raises PairRefused if the link goes down first.
 
-    Runs as its own task, so that a final refusal clears the swap-in-doubt flag even after the requester has timed out.
+    If the peer refuses the request for good, ``clear_swap_doubt`` is called to unblock writes to the S-VOLs. Run this
+    as its own task, so that the writes are unblocked even after the requester has timed out.
     """
     for replica in replicas:
         replica.peer.on_request_sent()

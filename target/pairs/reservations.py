@@ -79,7 +79,10 @@ class ReservationUnit(Protocol):
         ...
 
     def set_state(self, state: PersistentReservation, in_doubt: PersistentReservation | None) -> None:
-        """Set the committed reservation state to enforce, and the in-doubt state, if any, to enforce with it."""
+        """Set the reservation state against which the LU checks commands.
+
+        ``in_doubt`` is the state of an update whose outcome is unknown, if any. A command must then pass both states.
+        """
         ...
 
     def establish_attentions(self, attentions: Iterable[tuple[ITNexus, AscAscq]]) -> None:
@@ -129,7 +132,10 @@ class PairReservations:
         self._forward_slots = Semaphore(MAX_FORWARDED_REQUESTS)
         self._pending_aborts: list[Event] = []
         self.startup_version = record.updates[0].version
-        """The version of the latest update, committed or prepared, when the array started."""
+        """The version of the latest reservation update, committed or prepared, when the array started.
+
+        A local SCSI-2 reservation of this or an earlier version is void, because its session ended with the restart.
+        """
 
     def attach(self, unit: ReservationUnit) -> None:
         """Enforce the persisted reservations on ``unit``. In SMPL they are discarded."""
@@ -144,10 +150,11 @@ class PairReservations:
         return self.record.is_in_use
 
     def is_holder_gone(self, update: ReservationUpdate) -> bool:
-        """Return True if the update has a SCSI-2 reservation whose session has ended, which ends it too (SPC-2 5.5.1).
+        """Return True if ``update`` contains a SCSI-2 reservation whose holder's session has ended.
 
-        A local session has ended if it is inactive or predates the array's start. A session at the peer counts as ended
-        while this array can commit alone.
+        Such a reservation must be released (SPC-2 5.5.1). A local session has ended if it is inactive or predates the
+        array's start. A session at the peer counts as ended while this array is a disconnected P-VOL that accepts
+        writes.
         """
         if update.state.scsi2_holder is None:
             return False
@@ -186,9 +193,10 @@ class PairReservations:
         raise PairRefused(Refusal.BUSY)
 
     def _try_without_vote(self, request: PrOutRequest) -> bool | None:
-        """Decide a request locally if it conflicts (False) or changes nothing (True); else return None.
+        """Answer a PR OUT request without contacting the peer, if it would not change the reservation state.
 
-        This is safe because the state cannot change without this array's vote, unless the array has been superseded.
+        Return False for RESERVATION CONFLICT, True for GOOD, and None if the request needs a commit. This is safe
+        because the peer cannot change the state without this array's vote, unless the peer has taken over.
         """
         replica = self._replica
         if self.unit.is_reserved:
@@ -202,7 +210,10 @@ class PairReservations:
         return True if change.state is self.record.committed.state else None
 
     def _evaluate(self, request: PrOutRequest) -> ReservationChange | None:
-        """Compute a request's effect on the committed state. Return None for RESERVATION CONFLICT."""
+        """Return the change that a PR OUT request would make to the committed reservation state, without applying it.
+
+        Return None for RESERVATION CONFLICT.
+        """
         committed, action = self.record.committed, request.service_action
         if committed.state.scsi2_holder is not None and not isinstance(action, Scsi2Action):
             return None  # PR OUT conflicts with a SCSI-2 reservation even for its holder (SPC-2 5.5.1)
@@ -211,7 +222,10 @@ class PairReservations:
         return request.parse_action(self._registered_isids)[0](committed.state)
 
     async def wait_until_current(self) -> None:
-        """Wait until no update is in progress. Raises PairRefused if one stays in doubt or the state may be stale."""
+        """Wait until the local reservation state is current and no change of it is in doubt.
+
+        Raises PairRefused if a change stays in doubt, or if the peer may have a newer state.
+        """
         await check_up_to_date(self._replica)
         if self.record.prepared is None:
             return
@@ -229,7 +243,7 @@ class PairReservations:
     # The leader's side
 
     async def _lead(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
-        """Serialize and commit a PR OUT request. Return True for GOOD, False for RESERVATION CONFLICT."""
+        """Commit a PR OUT request as the pair's leader, one at a time. Return True for GOOD, False for a conflict."""
         replica, unit = self._replica, self.unit
         async with replica.change_lock:
             if not replica.is_leader or replica.role is PairRole.SMPL:
@@ -259,7 +273,10 @@ class PairReservations:
         return True
 
     def _make_proposal(self, request: PrOutRequest) -> ReservationProposal | None:
-        """Build the proposal for a request, or return None for a conflict. A no-op proposes the committed update."""
+        """Build the reservation update that a PR OUT request leads to. Return None for RESERVATION CONFLICT.
+
+        If the request changes nothing, the returned proposal contains the update that is already committed.
+        """
         committed, change = self.record.committed, self._evaluate(request)
         if change is None:
             return None
@@ -280,9 +297,10 @@ class PairReservations:
         return not self._replica.is_connected and self._replica.accepts_unmirrored_writes
 
     async def _commit(self, proposal: ReservationProposal) -> Event:
-        """Commit a proposal, and return an event that is set when the local commands that it aborts have ended.
+        """Commit a reservation update at both arrays, or only locally if this P-VOL is running without the peer.
 
-        The caller holds ``change_lock`` and the unit's lock. Raises PairRefused, VolumeError or _ReservationConflict.
+        Return an event that is set when the local commands that the update aborts have ended. The caller holds
+        ``change_lock`` and the LU's reservation lock. Raises PairRefused, VolumeError or _ReservationConflict.
         """
         replica = self._replica
         if self._can_commit_alone:
@@ -293,7 +311,7 @@ class PairReservations:
         return await self._propose(proposal)
 
     async def resolve_in_doubt(self) -> None:
-        """Commit or abort the in-doubt update, if any.
+        """Commit or abort the reservation update that was prepared but whose outcome is unknown, if there is one.
 
         The caller holds ``change_lock``. Raises PairRefused if the update stays in doubt.
         """
@@ -311,7 +329,7 @@ class PairReservations:
                 raise PairRefused(Refusal.IN_DOUBT) from None
 
     async def _propose(self, proposal: ReservationProposal) -> Event:
-        """Send a durably prepared update to the peer, and apply it if the peer commits it.
+        """Send a durably prepared reservation update to the peer, and apply it locally if the peer commits it.
 
         Only an explicit refusal aborts the update; after a link loss or a failed save it stays in doubt.
         """
@@ -347,7 +365,10 @@ class PairReservations:
     # Frames from the peer, and forwarding
 
     async def receive(self, frame: Frame) -> Frame:
-        """Handle one of the ``RESERVATION_FRAMES`` and return the reply. Raises RemoteProtocolError."""
+        """Handle a reservation frame from the peer, and return the reply. Raises RemoteProtocolError.
+
+        The frame is a forwarded PR OUT request, a proposed update, or a request to wait for aborted commands.
+        """
         if frame.type is FrameType.RESERVE_OUT:
             return await self._handle_request(frame)
         return await (
@@ -372,9 +393,9 @@ class PairReservations:
             self._peer_requests = [each for each in self._peer_requests if each is not waiting]
 
     async def _handle_proposal(self, frame: Frame) -> Frame:
-        """Vote on the leader's update and return the reply.
+        """Commit or refuse a reservation update that the peer proposes, and return the reply frame.
 
-        A DONE reply means that it is durable and enforced. Raises RemoteProtocolError.
+        A DONE reply means that the update is durable and enforced at this array. Raises RemoteProtocolError.
         """
         replica = self._replica
         proposal = _decode_payload(ReservationProposal.decode, frame)
@@ -403,9 +424,10 @@ class PairReservations:
         return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
 
     async def _handle_abort_wait(self) -> Frame:
-        """Reply once the aborted commands have ended and the peer's writes have drained.
+        """For a PREEMPT AND ABORT that the peer commits, reply once the preempted commands have ended at this array.
 
-        That includes writes from an earlier connection that the disk has not completed yet.
+        The reply also waits for the replicated writes that the local disk has not completed yet, even those from an
+        earlier connection.
         """
         for aborts_done in self._pending_aborts:
             await aborts_done.wait()
@@ -425,14 +447,15 @@ class PairReservations:
     # Reconnection and epoch changes
 
     def encode_state(self) -> bytes:
-        """Encode the committed update for PAIR_STATUS."""
+        """Encode the committed reservation state, for the pair status that is sent to the peer."""
         return self.record.committed.encode().encode()
 
     async def adopt(self, encoded: bytes, epoch: int) -> None:
-        """Merge the reservation state from the peer's PAIR_STATUS, if its ``epoch`` is the committed one.
+        """Merge the reservation state that the peer has reported in its pair status (``encoded``).
 
-        The later version wins, except that a superseded array's state always loses. If this array is no longer the
-        leader, its prepared update is aborted. The caller holds ``change_lock``. Raises VolumeError.
+        It is ignored unless ``epoch``, the peer's epoch number, equals the local one. The later version wins, except
+        after a takeover, when the state of the array that took over always wins. If this array is no longer the leader,
+        its prepared update is aborted. The caller holds ``change_lock``. Raises VolumeError.
         """
         replica, committed = self._replica, self._replica.record.committed
         peer_update = _decode_update(encoded.decode(errors="replace"))
@@ -451,10 +474,10 @@ class PairReservations:
                 )
 
     async def _adopt(self, update: ReservationUpdate) -> None:
-        """Make an update the committed one and clear any prepared update.
+        """Save ``update`` as the committed reservation state, and drop any prepared update.
 
-        Unless it is the prepared update, its side effects are inferred: nexuses that have lost their registration get a
-        unit attention, and their commands are aborted.
+        If this array had prepared ``update``, its recorded side effects are applied. Otherwise they are inferred:
+        nexuses that have lost their registration get a unit attention, and their commands are aborted.
         """
         old, prepared = self.record.committed.state, self.record.prepared
         if self.record.committed == update and prepared is None:
@@ -480,9 +503,9 @@ class PairReservations:
     # Applying updates
 
     async def _apply(self, proposal: ReservationProposal) -> Event:
-        """Save a committed update, enforce it, then establish its unit attentions and abort the preempted commands.
+        """Save a committed reservation update, enforce it, raise its unit attentions and abort the preempted commands.
 
-        Returns an event that is set when those commands have ended.
+        Return an event that is set when those commands have ended.
         """
         effects = proposal.effects
         await self._save(ReservationRecord(proposal.update))

@@ -46,12 +46,15 @@ class ReserveHolder:
         return True
 
     async def wait_for_release(self) -> None:
-        """Wait up to the commit timeout for the release that :meth:`release_if_orphaned` started."""
+        """Wait for the background release of a reservation whose holder is gone, if any, up to the commit timeout."""
         if self._release_task is not None:
             await self._wait(self._release_task)
 
     async def release(self, update: ReservationUpdate) -> None:
-        """Release the reservation made by the given update, waiting up to the commit timeout. A later one is kept."""
+        """Release the SCSI-2 reservation that ``update`` created, and wait for that up to the commit timeout.
+
+        If the reservation state has changed since ``update``, it is left alone, so a newer reservation survives.
+        """
         await self._wait(self._start_release(update))
 
     def _start_release(self, update: ReservationUpdate) -> Task[None]:

@@ -31,7 +31,10 @@ log = logging.getLogger("pairvol.pair")
 
 
 class Votes:
-    """Both roles of the two-phase commit for one group. ``pairs`` is the live mapping of its pairs, by name."""
+    """The two-phase commit of pair changes for one consistency group, as the leader and as the follower.
+
+    ``pairs`` is the live mapping of the group's pairs, by name.
+    """
 
     def __init__(self, pairs: Mapping[str, Pair], replicas: ReplicaGroup) -> None:
         self._pairs = pairs
@@ -49,14 +52,15 @@ class Votes:
             del self._irrevocable_tasks[task]
 
     def is_irrevocable(self, task: Task[Any]) -> bool:
-        """Return True if ``task`` is inside :meth:`make_irrevocable`, and so must not be cancelled."""
+        """Return True if ``task`` has begun to prepare or commit a pair change, and so must not be cancelled."""
         return task in self._irrevocable_tasks
 
     async def commit(self, epochs: EpochsByPair, check_wanted: Callable[[], None]) -> None:
-        """Commit all the epochs at both arrays, or none. Raises PairRefused; the epochs may then be in doubt.
+        """Commit a pair change at both arrays, for all pairs in ``epochs`` or for none.
 
-        P-VOLs in PAIR are checkpointed first. ``check_wanted`` runs just before the prepare, and raises PairRefused to
-        abort.
+        Pairs in PAIR are first flushed at both arrays, which clears their dirty bits. ``check_wanted`` runs just before
+        the change is prepared, and can raise PairRefused to abort it. If PairRefused is raised after that point, the
+        change may be in doubt.
         """
         pairs = [self._pairs[name] for name in epochs]
         states = [pair.replica.state for pair in pairs]
@@ -103,7 +107,10 @@ class Votes:
         await self.apply(epochs, decode_dirty_bitmaps(reply.payload, epochs))
 
     async def retry_proposal(self, epochs: EpochsByPair) -> None:
-        """Propose in-doubt epochs again. Raises PairRefused if they stay in doubt."""
+        """Send a prepared pair change whose outcome is unknown to the peer again, and apply it if the peer commits it.
+
+        Raises PairRefused if it stays in doubt.
+        """
         with self.make_irrevocable():
             try:
                 await self.propose(epochs)
@@ -174,16 +181,19 @@ class Votes:
         )
 
     def _is_obsolete(self, epochs: EpochsByPair) -> bool:
-        """Return True if the proposal is for a past epoch and this array has since become the leader.
+        """Return True if the peer proposes an already committed epoch number for a pair that this array now leads.
 
-        Such a proposal must be answered without the locks: their holder may be waiting for the peer, which holds its
-        own.
+        Such a proposal must be answered without taking the pairs' change locks. A local request may hold them while it
+        waits for the peer, which holds its own locks while it waits for this answer.
         """
         replicas = [(self._replicas[name], value) for name, value in epochs.items()]
         return any(replica.is_leader and value.epoch <= replica.record.committed.epoch for replica, value in replicas)
 
     async def _vote_for(self, proposal: Proposal) -> bool:
-        """Commit a valid proposal. Return True if it is committed, now or earlier."""
+        """Validate the pair change that the peer proposes, and commit it if it is valid.
+
+        Return True if it is committed, now or earlier.
+        """
         epochs, replicas = proposal.epochs, [self._replicas[name] for name in proposal.epochs]
         if any(replica.peer.pair is None for replica in replicas):
             return False  # without a handshake, the proposal may build on an epoch that this replica lacks
@@ -209,7 +219,10 @@ class Votes:
 
     @contextmanager
     def _track_pending(self, epochs: Mapping[str, PairEpoch]) -> Iterator[None]:
-        """Expose the epochs as ``pending_epoch`` while they are being saved."""
+        """Set each replica's ``saving.pending_epoch`` while its new epoch is being saved.
+
+        Other tasks can then see that a pair change is in progress before it appears in the pair record.
+        """
         for name, value in epochs.items():
             self._replicas[name].saving.begin_epoch(value)
         try:

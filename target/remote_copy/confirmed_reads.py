@@ -26,7 +26,7 @@ from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.completion import Completion
 
 _MAX_CONFIRM_ATTEMPTS = 4
-"""The number of attempts of :func:`check_up_to_date`, which retries if the pair changes during the check."""
+"""How often :func:`check_up_to_date` queries the peer before it fails. It retries if the pair changes meanwhile."""
 _MAX_CONFIRMS_IN_FLIGHT = 32
 """The maximum number of CONFIRM frames in flight. Further reads wait and are batched, to limit the peer's load."""
 
@@ -42,7 +42,11 @@ class _Batch:
 
 
 class ConfirmedReads:
-    """The reads of an active/active replica. The ``read`` argument retries a fast-path read that was not confirmed."""
+    """Host reads of an active/active replica, which return data only once it is known not to be stale.
+
+    Normally the peer must confirm, after the local read, that it has not taken over. If a fast-path read gets no such
+    confirmation, it is repeated with the ``read`` callback, which is the general read path.
+    """
 
     def __init__(self, replica: Replica, read: Callable[[int, int], Awaitable[Buffer]]) -> None:
         self._replica = replica
@@ -52,9 +56,10 @@ class ConfirmedReads:
         self._in_flight = 0
 
     async def read(self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int) -> T | None:
-        """Read the local replica with ``source``, and return the result once it is known to be current.
+        """Read a byte range of the local replica by calling ``source``, and check that the result is not stale.
 
-        Return None if it cannot be confirmed, because the pair has changed, is changing or is partitioned.
+        The check normally asks the peer whether the pair is still in PAIR in the same epoch. Return None if the check
+        fails, because the pair has changed or is changing, the link is lost, or the local disk has lost writes.
         """
         replica = self._replica
         epoch = replica.record.committed.epoch
@@ -89,9 +94,11 @@ class ConfirmedReads:
     def submit_read(
         self, direct: DirectVolume, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]
     ) -> Completion[T] | None:
-        """Start a read on the fast path. Return None if it needs :meth:`read`, for example because it would block.
+        """Read the local replica without blocking, and ask the peer to confirm that it has not taken over.
 
-        The completion yields ``result(data)`` when the peer confirms the read. Otherwise the read is retried.
+        Return a completion that yields ``result(data)`` after the peer's reply. If the peer does not confirm, the read
+        is repeated on the general path. Return None if the read cannot start now, for example because it would block;
+        the caller then uses the general path.
         """
         replica = self._replica
         p_vol, epoch = replica.role is PairRole.P_VOL, replica.record.committed.epoch
@@ -122,17 +129,18 @@ class ConfirmedReads:
             completion.complete(error)
 
     def _is_confirmed(self, reply: Frame, epoch: int) -> bool:
-        """Return True if ``reply`` confirms data that was read in ``epoch``."""
+        """Return True if data that was read in ``epoch`` is still current, given the peer's ``reply`` to CONFIRM."""
         replica = self._replica
         return (
             reply.flags == Answer.DONE and replica.record.committed.epoch == epoch and not replica.group.is_partitioned
         )
 
     def is_covered_by_lease(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Return True if data that was just read from this range may be returned without the peer's confirmation.
+        """Return True if data that was just read from this range can go to the host without a round trip to the peer.
 
-        With leases, the P-VOL is written first. The S-VOL therefore never has data that the P-VOL lacks, but the P-VOL
-        must not expose a range with a write in flight.
+        The pair must use read leases, and this array must hold the lease or be one that the peer cannot replace
+        automatically. The range must also have no write in flight. With leases the P-VOL is written first, so it could
+        otherwise return data that the S-VOL does not have yet.
         """
         replica, heartbeat = self._replica, self._replica.peer.heartbeat
         if (
@@ -183,10 +191,10 @@ def _resolve_future(future: "Future[Frame | LinkDown]", reply: Frame | LinkDown)
 
 
 async def check_up_to_date(replica: Replica) -> None:
-    """Wait until this array knows every ownership or reservation change acknowledged before the call.
+    """Wait until this array knows every ownership or reservation change that either array has acknowledged.
 
-    Reporting that state is also a read, because the peer may have taken over. The function returns at once unless the
-    pair is stretched. Raises PairRefused or InTransition.
+    Call this before reporting the owner or the reservations to a host: the local copy is stale if the peer has taken
+    over. Returns at once unless the pair is stretched. Raises PairRefused or InTransition.
     """
     if not replica.identity.is_stretched:
         return
@@ -216,7 +224,11 @@ def _is_authoritative(replica: Replica) -> bool:
 
 
 async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
-    """Return the reply to a CONFIRM frame, after overlapping writes have completed. Raises RemoteProtocolError."""
+    """Answer the peer's CONFIRM frame, which asks whether the data that the peer has just read is still current.
+
+    The reply is positive if the pair is in PAIR in the frame's epoch and no tiebreak is running. It is built after the
+    writes that overlap the frame's byte ranges have completed. Raises RemoteProtocolError.
+    """
     if frame.epoch > replica.record.committed.epoch:
         async with (
             replica.change_lock

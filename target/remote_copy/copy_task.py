@@ -29,7 +29,10 @@ MAX_SCAN_REGIONS = 256
 FLUSH_REGIONS = 1024
 """The number of copied regions (64 MiB) that triggers a flush of the target, once the previous flush has ended."""
 MAX_UNFLUSHED_REGIONS = 4096
-"""The most that is copied during a flush (256 MiB), so that the next flush ends well within the link's timeout."""
+"""The maximum number of regions (256 MiB) that are copied while a flush of the target disk is running.
+
+The copy then pauses, so that the next flush is short enough not to exceed the link's request timeout.
+"""
 CHECKPOINT_SECONDS = 1.0
 """The minimum interval between checkpoints, and so roughly the amount of copying that is repeated after a crash.
 
@@ -38,11 +41,14 @@ A shorter copy has only its final checkpoint.
 MAX_CHUNKS_IN_FLIGHT = 4
 """The maximum number of concurrent chunks. With their copies in the link's buffers, they take about 8 MiB."""
 CHUNK_SECONDS = 0.1
-"""With a rate limit, a chunk is sized to take this long, which bounds the delay of host writes on a slow link."""
+"""The time that one chunk may take at the rate limit.
+
+Chunks are kept this small so that host writes do not queue for long behind them on a slow link.
+"""
 
 
 class CopyTask:
-    """One pass over the out-of-sync regions."""
+    """An initial copy or resync: one pass that copies every out-of-sync region from one replica to the other."""
 
     def __init__(self, replica: Replica, primary: PrimaryVolume) -> None:
         self._replica = replica
@@ -80,7 +86,7 @@ class CopyTask:
                 await self._copy_range(piece, hole=hole)
 
     async def _flush_loop(self) -> None:
-        """Run the flushes that become due, one at a time, in parallel with the copy."""
+        """Flush the copy's target disk whenever enough data or time has accumulated, in parallel with the copy."""
         replica = self._replica
         while True:
             await self._flush_due.wait()
@@ -139,7 +145,10 @@ class CopyTask:
         return range(first, end)
 
     def _next_chunk(self, run: range) -> range:
-        """Return the leading part of ``run`` to copy next, sized by host load, the copy window and the rate limit."""
+        """Return the first regions of the range ``run``, as many as should be copied in one chunk.
+
+        The chunk is smaller while hosts are writing, while the peer acknowledges slowly, or under a low rate limit.
+        """
         replica = self._replica
         step = min(
             BUSY_CHUNK_REGIONS if replica.host_gate.in_flight > self._in_flight else CHUNK_REGIONS,
@@ -149,9 +158,9 @@ class CopyTask:
         return run[: max(1, min(step, int(rate * CHUNK_SECONDS) // REGION_BYTES)) if rate else step]
 
     async def _split_at_holes(self, run: range) -> list[tuple[range, bool]]:
-        """Split ``run`` into pieces, each with a flag that is True for a hole.
+        """Split the region range ``run`` into allocated and unallocated pieces, so that holes are sent without data.
 
-        A host may fill a hole before it is sent.
+        Return (regions, is_hole) for each piece. A host may write to a hole before it is sent, so check it again then.
         """
         replica = self._replica
         try:

@@ -18,18 +18,19 @@ from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.volume import VolumeError
 
 MAX_INTENT_REGIONS = 4096
-"""The number of write intents above which a checkpoint flushes both disks and clears the idle ones.
+"""The number of regions with a write intent above which both disks are flushed, so that their bits can be cleared.
 
-It limits the needless resync after a crash to 256 MiB, plus the regions with writes in flight.
+After a crash, every dirty region is copied, even if it is equal on both replicas. This limit keeps that needless
+copying to 256 MiB, plus the regions with writes in flight.
 """
 
 FIRST_PREMARK_REGIONS = 16
 """The number of regions that are set dirty together when a sequential write pattern is first detected."""
 
 NEXT_PREMARK_REGIONS = 64
-"""The number of regions that are set dirty ahead of a continuing sequential writer: one bitmap save per 4 MiB.
+"""The number of regions (4 MiB) that are set dirty in advance while a host keeps writing sequentially.
 
-At most one write, which has already been applied, waits for that save, instead of all writes in flight.
+The host's next writes then find their bits already saved, and do not each wait for a bitmap save.
 """
 
 
@@ -59,7 +60,10 @@ class DirtyRegions:
             self._premark_trigger
         ) = -1  # the end of the premarked regions, and the region whose write triggers the next premark
         self.needs_premark = False
-        """True if :meth:`premark` should be called."""
+        """True if a sequential writer is nearing the end of the regions that were set dirty in advance for it.
+
+        :meth:`premark` should then be called.
+        """
 
     def __len__(self) -> int:
         """Return the number of regions that are out of sync. Write intents are not counted."""
@@ -97,9 +101,9 @@ class DirtyRegions:
             raise
 
     def try_begin_write(self, regions: range) -> bool:
-        """Do :meth:`begin_write` if the regions are already durably dirty.
+        """Record the intent of a mirrored write to ``regions`` and return True, if no bitmap save is needed for it.
 
-        Otherwise change nothing and return False.
+        That requires their dirty bits to be set and durable already. Otherwise change nothing and return False.
         """
         intents = self._intents
         for region in regions:
@@ -129,7 +133,10 @@ class DirtyRegions:
         return was_clean
 
     def _premark_from(self, start: int, count: int) -> None:
-        """Set idle write intents on ``count`` regions from ``start``. They become durable with the next save."""
+        """Set ``count`` regions from ``start`` dirty in advance, because a sequential writer is expected to reach them.
+
+        Clean regions become write intents, not out of sync. The bits become durable with the next bitmap save.
+        """
         end = min(start + count, self.bitmap.region_count)
         for region in range(start, end):
             if self._mark_dirty(region):
@@ -137,14 +144,20 @@ class DirtyRegions:
         self._premark_end, self._premark_trigger = end, end - count // 2 if end < self.bitmap.region_count else -1
 
     async def premark(self) -> None:
-        """Extend and save the dirty regions ahead of a sequential writer. A failed save is ignored."""
+        """Set and save the dirty bits of the regions that a sequential writer will reach next.
+
+        A failed save is ignored.
+        """
         self.needs_premark = False
         self._premark_from(self._premark_end, NEXT_PREMARK_REGIONS)
         with suppress(VolumeError):  # a write that needs these bits retries the save
             await self.save()
 
     def end_write(self, regions: Iterable[int], *, equal: bool) -> None:
-        """Record the end of a mirrored write. Unless both replicas have it (``equal``), the regions go out of sync."""
+        """Record that a mirrored write to ``regions`` has ended.
+
+        ``equal`` is False if the replicas may now differ; the regions are then marked out of sync.
+        """
         intents = self._intents
         for region in regions:
             count = intents.get(region)
@@ -161,13 +174,16 @@ class DirtyRegions:
         return len(self._intents) > MAX_INTENT_REGIONS
 
     def begin_checkpoint(self) -> None:
-        """Note the idle write intents, before both disks are flushed."""
+        """Remember the dirty regions that are in sync and have no write in flight. Call before flushing both disks.
+
+        After the flush, :meth:`end_checkpoint` clears their dirty bits.
+        """
         self._clearable = {region for region, count in self._intents.items() if not count}
 
     def end_checkpoint(self) -> None:
-        """Clear the intents noted by :meth:`begin_checkpoint` that were not written again.
+        """Clear the dirty bits of regions that have stayed in sync and unwritten since :meth:`begin_checkpoint`.
 
-        Both disks are now flushed.
+        Call this after both disks have been flushed.
         """
         for region in self._clearable:
             del self._intents[region]
@@ -188,15 +204,15 @@ class DirtyRegions:
             await self.save()
 
     def on_copied(self, region: int) -> None:
-        """Turn a copied region into an idle write intent, because it is not flushed yet.
+        """Record that ``region`` has been copied, and so is no longer out of sync. The caller holds the range lock.
 
-        The caller holds the range lock.
+        Its dirty bit stays set, as a write intent, until both disks have been flushed.
         """
         if region in self.bitmap:
             self._intents.setdefault(region, 0)
 
     def invalidate_unflushed(self) -> None:
-        """Mark all write intents out of sync, because the local disk has lost unflushed data."""
+        """Mark all dirty regions out of sync, even mirrored ones, because the local disk lost unflushed data."""
         self._intents.clear()
         self._clearable = set()
 

@@ -9,7 +9,10 @@ class DiskHealth:
     def __init__(self, volume: Volume) -> None:
         self._cached_volume = volume if isinstance(volume, CachedVolume) else None
         self.has_fault = False
-        """True for a P-VOL whose disk failed while the pair was active/active, until the disk or the pair recovers."""
+        """True for a P-VOL whose disk failed while the pair was active/active, so that the peer should take over.
+
+        It is reset when the disk or the pair recovers.
+        """
         self.is_repaired = False
         """True if hosts have rewritten and flushed all blocks that the disk lost since this process started."""
         self._knows_all_losses = False
@@ -28,15 +31,20 @@ class DiskHealth:
         self.has_fault = False
 
     def on_writes_lost(self, *, is_first_loss: bool) -> None:
-        """Record a loss of writes. ``is_first_loss`` means that the pair record lists no earlier loss of this disk.
+        """Record that the local disk has lost acknowledged writes.
 
-        The volume does not know which blocks an earlier process lost, so only a first loss can be repaired by hosts.
+        ``is_first_loss`` is True if the pair record lists no earlier loss of this disk. Only then are all lost blocks
+        known, so that hosts can repair the replica by rewriting them. The list of lost blocks does not survive a
+        restart.
         """
         self._knows_all_losses = self._knows_all_losses or is_first_loss
         self.is_repaired = False
 
     def detect_repair(self) -> bool:
-        """Return True, once, if all lost blocks have been rewritten. Call this after a successful flush."""
+        """Return True if hosts have now rewritten all blocks that the disk lost. Each repair is reported only once.
+
+        Call this after a successful flush.
+        """
         if not self._knows_all_losses or self.has_lost_writes:
             return False
         self._knows_all_losses, self.is_repaired = False, True

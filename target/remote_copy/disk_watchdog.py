@@ -37,10 +37,11 @@ class WatchedIo:
 
 
 class DiskWatchdog:
-    """A wrapper that times out the I/O of ``volume``. Unless ``watched`` is set, it only passes I/O through.
+    """A wrapper around ``volume`` that fails disk I/O with DiskStalled if it takes too long.
 
-    ``may_fail`` returns whether the pair can currently continue without this disk; if not, I/O keeps waiting.
-    ``failed`` is run after a timeout. The I/O methods raise DiskStalled in addition to the errors of ``Volume``.
+    If ``watched`` is False, I/O is passed through without a timeout. ``may_fail`` returns whether the pair can
+    currently continue without this disk; if it cannot, overdue I/O keeps waiting. The ``failed`` callback is run after
+    a timeout. The I/O methods also raise the errors of ``Volume``.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class DiskWatchdog:
         watched: bool,
     ) -> None:
         self.on_recovered = on_recovered
-        """Called when all abandoned operations have completed."""
+        """Called when the disk has at last completed all operations that had timed out."""
         self._name = name
         self._volume = volume
         self._can_fail_over = may_fail
@@ -68,18 +69,21 @@ class DiskWatchdog:
 
     @property
     def is_stalled(self) -> bool:
-        """True while an abandoned operation can still reach the disk."""
+        """True while an operation that has timed out is still pending at the disk, and so may yet change its data."""
         return self._timed_out_count > 0
 
     def check_not_stalled(self) -> None:
-        """Raise DiskStalled if :attr:`is_stalled` is true."""
+        """Raise DiskStalled if an operation that has timed out is still pending at the disk."""
         if self._timed_out_count:
             raise DiskStalled("disk I/O is stalled")
 
     def begin_io(
         self, on_timeout: Callable[[DiskStalled], None], timeout_ticks: int = DISK_IO_TIMEOUT_TICKS
     ) -> WatchedIo:
-        """Start watching an operation on a disk that is not stalled. Call :meth:`end_io` when it completes."""
+        """Start the timeout of one disk operation, and return a handle to pass to :meth:`end_io` when it completes.
+
+        ``on_timeout`` is called if the watchdog abandons the operation. The disk must not be stalled already.
+        """
         io = WatchedIo(self._ticks + timeout_ticks, on_timeout)
         self._in_flight.add(io)
         return io

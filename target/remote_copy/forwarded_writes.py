@@ -21,9 +21,15 @@ T = TypeVar("T")
 
 _MAX_WRITES_IN_FLIGHT: Final = 512
 _MAX_BYTES_IN_FLIGHT: Final = 8 << 20
-"""Writes beyond these two limits take the general path, so that one pair's slow disk does not delay other pairs."""
+"""The limits on forwarded writes in flight for one pair, by count and by bytes.
+
+Further writes take the general path, so that one pair's slow disk does not delay other pairs.
+"""
 _MAX_FRAMES_IN_FLIGHT: Final = 64
-"""The most frames in flight for one pair, which must not exhaust the link's limit. Later writes share a frame."""
+"""The maximum number of FORWARD_WRITES frames in flight for one pair, to stay below the link's own limit.
+
+Further writes wait, and are then sent together in one frame.
+"""
 _BACKOFF_WRITES: Final = 64
 """The number of writes that take the general path after the peer has refused a batch.
 
@@ -48,7 +54,7 @@ class _PendingWrite(Generic[T]):
 
 
 class ForwardedWrites:
-    """The forwarded writes of one S-VOL."""
+    """The host writes that the S-VOL of a stretched pair sends in batches to the P-VOL's array for execution."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -72,10 +78,11 @@ class ForwardedWrites:
         )
 
     def submit_write(self, offset_bytes: int, data: Buffer, result: T, *, more: bool) -> Completion[T] | None:
-        """Queue a write for forwarding and return its completion, or return None if it must take the general path.
+        """Queue a host write to be sent to the P-VOL's array, and return a completion that yields ``result``.
 
-        ``more`` means that further writes follow at once. No local lock or gate is held while the write is in flight,
-        because the peer's mirrored writes could deadlock on it.
+        Return None if the write must take the general path instead. ``more`` means that further writes follow at once.
+        The write holds no local range lock or write gate while it is in flight, because the peer's mirrored writes
+        could deadlock on them.
         """
         length = len(data)
         if self._backoff_writes:
@@ -121,9 +128,9 @@ class ForwardedWrites:
         )
 
     def lookup_writes(self, frame: Frame) -> list[tuple[int, Buffer]]:
-        """Return the offset and data of each write in a FORWARDED frame.
+        """Return the offset and data of each host write whose ID the peer has sent back in a FORWARDED frame.
 
-        Raises RemoteProtocolError for an unknown ID.
+        The data was kept at this array, to be applied to the S-VOL now. Raises RemoteProtocolError for an unknown ID.
         """
         writes = [self._in_flight.get(write_id) for write_id in decode_numbers(frame)]
         known = [(write.offset_bytes, write.data) for write in writes if write is not None]
@@ -137,7 +144,11 @@ class ForwardedWrites:
             self._complete(write_id, None)
 
     def _on_reply(self, write_ids: list[int], reply: Frame | LinkDown) -> None:
-        """Complete the writes that no FORWARDED frame has completed: they failed, or took the peer's general path."""
+        """Handle the peer's final reply to a batch of forwarded writes, or a link loss.
+
+        Writes that are still pending are completed with their result. They have either failed, or were executed on the
+        peer's general path, which sends no FORWARDED frame.
+        """
         codes = reply.payload if isinstance(reply, Frame) else b""
         if isinstance(reply, Frame) and reply.flags == Answer.REFUSED:
             self._backoff_writes = _BACKOFF_WRITES

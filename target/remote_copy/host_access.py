@@ -106,10 +106,12 @@ def classify_access(replica: Replica) -> AccessCase:
 
 
 def access_status(replica: Replica, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
-    """Return the admission status of a command: GOOD, or a conflict with the quorum owner (claim 1).
+    """Check whether the pair's state lets ``nexus`` read or, with ``writes``, write. Return the SCSI status.
 
-    Raises CheckCondition or VolumeError if an S-VOL, or a fenced or rolled-back replica, rejects the command. Other
-    in-doubt cases are checked later, inside the gate, because most of them resolve while the command waits there.
+    The status is GOOD, except for a write to a quorum volume that ``nexus`` may not write as its owner (patent claim
+    1). Raises CheckCondition or VolumeError if an S-VOL, or a fenced or rolled-back replica, rejects the command. Other
+    restrictions due to an in-doubt pair change are checked later, inside the write gate, because the change is usually
+    resolved while the command waits to enter.
     """
     if writes and replica.identity.is_quorum and not replica.is_rolled_back:
         status = _quorum_write_status(replica, nexus)
@@ -130,9 +132,10 @@ def check_read(replica: Replica) -> None:
 
 
 def check_write(replica: Replica) -> None:
-    """Raise CheckCondition or VolumeError if the replica rejects writes, except for the cases of a suspended P-VOL.
+    """Raise CheckCondition or VolumeError if the replica's state forbids host writes.
 
-    The fence level and an inconsistent P-VOL are left to :func:`check_unmirrored_write`.
+    Two cases of a suspended P-VOL pass this check and are caught by :func:`check_unmirrored_write`: a fence level that
+    blocks writes, and data that has not been copied from the S-VOL yet.
     """
     verdict = ACCESS_TABLE[classify_access(replica)].writes
     if verdict not in (Verdict.RETRY_THEN_PROTECT, Verdict.NO_DATA):
@@ -181,7 +184,7 @@ def _quorum_write_status(replica: Replica, nexus: ITNexus) -> ScsiStatus:
 
 
 def _allow(replica: Replica) -> None:
-    """Accept the command."""
+    """Do nothing: the handler for the verdict ALLOW, which lets the command proceed."""
 
 
 def _raise_no_data(replica: Replica) -> None:

@@ -37,7 +37,10 @@ class UnitNexuses(Protocol):
 
 
 class _NoNexuses:
-    """A placeholder until the logical unit is attached. It never lets a nexus inherit ownership."""
+    """A stand-in for the logical unit's session list, used until the logical unit is attached.
+
+    It reports every nexus as active, so no new session can take over the ownership of a quorum volume.
+    """
 
     def is_active(self, nexus: ITNexus) -> bool:
         return True
@@ -46,10 +49,10 @@ class _NoNexuses:
         return False
 
     def reserve_for(self, nexus: ITNexus) -> None:
-        """Do nothing, because no host can write yet."""
+        """Do nothing: there is no logical unit to reserve yet."""
 
     def ping(self, nexus: ITNexus) -> None:
-        """Do nothing, because no host is logged in yet."""
+        """Do nothing: there is no session to ping before the logical unit is attached."""
 
 
 class OwnerNexus:
@@ -67,18 +70,26 @@ class OwnerNexus:
         self._pair_name = pair
 
     def attach(self, nexuses: UnitNexuses) -> None:
-        """Attach the nexuses of the logical unit, before hosts are served."""
+        """Start using the logical unit's sessions to decide whether the owner has logged out.
+
+        Call before serving hosts.
+        """
         self._nexuses = nexuses
 
     def set_owner(self, owner: ITNexus | None) -> None:
-        """Set the owner from the committed epoch. If it is unchanged, the current nexus is kept."""
+        """Set the owner's nexus from the committed epoch; None if no host at this array is the owner.
+
+        If the owner is unchanged, a newer session that has inherited the ownership keeps it.
+        """
         if owner != self.recorded:
             self.recorded = self.current = owner
 
     def resolve(self, nexus: ITNexus) -> ITNexus | None:
-        """Return the nexus that represents ``nexus`` in epochs, after letting it inherit ownership if it can.
+        """Return the nexus under which the host of ``nexus`` appears in the pair's epochs.
 
-        Return None if ``nexus`` is the recorded owner but a newer nexus now acts for the host.
+        A new session of the owner inherits the ownership here if its old session is gone, and maps to the recorded
+        owner's nexus. Any other nexus maps to itself. Return None if ``nexus`` is the recorded owner but a newer
+        session has replaced it.
         """
         if nexus == self.current or self._try_inherit(nexus):
             return self.recorded

@@ -45,9 +45,9 @@ class PrimaryVolume:
         self._tasks = BackgroundTasks(replica.identity.name)
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        """Read current data.
+        """Read a byte range of the P-VOL. If the S-VOL has newer data for part of it, copy that data over first.
 
-        Regions that only the S-VOL has are fetched first; the read fails while a swap is in doubt.
+        The read fails while a role swap is in doubt, because the P-VOL may already have moved to the peer.
         """
         replica = self._replica
         while replica.is_fetching or replica.record.is_role_in_doubt:
@@ -72,7 +72,10 @@ class PrimaryVolume:
             raise
 
     async def _read_fetched(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        """Read fetched data under the range lock. Return None if a failed write has put the range out of sync again."""
+        """Read a byte range that was just copied from the S-VOL, holding the range lock.
+
+        Return None if a failed write has put the range out of sync again; the caller must then fetch it again.
+        """
         replica = self._replica
         held = await replica.range_lock.acquire_exclusive(offset_bytes, offset_bytes + length_bytes)
         try:
@@ -87,7 +90,7 @@ class PrimaryVolume:
     def submit_write(
         self, offset_bytes: int, data: Buffer, result: T, commands: int, more: bool
     ) -> Awaitable[T] | None:
-        """Start a mirrored write on the fast path, as part of a batch. The caller is not inside the gate.
+        """Start a mirrored write on the fast path, as part of a batch. The caller must not hold the host write gate.
 
         Return an awaitable that yields ``result`` when the write may be acknowledged. Return None, without starting the
         write, if it would have to wait for a pair change, a range lock, a bitmap save or a thread. ``commands`` is the
@@ -138,7 +141,7 @@ class PrimaryVolume:
         return completions
 
     def _send_batch(self) -> None:
-        """Send the open batch, if there is one."""
+        """Send the batch of mirrored writes that is being collected, if there is one, to the S-VOL's array."""
         batch, self._batch = self._batch, None
         if batch is not None:
             batch.send()
@@ -148,7 +151,10 @@ class PrimaryVolume:
         self._tasks.add(create_task(work))
 
     async def write(self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool) -> None:
-        """Write on the general path; ``data`` None unmaps the range. The caller is inside the host gate."""
+        """Write a byte range of the P-VOL and, while mirroring, of the S-VOL. If ``data`` is None, unmap the range.
+
+        This is the general path, which may wait. The caller holds the host write gate.
+        """
         replica = self._replica
         if replica.is_fetching:
             await self.fetch(offset_bytes, length_bytes)
@@ -181,7 +187,10 @@ class PrimaryVolume:
             await self.check_fence_level()
 
     async def _check_local_flush(self) -> None:
-        """Raise an exception if flushing only the suspended P-VOL does not cover all acknowledged writes."""
+        """Fail a host's flush of a suspended P-VOL if the local flush cannot make all acknowledged writes durable.
+
+        That is the case if some data is only on the S-VOL, or if fence level DATA requires a flush of the S-VOL too.
+        """
         replica = self._replica
         self._check_fetched()
         if (
@@ -194,7 +203,10 @@ class PrimaryVolume:
             )  # dirty regions were acknowledged by both arrays, but the peer may not have flushed them
 
     async def checkpoint(self) -> None:
-        """Flush both replicas and clear the idle write intents. A failed flush suspends the pair."""
+        """Flush both replicas, then clear the dirty bits of the regions that are now durably equal on both.
+
+        A failed flush suspends the pair.
+        """
         replica = self._replica
         async with self._checkpoint_lock:
             replica.dirty.begin_checkpoint()
@@ -203,10 +215,11 @@ class PrimaryVolume:
                     replica.dirty.end_checkpoint()
 
     async def maintain_bitmap(self) -> None:
-        """Premark regions or run a checkpoint, if either is due.
+        """Do the dirty bitmap's housekeeping after a write, if any is due.
 
-        In COPY, most write intents belong to the copy task, which runs its own checkpoints, so hosts do not wait for
-        one.
+        Regions ahead of a sequential writer are set dirty in advance. If too many mirrored regions are dirty, both
+        replicas are flushed so that the bits can be cleared. That flush is skipped in COPY, where the copy task does
+        it.
         """
         dirty = self._replica.dirty
         if dirty.needs_premark:
@@ -248,7 +261,10 @@ class PrimaryVolume:
         *,
         peer_fua: bool = False,
     ) -> None:
-        """Write both replicas, and end the write intent that the caller has begun on ``regions``."""
+        """Write a byte range to both replicas. The caller has set the dirty bits of ``regions`` with ``begin_write``.
+
+        This method makes the matching ``end_write`` call, whether the write succeeds or fails.
+        """
         replica = self._replica
         flags = (_FUA if fua or peer_fua else 0) | (_ZEROS if data is None else 0)
         frame = self._replica.make_frame(
@@ -267,9 +283,10 @@ class PrimaryVolume:
         await self._wait_for_ack(replica.link.request(frame) if pending_reply is None else pending_reply, regions)
 
     async def _wait_for_ack(self, pending_reply: Awaitable[Frame], regions: range) -> None:
-        """Wait for the peer to acknowledge a write that the P-VOL has, and end its write intent.
+        """Wait for the peer to acknowledge a mirrored write that the P-VOL has already applied.
 
-        Suspend on a failure.
+        If the peer fails the write or the link is lost, mark ``regions`` out of sync and suspend the pair. The write
+        then fails if the P-VOL may not acknowledge it alone.
         """
         replica = self._replica
         fault = "a mirrored write was aborted before the peer acknowledged it"
@@ -321,14 +338,14 @@ class PrimaryVolume:
         check_unmirrored_write(replica)
 
     def _check_fetched(self) -> None:
-        """Raise NotReady if some acknowledged data is still only on the S-VOL."""
+        """Raise NotReady if a copy from the S-VOL to the P-VOL is unfinished, so that the P-VOL lacks data."""
         if self._replica.is_fetching:
             raise NotReady("the copy to the P-VOL was interrupted; resync the pair first")
 
     async def fetch(self, offset_bytes: int, length_bytes: int) -> None:
-        """Fetch the out-of-sync regions of a byte range from the S-VOL.
+        """Copy the out-of-sync regions of a byte range from the S-VOL to the P-VOL, during a resync in that direction.
 
-        Raises NotReady if they cannot be read there.
+        Raises NotReady if the S-VOL cannot be read.
         """
         dirty = self._replica.dirty
         regions = dirty.bitmap.regions(offset_bytes, length_bytes)
@@ -341,7 +358,10 @@ class PrimaryVolume:
             first = dirty.next_out_of_sync(end)
 
     async def _fetch_regions(self, run: range) -> None:
-        """Fetch adjacent regions under the range lock, skipping any that another task has already fetched."""
+        """Copy the adjacent regions ``run`` from the S-VOL to the P-VOL, holding the range lock.
+
+        Regions that another task has already copied are skipped.
+        """
         replica, dirty = self._replica, self._replica.dirty
         held = await replica.range_lock.acquire_exclusive(run.start * REGION_BYTES, run.stop * REGION_BYTES)
         try:

@@ -20,9 +20,10 @@ T = TypeVar("T")
 
 
 class PairedVolume:
-    """A ``Volume`` and ``MirroredVolume`` on top of a replica.
+    """The volume that hosts read and write. It routes each operation by the replica's role: SMPL, P-VOL or S-VOL.
 
-    It also serves as a ``DirectVolume`` and a ``VectoredVolume`` if the local volume is one.
+    It implements ``Volume`` and ``MirroredVolume``. It also supports the non-blocking I/O of ``DirectVolume`` and
+    ``VectoredVolume`` if the local volume does.
     """
 
     def __init__(self, replica: Replica, primary: PrimaryVolume, secondary: SecondaryVolume) -> None:
@@ -55,9 +56,10 @@ class PairedVolume:
         return self._direct.file_range_now(offset_bytes, length_bytes)
 
     def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        """Return True if :meth:`write_now` may be used.
+        """Return True if this write can be done at once, without blocking, by :meth:`write_now`.
 
-        That requires SMPL, as other writes wait for the peer or bitmap.
+        Only an unpaired (SMPL) volume qualifies. Writes to a paired volume may have to wait for the peer or for a save
+        of the dirty bitmap.
         """
         replica = self._replica
         if (
@@ -79,7 +81,7 @@ class PairedVolume:
             self._replica.host_gate.leave()
 
     def _readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
-        """Read into several buffers under the conditions of :meth:`read_now`. Return False if they are not met."""
+        """Read into several buffers without blocking. Return False if the read would block or the data may be stale."""
         replica = self._replica
         if replica.can_read_locally:
             return self._vectored.readv_now(offset_bytes, buffers)
@@ -90,7 +92,10 @@ class PairedVolume:
         )
 
     def _writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """Write several buffers under the conditions of :meth:`can_write_now`. Return False if they are not met."""
+        """Write several buffers without blocking. Return False if that is not possible.
+
+        Only an unpaired (SMPL) volume with no pair change in progress can be written this way.
+        """
         replica = self._replica
         if replica.role is not PairRole.SMPL or replica.host_gate.close_count or not replica.is_stable:
             return False
@@ -102,13 +107,20 @@ class PairedVolume:
 
     @property
     def is_mirroring(self) -> bool | None:
-        """True if writes can use :meth:`submit_write`, False if the volume is unpaired, and None otherwise."""
+        """True if writes go to both replicas, False if the volume is unpaired, and None otherwise (e.g. if suspended).
+
+        Only if it is True can writes use the fast path, :meth:`submit_write`.
+        """
         if self._replica.is_mirror_source or self._replica.forwards_writes:
             return True
         return False if self._replica.role is PairRole.SMPL else None
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        """Read on the general path, with the peer's confirmation or a fetch if the pair's state requires one."""
+        """Read a byte range in any pair state, waiting for the peer if necessary.
+
+        An active/active pair checks that the peer has not taken over. A P-VOL that is being resynced from the S-VOL
+        first copies the regions that it lacks.
+        """
         replica = self._replica
         data = await self._read_confirmed(self._secondary.read_repair.read, offset_bytes, length_bytes)
         if data is not None:
@@ -127,7 +139,10 @@ class PairedVolume:
         return self._replica.can_read_locally or self._replica.can_read_by_lease
 
     def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
-        """Start a fast-path read that needs only the peer's confirmation. Return None if the read is not eligible."""
+        """Start a fast-path read of an active/active pair: read locally, then check that the peer has not taken over.
+
+        Return an awaitable that yields ``result(data)``, or None if the caller must use :meth:`read` instead.
+        """
         if self._direct is None or not self._replica.is_active_active or self._replica.current.wins_by_default:
             return None
         return self._confirmed_reads.submit_read(self._direct, offset_bytes, length_bytes, result)
@@ -135,7 +150,10 @@ class PairedVolume:
     def submit_write(
         self, offset_bytes: int, data: Buffer, result: T, commands: int = 1, *, more: bool = False
     ) -> Awaitable[T] | None:
-        """Start a fast-path write, which is mirrored or forwarded. Return None if the write is not eligible."""
+        """Start a fast-path write: a P-VOL mirrors it to the peer, and a stretched S-VOL forwards it to the peer.
+
+        Return an awaitable that yields ``result``, or None if the caller must use :meth:`write` instead.
+        """
         if self._replica.forwards_writes:
             return self._secondary.forwarded_writes.submit_write(offset_bytes, data, result, more=more)
         return self._primary.submit_write(offset_bytes, data, result, commands, more)
@@ -199,7 +217,10 @@ class PairedVolume:
     async def _read_confirmed(
         self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int
     ) -> T | None:
-        """Return the result of ``source`` once it is confirmed as current, or None if the pair is not active/active."""
+        """Read a byte range by calling ``source``, and retry until it is certain that the peer has not taken over.
+
+        Return None if the pair is not, or no longer, active/active, so that this check does not apply.
+        """
         replica = self._replica
         while replica.is_active_active:
             found = await self._confirmed_reads.read(source, offset_bytes, length_bytes)

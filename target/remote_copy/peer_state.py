@@ -13,21 +13,34 @@ class PeerState:
     def __init__(self, clock: Clock, grace_seconds: float) -> None:
         self.clock = clock
         self.grace_seconds = grace_seconds
-        """How long after a link loss a write that the fence level blocks fails with a retryable error."""
+        """The time after a link loss during which writes that the fence level blocks get a retryable error.
+
+        After that time they get DATA PROTECT.
+        """
         self.pair: AdvertisedPair | None = None
         """The peer's description of its replica. None until the handshake completes, and after a link loss."""
         self.heartbeat: Heartbeat | None = None
         """Heartbeat state, used for leases and to reject stale forwarded commands. None unless stretched."""
         self.is_suspended = False
-        """True if the peer is known to show the pair as suspended, which fence level *status* requires."""
+        """True if the peer is known to show the pair as suspended.
+
+        At fence level *status*, the P-VOL accepts unmirrored writes only while this is True.
+        """
         self.saw_split_brain = False
-        """True if the peer's last status could not be reconciled with the local record."""
+        """True if the peer's last status showed a split brain: both arrays changed or wrote the pair independently."""
         self.diverged_epoch = 0
-        """The highest epoch number of the peer that could not be reconciled. A forced epoch must exceed it."""
+        """The highest epoch number that the peer has reported in a split brain, or 0.
+
+        An epoch that this array commits without the peer must have a higher number.
+        """
         self.published_epoch = 0
-        """The last forced epoch of this array that was published at the witness, where the peer can find it."""
+        """The epoch number of this array's last forced takeover that was written to the witness for the peer to find.
+        """
         self.pending_requests = 0
-        """The number of swap requests that the peer has not answered. ``swap_in_doubt`` stays set until it is 0."""
+        """The number of pair-control requests that were forwarded to the peer and are still unanswered.
+
+        One of them may be a swap that can still commit, so ``swap_in_doubt`` is not cleared until this is 0.
+        """
         self._link_lost_at = float("-inf")
 
     def use_heartbeat(self, heartbeat: Heartbeat) -> None:
@@ -48,16 +61,16 @@ class PeerState:
         self.is_suspended = state in (PairState.PSUS, PairState.PSUE)
 
     def note_superseded_writes(self, *, has_any: bool) -> None:
-        """Record whether the peer's superseded replica has writes of its own, which is a split brain."""
+        """Record whether the peer accepted writes of its own although this array took over. That is a split brain."""
         self.saw_split_brain = has_any
 
     def on_diverged(self, epoch: int) -> None:
-        """Record a split brain with the peer's ``epoch``, and undo any earlier handshake on this connection."""
+        """Record a split brain, in which the peer reported ``epoch``, and treat the pair as disconnected."""
         self.saw_split_brain, self.pair = True, None
         self.diverged_epoch = max(self.diverged_epoch, epoch)
 
     def on_takeover_published(self, epoch: int) -> None:
-        """Record that the witness has stored the forced epoch ``epoch``."""
+        """Record that this array's forced takeover, epoch number ``epoch``, has been written to the witness."""
         self.published_epoch = epoch
 
     def on_local_suspend(self, *, is_connected: bool) -> None:
@@ -67,16 +80,19 @@ class PeerState:
             self.start_grace_period()
 
     def note_rejection(self, reply: Frame) -> None:
-        """Start the grace period if the peer lacks the pair or is in another epoch, because both can be transient."""
+        """Handle the peer's rejection of a mirrored write: if the cause may be transient, let hosts retry for a while.
+
+        The grace period for retries starts if the peer does not have the pair or is in another epoch.
+        """
         if reply.flags in (Answer.STALE_EPOCH, Answer.NO_SUCH_PAIR):
             self.start_grace_period()
 
     def start_grace_period(self) -> None:
-        """Start or restart the grace period now."""
+        """Start or restart the grace period, in which writes that the fence level blocks get a retryable error."""
         self._link_lost_at = self.clock()
 
     def inherit_grace_period(self, before: "PeerState") -> None:
-        """Continue the grace period of the replica that a reload has replaced."""
+        """Copy the time of the last link loss from ``before``, so that hosts can still retry after a reload."""
         self._link_lost_at = before._link_lost_at
 
     @property
@@ -85,9 +101,9 @@ class PeerState:
         return self.clock() - self._link_lost_at < self.grace_seconds
 
     def on_request_sent(self) -> None:
-        """Count a request in :attr:`pending_requests`."""
+        """Count a pair-control request that was forwarded to the peer as unanswered."""
         self.pending_requests += 1
 
     def on_request_ended(self) -> None:
-        """Undo :meth:`on_request_sent` after the reply or a link loss."""
+        """Stop counting a forwarded pair-control request as unanswered, after its reply or a link loss."""
         self.pending_requests -= 1

@@ -74,7 +74,10 @@ class ReadRepair:
         self._has_logged = True
 
     async def _repair_local(self, epoch: int, offset_bytes: int, data: Buffer) -> None:
-        """Rewrite the unreadable blocks of a P-VOL. An S-VOL is repaired by the P-VOL's :meth:`handle_read`."""
+        """Write the peer's ``data`` over blocks that the P-VOL could not read, so that the disk remaps them.
+
+        Does nothing at an S-VOL, whose blocks the P-VOL's array rewrites, or if the pair has changed since ``epoch``.
+        """
         replica = self._replica
         if (
             replica.role is not PairRole.P_VOL

@@ -109,7 +109,10 @@ class Replica:
             lambda: group.on_disk_recovered(self),
             watched=identity.is_stretched,
         )
-        """``volume`` behind the disk watchdog. Use it for I/O that a host waits for."""
+        """The local volume, wrapped so that stalled I/O of a stretched pair times out.
+
+        Use it for I/O that hosts await.
+        """
         self.disk_health = DiskHealth(volume)
         self.owner = OwnerNexus(identity.name)
         self.copy = CopyControl(throttle or Throttle())
@@ -120,9 +123,12 @@ class Replica:
         self.change_lock = Lock()
         """Held for the duration of a change of the pair, so that changes run one at a time."""
         self.host_gate = WriteGate()
-        """The gate for host I/O and the copy task."""
+        """The write gate that host I/O and the copy task pass through. A pair change closes it to quiesce them."""
         self.peer_gate = WriteGate()
-        """The gate for I/O from the peer, which can still be in flight after its connection has closed."""
+        """The write gate that the peer's replicated I/O passes through. It is closed to wait for that I/O to end.
+
+        Such I/O can still be in flight after its connection has closed.
+        """
         self.range_lock = BlockRangeLock()
         self.set_record(record)
         group.add(self)
@@ -139,7 +145,7 @@ class Replica:
         self.owner.set_owner(owner.nexus if owner is not None and owner.serial == self.identity.serial else None)
 
     def _update_state(self) -> None:
-        """Recompute :attr:`current`, and cache the booleans that the fast path tests for every command."""
+        """Recompute the replica's state from the pair record, and cache the booleans that each command tests."""
         self.current = now = compute_replica_state(
             self.record,
             self.identity,
@@ -153,12 +159,15 @@ class Replica:
         self.is_mirror_source = now.write is WriteMode.MIRROR
         self.is_mirror_target = now.role is PairRole.S_VOL and self.state in MIRRORED_STATES
         self.forwards_writes = now.write is WriteMode.FORWARD and self.is_failover_ready
-        """True if writes are forwarded in batches (``forwarded_writes``) instead of as SCSI commands."""
+        """True for a failover-ready S-VOL, which sends host writes to the peer in batches, not as SCSI commands."""
         self.is_stable = self.record.prepared is None and now.read is not ReadMode.FETCH
-        """True if no epoch is in doubt and no region has to be fetched."""
+        """True if no pair change is in doubt and no data must first be copied from the S-VOL.
+
+        Fast-path writes need it.
+        """
         is_writable = self.forwards_writes if now.role is PairRole.S_VOL else now.write is not WriteMode.BLOCK
         self.allows_all_access = is_writable and not (self.is_rolled_back or self.identity.is_quorum)
-        """True if commands can skip the ``host_access.access_status`` check."""
+        """True if the pair's state lets every host read and write, so that commands skip the access check."""
 
     def apply_record(self, record: PairRecord, fault: str = "") -> None:
         """Make a saved ``record`` current, log the change and call the hooks. The caller holds ``saving.lock``.
@@ -216,7 +225,10 @@ class Replica:
 
     @property
     def is_standalone(self) -> bool:
-        """True for the P-VOL of a stretched pair that continues without the peer, and so commits epochs alone."""
+        """True for the P-VOL of a stretched pair that serves hosts alone after losing the peer.
+
+        It commits pair changes without the peer's vote.
+        """
         is_serving = self.role is PairRole.P_VOL and self.state is PairState.PSUE and not self.is_fenced
         return self.identity.is_stretched and is_serving and not self.is_connected and not self.group.is_partitioned
 
@@ -227,7 +239,7 @@ class Replica:
 
     @property
     def has_nothing_prepared(self) -> bool:
-        """True if no epoch is in doubt or being saved."""
+        """True if no pair change is in doubt, and none is being saved as prepared or committed."""
         return self.saving.pending_epoch is None and not self.is_in_doubt
 
     @property
@@ -237,13 +249,19 @@ class Replica:
 
     @property
     def volume_ids(self) -> dict[str, str]:
-        """The unpaired WWIDs of both volumes by array serial number. The peer's is "" while it is disconnected."""
+        """The WWID that each of the two volumes has when unpaired, by array serial number.
+
+        The peer's entry is "" while the peer is disconnected.
+        """
         identity, peer = self.identity, self.peer.pair
         return {identity.serial: identity.volume_id, identity.peer_serial: "" if peer is None else peer.volume_id}
 
     @property
     def next_standalone_epoch(self) -> int:
-        """The number for an epoch committed without the peer: above all local epochs and the peer's diverged one."""
+        """The epoch number to use for a pair change that this array commits without the peer.
+
+        It exceeds the local committed and prepared epochs, and any epoch that the peer has reported in a split brain.
+        """
         return max(next_unused_epoch(self.record), self.peer.diverged_epoch + 1)
 
     @property
@@ -255,10 +273,11 @@ class Replica:
 
     @property
     def has_unsynced_data(self) -> bool:
-        """True if this replica may have data that the peer lacks.
+        """True if the dirty bitmap shows that this replica may have data that the peer lacks.
 
-        If the pair was not in sync, write intents count too, because the peer may have lost power before it flushed
-        those regions. A split from PAIR flushes both replicas first.
+        Out-of-sync regions always count. If the last copy did not reach PAIR, regions that were mirrored but not
+        flushed count too, because the peer may have lost them in a power failure. A split from PAIR leaves no such
+        regions, because it flushes both replicas first.
         """
         return len(self.dirty) > 0 or (not self.record.was_in_sync and len(self.dirty.bitmap) > 0)
 
@@ -274,7 +293,10 @@ class Replica:
 
     @property
     def has_superseded_writes(self) -> bool:
-        """True if a takeover superseded this replica although it has writes of its own. They are never merged."""
+        """True if the peer took over, but this replica has acknowledged writes that the peer lacks (split brain).
+
+        Those writes are never merged into the peer's replica.
+        """
         return self.record.committed.superseded == self.identity.serial and self.has_unmirrored_writes
 
     @property
@@ -328,10 +350,11 @@ class Replica:
             self.send_status()
 
     async def rewrite_if_lost(self, offset_bytes: int, data: Buffer) -> None:
-        """Write back data that was just read for a copy, if the disk lost writes that the volume no longer tracks.
+        """Write ``data``, which a copy has just read, back to the local disk if that disk once lost writes.
 
-        That is the case if an operator accepted the loss or an earlier process saw it. The data may then exist only in
-        clean pages of the page cache. The caller keeps other writes out of the range.
+        After a failed write-back, data may exist only in clean pages of the page cache; rewriting makes it durable.
+        This is needed if the lost blocks are no longer tracked, because an operator accepted the loss or the array has
+        restarted. The caller keeps other writes out of the range.
         """
         if self.identity.serial in self.record.disk_failed and not self.has_lost_writes:
             await self.volume.write(offset_bytes, data)
@@ -370,7 +393,8 @@ class Replica:
     async def save_rolled_back(self, serials: Collection[str], *, equal: bool | None = None) -> None:
         """Durably record that the replicas at the arrays ``serials`` were restored to an earlier state.
 
-        If the peer is one of them, all regions become dirty. ``equal``, if given, replaces ``record.was_in_sync``.
+        If the peer is newly among them, all regions become dirty, because it may lack any of them. ``equal``, if given,
+        sets whether the last copy reached PAIR (``PairRecord.was_in_sync``).
         """
         if self.role is PairRole.SMPL or not serials:
             return
@@ -385,7 +409,10 @@ class Replica:
         )
 
     async def save_withdrawn(self, *, must_be_durable: bool = True) -> None:
-        """Save the withdrawn claims. If they are unchanged, return without waiting for an unrelated save."""
+        """Save the list of nexuses that have withdrawn their claim to own the quorum volume, if the list has changed.
+
+        If it has not, return at once, without waiting for another save of the pair record.
+        """
         if not self.saving.are_withdrawals_saved(self.record):
             await self._save(lambda record: record, must_be_durable=must_be_durable)
 
@@ -422,6 +449,9 @@ class Replica:
             await self._save(lambda record: without_disk_failed(record, serial), must_be_durable=False)
 
     async def _save(self, change: Callable[[PairRecord], PairRecord], *, must_be_durable: bool = True) -> None:
-        """Save a change of the record. Without ``must_be_durable``, a change that cannot be saved applies in memory."""
+        """Apply ``change`` to this pair's record and save the result. Raises VolumeError if the save fails.
+
+        If ``must_be_durable`` is False, a failed save raises no error, and the change applies in memory only.
+        """
         name = self.identity.name
         await self.group.save(lambda records: {name: change(records[name])}, (name,), must_be_durable=must_be_durable)

@@ -30,14 +30,14 @@ class RecordStore(Protocol):
 
 
 class GroupListener(Protocol):
-    """The control plane of the group (``PairGroup``), as far as replicas call it."""
+    """The callbacks through which the replicas of a group notify its control plane (``PairGroup``)."""
 
     def send_status(self) -> None:
         """Send the status of all pairs of the group to the peer, if the link is up."""
         ...
 
     def on_disk_recovered(self) -> None:
-        """Resume the work that was waiting for a stalled local disk."""
+        """Notify the peer and start an automatic resync, because a stalled local disk is working again."""
         ...
 
 
@@ -49,16 +49,25 @@ class Tiebreaker(Protocol):
         ...
 
     def wake_waiters(self) -> None:
-        """Fail the commands that wait for the tiebreak inside a gate, retryably, so that the gate can drain."""
+        """Fail the host commands that are waiting for the tiebreak result while they hold the write gate.
+
+        They get a retryable error, which lets a pair change close the gate.
+        """
         ...
 
     async def wait_for_result(self, *, inside: bool) -> None:
-        """Wait for the running tiebreak, as described at :meth:`ReplicaGroup.wait_for_tiebreak`."""
+        """Hold a host command until the running tiebreak, if any, is decided. Raises InTransition on a timeout.
+
+        ``inside`` is True if the command holds the write gate. It then fails instead of waiting during a handshake.
+        """
         ...
 
 
 def _can_yield(replica: Replica) -> bool:
-    """Return True for a suspended P-VOL whose S-VOL is connected, consistent and has every acknowledged write."""
+    """Return True if this suspended P-VOL could hand its role to the S-VOL without losing data.
+
+    The S-VOL must be connected and consistent, and must have every acknowledged write.
+    """
     record, identity = replica.record, replica.identity
     is_consistent = record.was_in_sync and not record.rolled_back and identity.peer_serial not in record.disk_failed
     suspended = replica.role is PairRole.P_VOL and replica.state is PairState.PSUE and replica.is_connected
@@ -88,18 +97,18 @@ class ReplicaGroup(dict[str, Replica]):
         return {pair: replica.record for pair, replica in self.items() if pair in pairs}
 
     def lock(self, pairs: Collection[str]) -> "NestedContexts":
-        """Return a context manager that holds the change locks of ``pairs``."""
+        """Return a context manager that locks ``pairs`` against other pair changes, by holding their change locks."""
         return NestedContexts([replica.change_lock for pair, replica in self.items() if pair in pairs])
 
     def quiesce(self, pairs: Iterable[str]) -> "ClosedGates":
-        """Return a context manager that closes and drains the host gates of ``pairs``.
+        """Return a context manager that blocks new host writes to ``pairs`` and waits for those in flight to end.
 
-        That stops writes and fetches.
+        It closes the host write gates, which also pauses the copy between the replicas.
         """
         return ClosedGates([self[pair].host_gate for pair in pairs])
 
     def lock_and_quiesce(self, pairs: Collection[str]) -> "NestedContexts":
-        """Return a context manager that does :meth:`lock` and then :meth:`quiesce`."""
+        """Return a context manager that locks ``pairs`` against other pair changes, then quiesces their host writes."""
         return NestedContexts([self.lock(pairs), self.quiesce(pairs)])
 
     async def save(
@@ -155,11 +164,17 @@ class ReplicaGroup(dict[str, Replica]):
             self[pair].apply_record(record, faults.get(pair, ""))
 
     async def save_swap_doubt(self, pairs: Collection[str]) -> None:
-        """Durably set ``swap_in_doubt`` on the writable S-VOLs among ``pairs``, before a swap is requested."""
+        """Durably block host writes to the writable S-VOLs among ``pairs``, before a swap is requested from the peer.
+
+        This sets ``swap_in_doubt``. The request states which S-VOLs were written, and a later write would falsify that.
+        """
         await self.save(lambda records: {pair: with_swap_in_doubt(record) for pair, record in records.items()}, pairs)
 
     async def clear_swap_doubt(self, pairs: Collection[str]) -> None:
-        """Clear ``swap_in_doubt`` after a swap request is resolved, except on pairs with another request in flight."""
+        """Let the writable S-VOLs among ``pairs`` accept writes again, because their swap request can no longer commit.
+
+        This clears ``swap_in_doubt``, except on pairs that have another request to the peer in flight.
+        """
 
         def cleared(records: RecordsByPair) -> RecordsByPair:
             return {
@@ -206,10 +221,11 @@ class ReplicaGroup(dict[str, Replica]):
             await self.stop_mirroring(replica, reason)
 
     async def wait_for_tiebreak(self, *, inside: bool = False) -> None:
-        """Wait until the running tiebreak, if any, has a result. Raises InTransition after a timeout.
+        """Hold a host command until the running tiebreak, if any, is decided. Raises InTransition on a timeout.
 
-        A caller that is ``inside`` the host gate does not wait during a handshake, which needs the gate to drain. Such
-        a caller gets InTransition whenever the group is still failover-ready.
+        ``inside`` is True if the command holds the host write gate. It then does not wait during a handshake with the
+        peer, which must close that gate. It also gets InTransition whenever the pairs are still failover-ready, because
+        this array may not act alone in that state.
         """
         if self.tiebreak is not None:
             await self.tiebreak.wait_for_result(inside=inside)
@@ -224,14 +240,19 @@ class ReplicaGroup(dict[str, Replica]):
         self._listener.on_disk_recovered()
 
     def wake_waiters(self) -> None:
-        """Fail the commands that wait for the tiebreak inside a gate, retryably, so that the gate can drain."""
+        """Fail the host commands that are waiting for the tiebreak result while they hold the write gate.
+
+        They get a retryable error, which lets a pair change close the gate.
+        """
         if self.tiebreak is not None:
             self.tiebreak.wake_waiters()
 
     async def self_fence(self, serial: str, register: str = "") -> None:
-        """Durably suspend the failover-ready pairs as stale, because the array ``serial`` continues without this one.
+        """Stop serving hosts from the failover-ready pairs, because the peer, array ``serial``, continues alone.
 
-        If ``register`` is given, do so only if it is still a possible arbiter of the group.
+        The pairs are durably suspended and their local replicas recorded as stale. ``register`` optionally names the
+        witness register at which this array lost the tiebreak. If the group no longer uses that register, the result is
+        obsolete and no pair is changed.
         """
 
         def fenced(records: RecordsByPair) -> RecordsByPair:
@@ -247,15 +268,15 @@ class ReplicaGroup(dict[str, Replica]):
         await self._save_suspension(fenced, dict.fromkeys(self, fault), must_be_durable=True)
 
     async def stop_mirroring(self, faulty: Replica, reason: str) -> None:
-        """Suspend ``faulty`` if it is still mirroring, and with a P-VOL all other mirroring P-VOLs of the group.
+        """Suspend the pair of ``faulty`` if it is still mirroring. For a P-VOL, suspend the group's other P-VOLs too.
 
-        Suspending them together keeps the S-VOLs a consistent image of one point in time.
+        Suspending the P-VOLs together keeps their S-VOLs a consistent image of one point in time.
 
         An S-VOL is suspended alone. Its P-VOL notices at the next write, and suspends the rest of the group before it
         acknowledges that write. If this array suspended the other S-VOLs first, an idle P-VOL would not notice.
 
-        If ``faulty`` has no arbiter, the failover-ready pairs of its group are left to a tiebreak, and no unmirrored
-        write is acknowledged before the result.
+        If ``faulty`` is not failover-ready but other pairs of the group are, those pairs start a tiebreak instead of
+        being suspended. No unmirrored write is acknowledged until it is decided.
         """
         others_need_tiebreak = not faulty.is_failover_ready and any(
             replica.is_failover_ready and replica.is_mirror_source for replica in self.values()
@@ -287,7 +308,10 @@ class ReplicaGroup(dict[str, Replica]):
 
 
 class ClosedGates:
-    """A context manager that closes all gates before it drains any, so that no later write enters one of them."""
+    """A context manager that keeps several write gates closed, and waits on entry until their I/O has ended.
+
+    It closes all gates before it waits for any, so that writes to all the volumes stop at the same point in time.
+    """
 
     def __init__(self, gates: Sequence[WriteGate]) -> None:
         self._gates = gates

@@ -20,10 +20,10 @@ log = logging.getLogger("pairvol.pair")
 
 
 class Resync:
-    """The owner of a pair's copy task across epochs.
+    """Prepares the dirty bitmap for each change of one pair, and starts and stops the pair's background copy.
 
-    Call :meth:`prepare` and :meth:`start` with the replica's change lock held. ``on_copy_done`` is called when the copy
-    of an epoch has reached PAIR.
+    Call :meth:`prepare` and :meth:`start` with the replica's change lock held. ``on_copy_done`` is called with the
+    epoch that started a copy, once that copy has brought the pair to PAIR.
     """
 
     def __init__(
@@ -44,10 +44,10 @@ class Resync:
         return zlib.compress(self._replica.dirty.bitmap.to_bytes(), 1)
 
     async def prepare(self, value: PairEpoch, peer_bitmap: bytes | None) -> None:
-        """Durably update the dirty bitmap for the epoch ``value``, before that epoch is saved as committed.
+        """Durably update the dirty bitmap for a pair change, before its epoch ``value`` is saved as committed.
 
-        ``peer_bitmap`` is the peer's :meth:`compress_bitmap`, if it sent one. Raises RemoteProtocolError if it is
-        malformed.
+        For example, a new pair marks all regions dirty, and a resync adds the peer's dirty bits. ``peer_bitmap`` is the
+        peer's zlib-compressed bitmap, if it sent one. Raises RemoteProtocolError if that is malformed.
         """
         replica = self._replica
         role = value.role_at(replica.identity.serial)
@@ -75,7 +75,7 @@ class Resync:
             self._tasks.add(self.task)
 
     def stop(self) -> None:
-        """Cancel the copy, because its epoch is ending."""
+        """Cancel the background copy, if one is running, because a new pair change is being applied."""
         if self.task is not None:
             self.task.cancel()
             self.task = None

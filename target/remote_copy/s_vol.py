@@ -34,7 +34,10 @@ _ZEROS, _FUA = int(WriteFlag.ZEROS), int(WriteFlag.FUA)
 _WRITES, _FORWARDED = FrameType.WRITES, FrameType.FORWARDED
 
 _MAX_INLINE_WRITE_BYTES = 256 << 10
-"""The most that a volume writes without a thread. Larger writes are split, as a thread costs as much as a piece."""
+"""The largest write that a volume performs in the event loop instead of in a worker thread.
+
+Larger replicated writes are split into pieces of this size, because a thread handoff costs as much as writing a piece.
+"""
 
 
 class SecondaryVolume:
@@ -51,9 +54,9 @@ class SecondaryVolume:
         self.read_repair = ReadRepair(replica)
 
     def try_apply_write(self, frame: Frame) -> bool:
-        """Apply a write frame on the fast path.
+        """Apply the peer's write frame to the S-VOL without blocking, and return True on success.
 
-        Return False if it needs :meth:`receive`; it may then be partly applied.
+        After False, pass the frame to :meth:`receive`, which repeats it; part of it may already have been written.
         """
         replica, direct = self._replica, self._direct
         if (
@@ -81,7 +84,10 @@ class SecondaryVolume:
         return True
 
     def on_write_stalled(self) -> None:
-        """Record that a frame from the peer is stalled on the local disk. If it has just completed, send the status."""
+        """Record that a replicated write from the peer has timed out on the local disk.
+
+        If all of the peer's I/O has completed by now, send the pair status instead, so that the peer can resync.
+        """
         replica = self._replica
         if not replica.peer_gate.in_flight:
             replica.send_status()
@@ -160,7 +166,10 @@ class SecondaryVolume:
             self._leave_gate()
 
     async def _flush_p_vol(self, frame: Frame) -> Frame:
-        """Flush the P-VOL for a host at the S-VOL. This must not wait for a pair change, which waits for that host."""
+        """At the P-VOL's array, handle a FLUSH frame that the peer sends for a host that flushed the S-VOL.
+
+        During a pair change the frame is rejected. Waiting would deadlock, because the change waits for that flush.
+        """
         replica = self._replica
         # A stretched P-VOL has the writes of the hosts at both arrays, even just after mirroring has stopped.
         has_all = replica.state in MIRRORED_STATES or (
@@ -213,9 +222,10 @@ class SecondaryVolume:
         return Frame(FrameType.ANSWER)
 
     async def _flush_source_once(self, epoch: int) -> None:
-        """Flush the S-VOL before the first fetch of ``epoch``, so that data that hosts have read survives a power loss.
+        """Flush the S-VOL once per ``epoch``, before the P-VOL first copies data from it in a resync from the S-VOL.
 
-        One flush per epoch is enough, because writes are mirrored with FUA while the P-VOL is fetching.
+        Data that hosts read through the P-VOL then survives a power loss. One flush is enough, because later writes are
+        mirrored with FUA until the resync ends.
         """
         async with self._source_flush_lock:
             if self._flushed_epoch != epoch:
@@ -230,7 +240,10 @@ class SecondaryVolume:
             await self._replica.volume.write(start, piece)
 
     async def _apply_state(self, state: PairState, epoch: int) -> bool:
-        """Follow the P-VOL into ``state``. Return False if PAIR cannot be entered because the S-VOL has left COPY."""
+        """Change the S-VOL to the pair state that the P-VOL's array has announced: COPY, PAIR or PSUE.
+
+        Return False if ``state`` is PAIR but the S-VOL cannot enter it, for example because a fault has suspended it.
+        """
         replica = self._replica
         if state is PairState.PSUE:
             await replica.suspend("the peer has suspended the pair")
@@ -270,7 +283,10 @@ class SecondaryVolume:
             raise write_rejection(replica)
 
     async def write(self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool) -> None:
-        """Apply a host's write to an S-VOL that was split read-write, and mark it out of sync. ``data`` None unmaps."""
+        """Apply a host's write to an S-VOL that was split read-write, and mark the written regions out of sync.
+
+        If ``data`` is None, the range is unmapped.
+        """
         replica = self._replica
         await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
         if data is None:

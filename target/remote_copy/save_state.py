@@ -14,13 +14,20 @@ class SaveState:
 
     def __init__(self, record: PairRecord) -> None:
         self.lock = Lock()
-        """Held while the record is being saved."""
+        """The lock that serializes saves of this pair's record."""
         self.last_record: PairRecord | None = record
-        """The record of the latest save, which may still be in flight even if cancelled. None if the save failed."""
+        """The pair record that was last passed to the metadata store, or None if that save failed.
+
+        The save may still be in flight, even if its task was cancelled. It is used to skip saves that change nothing.
+        """
         self.pending_epoch: PairEpoch | None = None
         """The epoch that is currently being saved as prepared or as committed."""
         self.withdrawn_claims = dict.fromkeys(record.withdrawn)
-        """Nexuses that must not own the pair even if their claim commits later, oldest first. Part of every save."""
+        """The nexuses that have withdrawn their claim to own the quorum volume, oldest first.
+
+        They must not remain the owner even if the claim commits later. The list is included in every save of the
+        record.
+        """
         self.is_retired = False
         """True once a reload has replaced the replica. All later saves fail."""
 
@@ -33,25 +40,32 @@ class SaveState:
         self.last_record = None
 
     def begin_epoch(self, epoch: PairEpoch) -> None:
-        """Record that ``epoch`` is about to be saved as prepared or as committed."""
+        """Record that the pair change ``epoch`` is about to be saved, as prepared or as committed."""
         self.pending_epoch = epoch
 
     def end_epoch(self) -> None:
-        """Record that the save announced by :meth:`begin_epoch` has succeeded or failed."""
+        """Record that no pair change is being saved any more, whether the save succeeded or failed."""
         self.pending_epoch = None
 
     def withdraw_claim(self, nexus: ITNexus) -> None:
-        """Bar ``nexus`` from ownership until it claims again, because a request that timed out may still commit."""
+        """Record that ``nexus`` must not own the quorum volume until it claims it again.
+
+        This is needed because an earlier claim, for example one that timed out, may still commit.
+        """
         self.withdrawn_claims[nexus] = None
         if len(self.withdrawn_claims) > MAX_WITHDRAWN_CLAIMS:
             del self.withdrawn_claims[next(iter(self.withdrawn_claims))]
 
     def renew_claim(self, nexus: ITNexus) -> None:
-        """Undo :meth:`withdraw_claim`, because ``nexus`` has claimed the pair again."""
+        """Allow ``nexus`` to own the quorum volume again, because it has made a new claim after withdrawing one."""
         self.withdrawn_claims.pop(nexus, None)
 
     def are_withdrawals_saved(self, record: PairRecord) -> bool:
-        """Return True if both ``record`` and the latest save contain exactly the current withdrawn claims."""
+        """Return True if the list of withdrawn ownership claims needs no save.
+
+        That is the case if the current pair record, ``record``, and the last saved record both contain exactly this
+        list.
+        """
         saved = self.last_record
         return saved is not None and tuple(self.withdrawn_claims) == record.withdrawn == saved.withdrawn
 

@@ -18,7 +18,10 @@ MAX_SLEEP_SECONDS = 0.25
 INITIAL_WINDOW_REGIONS = 1
 """The size of the copy window before any latency has been measured."""
 TARGET_LATENCY_SECONDS = 1.0
-"""The copy window is sized so that its data is acknowledged within this time, as host writes queue behind it."""
+"""The time within which the peer should acknowledge all copy data in flight.
+
+The amount in flight is limited accordingly, because host writes queue behind it on the link.
+"""
 RATE_WINDOW_SECONDS = 2.0
 """The minimum period over which a speed is averaged, once that much time has passed."""
 
@@ -42,11 +45,10 @@ class Throttle:
         self._refilled_at = clock()
 
     async def acquire(self, count: int, wanted: Callable[[], bool] = lambda: True) -> bool:
-        """Wait, in FIFO order, until ``count`` bytes may be sent.
+        """Wait, in FIFO order, until the rate limit allows ``count`` more bytes to be sent, and return True.
 
-        Return False if ``wanted`` returns False while waiting.
-
-        The caller must not hold a lock or be inside a gate, or other I/O would wait for the throttle too.
+        The ``wanted`` callback is polled during the wait; if it returns False, stop waiting and return False. The
+        caller must not hold a range lock or a write gate, or host I/O would wait for the rate limit too.
         """
         if not self.bytes_per_second:
             return True
@@ -106,9 +108,10 @@ class CopyWindow:
         return self._regions_in_flight
 
     def on_acked(self, regions: int, in_flight: int, seconds: float) -> None:
-        """Resize the window after a chunk of ``regions`` regions was acknowledged in ``seconds``.
+        """Resize the window after the peer took ``seconds`` to acknowledge a chunk of ``regions`` regions.
 
-        ``in_flight`` is the result of :meth:`on_sent` for that chunk. A hole (0 regions) gives no measurement.
+        ``in_flight`` is the number of regions in flight when the chunk was sent, including the chunk. A hole counts as
+        0 regions and does not change the window.
         """
         if not regions:
             return

@@ -33,7 +33,7 @@ def describe_mirror_failure(reply: Frame | LinkDown) -> str:
 
 
 class BatchOwner(Protocol):
-    """The services of ``PrimaryVolume`` that a batch needs off the fast path."""
+    """The callbacks into ``PrimaryVolume`` that a write batch uses for slow work: faults and bitmap housekeeping."""
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work`` in a background task."""
@@ -44,7 +44,7 @@ class BatchOwner(Protocol):
         ...
 
     async def maintain_bitmap(self) -> None:
-        """Premark regions or run a checkpoint, if either is due."""
+        """Set dirty bits ahead of a sequential writer, or flush both replicas to clear dirty bits, if either is due."""
         ...
 
 
@@ -107,12 +107,11 @@ class WriteBatch:
         alone: bool = False,
         part: Buffer | None = None,
     ) -> Completion[T] | None:
-        """Add a write, and return a completion that yields ``result`` when the write may be acknowledged.
+        """Add a host write to the batch, and return a completion that yields ``result`` when it may be acknowledged.
 
         Return None, without side effects, if the write would have to wait for a range lock, a bitmap save or the disk.
-
         With ``alone``, the batch is sent at once, if possible before the local write so that both arrays write in
-        parallel. ``part`` replaces the data in the frame.
+        parallel. ``part``, if given, is sent to the peer instead of ``data``; for a forwarded write it is the ID.
         """
         replica, held, regions, length = self._replica, self._locked_ranges, self._regions, len(data)
         if not self._direct.can_write_now(offset_bytes, data):
@@ -166,13 +165,16 @@ class WriteBatch:
             self._fail(number, error)
 
     def _fail(self, number: int, error: Exception) -> None:
-        """Fail the write at index ``number`` with ``error``. It may have been partly applied."""
+        """Record that write ``number`` of the batch failed on the local disk with ``error``, perhaps partly applied."""
         self._completions[number] = self._completions[number][0], error
         self._failure_reason = f"local disk error: {error}"
         self._disk_error = error if isinstance(error, VolumeError) else None
 
     def send(self) -> None:
-        """Close the batch and send it to the peer, after the local writes if those must come first."""
+        """Accept no more writes, and send the batch to the peer.
+
+        If the P-VOL must be written first (read leases, forwarded writes), the frame goes out after the local writes.
+        """
         self.is_sent = True
         if self._deferred:
             self._is_writing = True
@@ -194,7 +196,7 @@ class WriteBatch:
             self._on_local_done()
 
     async def _write_deferred_async(self, writes: list[tuple[int, Buffer]]) -> None:
-        """Apply the deferred writes through the watchdog, because the disk cannot take them without blocking."""
+        """Write the batch to the local disk in a background task, with a timeout, because the writes would block."""
         for number, write in enumerate(writes):
             try:
                 await self._replica.watched_disk.write(*write)
@@ -208,7 +210,10 @@ class WriteBatch:
         self._on_local_done()
 
     def _on_local_done(self) -> None:
-        """Continue after the deferred local writes have completed, failed or timed out."""
+        """Handle the end of the batch's local writes, whether they succeeded, failed or timed out.
+
+        Send the batch to the peer if it was waiting for them; otherwise process the peer's reply if it has arrived.
+        """
         self._is_writing = False
         if self._writes_local_first:
             self._send()
@@ -262,7 +267,7 @@ class WriteBatch:
                 replica.host_gate.leave()
 
     async def _maintain_bitmap(self) -> None:
-        """Maintain the bitmap after the writes were acknowledged, and then leave the host gate."""
+        """Do the dirty bitmap's housekeeping after the batch was acknowledged, then release the host write gate."""
         try:
             await self._owner.maintain_bitmap()
         finally:

@@ -18,20 +18,20 @@ class WriteGate:
         self._idle = Event()  # meaningful only while the gate is closed
 
     async def enter(self) -> None:
-        """Wait until the gate is open, and enter it.
+        """Wait until no pair change holds the gate closed, then count the caller's I/O as in flight.
 
-        The caller must then recheck access, as the pair may have changed.
+        The caller must then check again that the I/O is allowed, because the pair may have changed during the wait.
         """
         while self.close_count:
             await self._open.wait()
         self.enter_nowait()
 
     def enter_nowait(self) -> None:
-        """Enter the gate. The caller has checked that it is open."""
+        """Count the caller's I/O as in flight, without waiting. The caller has checked that the gate is open."""
         self.in_flight += 1
 
     def leave(self) -> None:
-        """Leave the gate after the operation has succeeded or failed."""
+        """Stop counting the caller's I/O as in flight, whether it succeeded or failed. A pair change may await this."""
         self.in_flight -= 1
         if self.close_count and not self.in_flight:
             self._idle.set()
@@ -57,7 +57,7 @@ class WriteGate:
             await self._idle.wait()
 
     def open(self) -> None:
-        """Undo one :meth:`close` or :meth:`close_nowait`."""
+        """Release one hold on the closed gate. Waiting I/O resumes once every close has been matched by an open."""
         self.close_count -= 1
         if not self.close_count:
             self._open.set()

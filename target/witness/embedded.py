@@ -25,7 +25,7 @@ MAX_CONNECTIONS = 64
 MAX_REQUEST_BYTES = 64 << 10
 """Limit for the HTTP header, and for the body."""
 CONNECTION_TIMEOUT_SECONDS = 10.0
-"""Time limit for receiving a request, and for sending its response."""
+"""The time limit for receiving one HTTP request, and for sending its response."""
 
 _CALLS = {"/v3/kv/range": "range", "/v3/kv/put": "put", "/v3/kv/txn": "txn"}
 _REQUEST_LINE = re.compile(r"(\S+) (\S+) HTTP/1\.[01]\r\n")
@@ -79,7 +79,7 @@ class EmbeddedWitness:
 
     def __init__(self, directory: Path, address: tuple[str, int] = ("127.0.0.1", 0)) -> None:
         self.address = Address(*address)
-        """After :meth:`start`, the actual port. A restart uses the same one."""
+        """The address to listen on. After :meth:`start` it contains the port that was bound, which a restart reuses."""
         self._directory = directory
         self._file: _KeyFile
         self._server: asyncio.Server | None = None
@@ -150,7 +150,10 @@ class EmbeddedWitness:
 
 
 async def _read_request(reader: asyncio.StreamReader) -> tuple[str, object]:
-    """Return the name of the call and its decoded body. Raises RequestError, OSError or EOFError."""
+    """Read one HTTP request, and return the name of the etcd call and its decoded JSON body.
+
+    Raises RequestError, OSError or EOFError.
+    """
     try:
         header = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
     except asyncio.LimitOverrunError:

@@ -52,7 +52,10 @@ class Etcd:
         return _parse_value(found)
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        """Create the key if it is absent and ``guard`` has the value ``expected``. Return both resulting values."""
+        """Set ``key`` to ``value`` if it is absent and the key ``guard`` has the value ``expected``, atomically.
+
+        Return the values that both keys have afterwards.
+        """
         create_if_absent = {"request_txn": {"compare": [_compare_missing(key)], "success": [_put_op(key, value)]}}
         *_, guard_result, found = await self._transact(
             _compare_value(guard, expected), [create_if_absent], [_range_op(guard), _range_op(key)]

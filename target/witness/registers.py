@@ -32,7 +32,10 @@ class StoreUnreachable(Exception):
 
 
 class GuardedResult(NamedTuple):
-    """The values of the guard key and the target key after ``create_guarded``; None if absent."""
+    """The result of a conditional create at the witness: the values of two keys afterwards, each None if absent.
+
+    ``guard`` is the value of the key that the condition tested, and ``value`` that of the key to be created.
+    """
 
     guard: str | None
     value: str | None
@@ -50,7 +53,10 @@ class KeyValueStore(Protocol):
         ...
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        """Create the key if it is absent and ``guard`` has the value ``expected``. Return both resulting values."""
+        """Set ``key`` to ``value`` if it is absent and the key ``guard`` has the value ``expected``, atomically.
+
+        Return the values that both keys have afterwards.
+        """
         ...
 
 
@@ -61,15 +67,15 @@ class NoWitness:
         self._reason = reason
 
     async def read(self, key: str) -> str | None:
-        """Raise StoreUnreachable."""
+        """Raise StoreUnreachable, because no usable witness is configured."""
         raise StoreUnreachable(self._reason)
 
     async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
-        """Raise StoreUnreachable."""
+        """Raise StoreUnreachable, because no usable witness is configured."""
         return await self.read(key)
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        """Raise StoreUnreachable."""
+        """Raise StoreUnreachable, because no usable witness is configured."""
         return GuardedResult(None, await self.read(key))
 
 
@@ -84,7 +90,10 @@ class WitnessGenerationStore(Protocol):
 
 
 class WitnessTrust(Enum):
-    """The result of comparing the generation at the witness with the locally stored one."""
+    """Whether the witness can be trusted, or whether it or this array was restored from a backup.
+
+    This is found by comparing this array's counter (generation) at the witness with the locally stored copy.
+    """
 
     UNKNOWN = "not reached yet"
     TRUSTED = "trusted"
@@ -93,11 +102,14 @@ class WitnessTrust(Enum):
 
 
 class WitnessRegisters:
-    """Write-once registers at the witness, guarded by this array's witness generation.
+    """The write-once registers at the witness that decide tiebreaks, with detection of a restored witness.
 
-    ``serials`` is (this array, peer). ``confirm_mirroring`` is a callback that checks with the peer that all pairs
-    mirroring here are also mirroring there. The link state is not enough, because a link that seems up may have failed
-    before the witness lost the record of a takeover.
+    A register is written only if this array's counter (generation) at the witness has the expected value. ``serials``
+    is (this array, peer).
+
+    Before an untrusted witness is used again, ``confirm_mirroring`` is called to check with the peer that all pairs
+    mirroring here are also mirroring there. An open link does not prove that: it may have failed unnoticed, and the
+    witness may have lost the record of a takeover since.
 
     ``is_usable`` is whether this array can use the witness; ``is_usable_by_peer`` is the peer's report of the same.
     """
@@ -119,7 +131,7 @@ class WitnessRegisters:
         self._sleep = sleep
         self._confirm_mirroring = confirm_mirroring
         self._max_generation = generation_store.load_witness_generation()
-        """The highest generation that may be at the witness. The last write may not have arrived."""
+        """The highest generation that this array has tried to write to the witness. That write may not have arrived."""
         self._min_generation = max(1, self._max_generation - 1)
         """The lowest generation that the witness can have unless it was rolled back."""
         self._last_read = ""
@@ -149,7 +161,7 @@ class WitnessRegisters:
         return _MISMATCH_MESSAGE if self._has_logged_mismatch else ""
 
     def on_peer_heartbeat(self, generation: int, *, there: bool) -> None:
-        """Record the peer's :attr:`generation` and :attr:`is_usable` from its heartbeat."""
+        """Record the witness state from the peer's heartbeat: its generation, and whether it can use the witness."""
         if generation and not self._peer_generation:
             self._is_same_witness = False  # unverified, and so unusable, until the next poll
         self._peer_generation, self.is_usable_by_peer = generation, there
@@ -189,7 +201,10 @@ class WitnessRegisters:
         return self._trust is WitnessTrust.TRUSTED and self._is_same_witness
 
     async def poll_forever(self) -> None:
-        """Poll the witness, and periodically advance the generation. Runs until cancelled."""
+        """Check periodically that the witness is reachable and has not been restored from a backup, until cancelled.
+
+        This array also increments its counter (generation) there regularly, so that a restore can be detected.
+        """
         polls = 0
         while True:
             await self._poll(
@@ -224,10 +239,10 @@ class WitnessRegisters:
         self._has_logged_mismatch = not self._is_same_witness
 
     async def _advance_generation(self, *, enroll: bool) -> None:
-        """Write the next generation to the witness.
+        """Increment this array's counter (generation) at the witness, after saving the new value locally.
 
-        When enrolling, overwrite an untrusted value. That is safe because both arrays are connected, and the witness
-        will record everything that they agree on from now on.
+        With ``enroll``, a missing or unexpected value is overwritten, which makes the witness trusted again. That is
+        safe because the peer has just confirmed that it has not taken over, so no lost tiebreak result matters.
         """
         found = _parse_generation(self._last_read)
         generation = max(

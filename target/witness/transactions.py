@@ -16,7 +16,10 @@ MAX_KEYS = 10_000
 MAX_ENTRY_BYTES = 1024
 """Limit for one key and its value together."""
 MAX_OPERATIONS = 128
-"""Limit for one list of a transaction; etcd's default. A nested transaction gets what its parent leaves."""
+"""The maximum number of comparisons or operations in each list of a transaction, as in etcd by default.
+
+A nested transaction may use only the part of this limit that its parent has not used.
+"""
 
 Document: TypeAlias = dict[str, Any]
 
@@ -76,7 +79,7 @@ def execute(call: str, request: object, keys: dict[bytes, bytes]) -> tuple[Docum
 
 
 def _apply(operation: _Operation, keys: dict[bytes, bytes], changes: dict[bytes, bytes]) -> tuple[str, Document]:
-    """Return the name of the call and its response. Fields with a default value are omitted, as in etcd."""
+    """Evaluate one etcd operation, and return its name and response. Default-valued fields are omitted, as in etcd."""
     match operation:
         case _Range(key):
             value = ChainMap(changes, keys).get(key)
