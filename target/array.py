@@ -8,18 +8,13 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
-from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
-from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.pair.record import PairRecord
-from storage_model.pair.replica_state import PairIdentity
-from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
+from storage_model.pair.states import PairRole
 from storage_model.protocol.array_report import ArrayReport
-from storage_model.volume import Volume, VolumeError
+from storage_model.volume import VolumeError
 from target.array_report import build_array_report
 from target.backends import (
     Backends,
@@ -33,14 +28,10 @@ from target.configuration.array_identity import default_iqn, generate_serial, se
 from target.configuration.config import ArrayConfig, serial_from_iqn
 from target.configuration.credentials import load_access_rules, load_link_security, load_witness
 from target.configuration.pair_parameters import (
-    PairParameters,
-    StoredPair,
     check_sizes,
     check_stored_pairs,
-    first_new_region,
-    is_volume_replaced,
 )
-from target.configuration.pairs import PairConfig, consistency_groups
+from target.configuration.pairs import PairConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.reload import (
     access_state_changes,
@@ -51,13 +42,10 @@ from target.configuration.volumes import VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
-from target.pairs.control import PairControl
-from target.pairs.group import PairGroup
-from target.pairs.reservations import PairReservations
+from target.pair_factory import PairFactory
 from target.peer import Peer
-from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.paired_volume import PairedVolume
-from target.remote_copy.replica import Replica, ReplicaHooks
+from target.remote_copy.replica import Replica
 from target.remote_copy.status_report import build_pair_status
 from target.remote_copy.throttle import Throttle
 from target.scsi.device_server import DeviceServer
@@ -71,11 +59,9 @@ from target.state.offline_changes import OfflineChangeDetector
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
-from target.state.wwid_store import check_unique_wwids, reset_if_other_volume, retain_wwid
-from target.volumes.bitmap_file import BitmapFile
+from target.state.wwid_store import check_unique_wwids, retain_wwid
 from target.volumes.file_volume import FileVolume
 from target.volumes.shutdown import close_volumes, flush_all
-from target.volumes.volume_identity import read_volume_id
 
 if TYPE_CHECKING:
     from target.event_bus import EventBus
@@ -86,36 +72,9 @@ DRAIN_TIMEOUT_SECONDS = 5.0  # how long a reload waits for the commands in fligh
 STOP_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a shutdown waits for the replicas to flush before it closes the link
 START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after a crash, before it continues in parallel
 
-T = TypeVar("T")
-
 
 def _make_throttle(bytes_per_second: int) -> Throttle:
     return Throttle(bytes_per_second, time.monotonic, asyncio.sleep)
-
-
-async def _wait_shielded(task: "asyncio.Task[T]", seconds: float) -> T:
-    """Return the task's result, or raise TimeoutError after ``seconds`` without cancelling the task.
-
-    ``asyncio.wait_for`` is unsuitable: since Python 3.12 it needs a current task, and a command starts without one.
-    """
-    shielded = asyncio.shield(task)
-    try:
-        if not shielded.done():
-            await asyncio.wait([shielded], timeout=seconds)
-        if not shielded.done():
-            raise TimeoutError
-        return shielded.result()
-    finally:
-        shielded.cancel()
-
-
-def _may_have_lost_writes(replica: Replica) -> bool:
-    """Return True if the replica is in PSUE and its first flush after a crash has not yet completed.
-
-    Until that flush, acknowledged writes may turn out to be lost locally and to exist only on the peer.
-    """
-    volume = replica.volume
-    return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
 
 
 class StagedVolume(NamedTuple):
@@ -140,7 +99,7 @@ class Array:
         self.units: dict[int, LogicalUnit] = {}  # by LUN
         self._volumes: dict[str, BackingStore] = {}
         self._backends = Backends()
-        self._bitmaps: dict[str, BitmapFile] = {}
+        self._pair_factory: PairFactory | None = None
         self.reloading_pairs: frozenset[str] = frozenset()
         """The names of the pairs that a reload is changing. They report busy, so that they cannot be created."""
         self._store: MetadataStore | None = None
@@ -153,9 +112,7 @@ class Array:
         self.portal: IscsiPortal | None = None
         self._access = AccessControl(random_bytes=os.urandom)
         self._shared_throttle = _make_throttle(config.copy_rate)
-        self._stored_pairs: Mapping[str, StoredPair] = {}
         self._offline_changes: OfflineChangeDetector | None = None
-        self._changed_offline: frozenset[str] = frozenset()
         self.urls: list[str] = []
 
     async def start(self) -> None:
@@ -174,8 +131,8 @@ class Array:
             self._server.target_iqn = config.iqn
             self._server.fault_timer = asyncio.get_running_loop().call_later if config.allow_faults else None
             assert self._store is not None
-            self._stored_pairs = self._store.load_known_pairs()
-            check_stored_pairs(config, self._stored_pairs)  # validate before any volume is opened
+            stored_pairs = self._store.load_known_pairs()
+            check_stored_pairs(config, stored_pairs)  # validate before any volume is opened
             if config.broker is not None:
                 from target.event_bus import EventBus  # imported lazily: aiomqtt is a sixth of the startup time
 
@@ -187,7 +144,15 @@ class Array:
                 witness = None if config.witness is None else load_witness(config.witness, config.remote_copy.peer.host)
                 self.peer = Peer(config.serial, config.remote_copy, self._store, security, *ports, witness)
             self._offline_changes = OfflineChangeDetector(self._store)
-            self._changed_offline = await self._offline_changes.find_changed(self._paired_files())
+            changed_offline = await self._offline_changes.find_changed(self._paired_files())
+            self._pair_factory = PairFactory(
+                self._store,
+                self._state_dir,
+                self._server,
+                on_changed=self._on_pair_changed,
+                is_reloading=lambda name: name in self.reloading_pairs,
+            )
+            self._pair_factory.set_history(stored_pairs, changed_offline)
             for volume in config.volumes:
                 await self._add_unit(volume, pairs.get(volume.name))
             check_unique_wwids(self._volumes.values(), self._store)
@@ -225,9 +190,9 @@ class Array:
         self._served_files = ServedFiles(self._store, base_directory(config))
 
     async def _add_unit(self, config: VolumeConfig, pair: PairConfig | None) -> None:
-        assert self._store is not None
+        assert self._pair_factory is not None
         if pair is not None:
-            self._check_paired_file(config, pair, self._store.load_pair(pair.name))
+            self._pair_factory.check_file(self._config, config, pair)
         volume = self._volumes[config.name] = await self._open_volume(config, self._config)
         volume_id = get_volume_id(volume)
         unit = self.units[config.lun] = self._make_unit(config, volume, volume_id)
@@ -267,8 +232,12 @@ class Array:
 
     def _attach_pair(self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig) -> None:
         """Create the pair's local replica on the LU's volume, and route the LU's I/O and reservations through it."""
-        assert self.peer is not None
-        replica, control, reservations = self._make_pair(unit, config, pair)
+        assert self.peer is not None and self._pair_factory is not None
+        volume, throttle = self._volumes[config.name], self._select_throttle(pair.copy_rate)
+        control, reservations = self._pair_factory.build(
+            self._config, config, pair, unit=unit, volume=volume, peer=self.peer, throttle=throttle
+        )
+        replica = control.replica
         set_paired(replica.volume, True)
         unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
@@ -279,11 +248,11 @@ class Array:
 
     def detach_pair(self, unit: LogicalUnit, pair: PairConfig) -> None:
         """Detach a pair from its LU, which then serves the plain volume. The replica must no longer be in use."""
-        assert self.peer is not None
+        assert self.peer is not None and self._pair_factory is not None
         volume = self.peer.remove(pair.name).replica.volume
         set_paired(volume, False)
         unit.pair, unit.volume = None, self._backends.wrap_volume(pair.volume, volume)
-        self._bitmaps.pop(pair.name).close()
+        self._pair_factory.close_bitmap(pair.name)
         if self._events is not None:
             self._events.remove_pair(pair.name)
 
@@ -300,141 +269,14 @@ class Array:
         self._served_files.check(config, self._config.volumes)
         return await self._backends.open(config, array)
 
-    def _resolve_path(self, file: str) -> Path:
-        return base_directory(self._config) / file
-
     def _paired_files(self) -> dict[str, Path]:
         """Return the path of each file-backed replica, by pair name."""
         files = {volume.name: volume.file for volume in self._config.volumes}
         return {
-            pair.name: self._resolve_path(file)
+            pair.name: base_directory(self._config) / file
             for pair in self._config.pairs
             if (file := files[pair.volume]) is not None
         }
-
-    def _check_paired_file(self, config: VolumeConfig, pair: PairConfig, record: PairRecord) -> None:
-        """Raise UserError if a replica's file is missing or truncated, because new zeros would pass for its data."""
-        if (
-            config.file is not None
-            and record.state is not PairState.SMPL
-            and not self._resolve_path(config.file).exists()
-        ):
-            raise UserError(
-                f"volume file {self._resolve_path(config.file)} is missing, but pair {pair.name} is"
-                f" {record.state.name}: restore it. If the file is lost, run pairctl delete --force on the peer, start"
-                " this array with an empty state directory, and create the pair again from the peer"
-            )
-        if config.file is not None:
-            self._check_not_truncated(self._resolve_path(config.file), pair, record)
-
-    def _check_not_truncated(self, path: Path, pair: PairConfig, record: PairRecord) -> None:
-        """Raise UserError if a replica's file is shorter than recorded, and mark the replica as rolled back.
-
-        The flag is persisted, because the lost part would read as zeros if the file were extended again.
-        """
-        assert self._store is not None
-        stored = self._stored_pairs.get(pair.name)
-        if stored is None or not path.is_file():
-            return
-        size, expected = path.stat().st_size, stored.parameters.size_bytes
-        if not 0 < size < expected or read_volume_id(path) not in (None, stored.parameters.volume):
-            return  # an empty file gets a new volume ID; another pair's file is rejected later
-        if pair.name not in self._changed_offline:  # otherwise the offline-change record covers it
-            self._store.save_pair_parameters(pair.name, stored.parameters, self._mark_rolled_back(record).rolled_back)
-        raise UserError(
-            f"volume file {path}: it has {size} bytes, but pair {pair.name} was created with {expected}: the rest of"
-            " its data is lost. Restore the complete file, or prepare a full resync from the peer with"
-            f" truncate -s {expected} {path}; the replica then rejects host I/O until you choose the resync source"
-            " (see pairctl status)"
-        )
-
-    def _make_pair(
-        self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig
-    ) -> tuple[Replica, PairControl, PairReservations]:
-        volume, wwid = self._volumes[config.name], unit.identity.serial
-        remote_copy = self._config.remote_copy
-        assert self._store and self._state_dir and self.peer and remote_copy
-        identity = PairIdentity(
-            pair.name,
-            pair.group,
-            config.name,
-            self._config.serial,
-            remote_copy.peer_serial,
-            config.ldev,
-            config.quorum,
-            pair.fence,
-            wwid,
-            pair.is_stretched,
-            pair.uses_read_lease,
-        )
-        bitmap = DirtyBitmap(volume.size_bytes)
-        file = BitmapFile(self._state_dir / f"{pair.name}.bitmap")
-        self._bitmaps[pair.name] = file
-        record = reset_if_other_volume(self._store.load_pair(pair.name), self._config.serial, wwid)
-        record, parameters = self._verify_backing_store(config, pair, volume, record)
-        paired = record.state is not PairState.SMPL
-        p_vol = record.committed.role_at(self._config.serial) is PairRole.P_VOL
-        new_from = first_new_region(self._stored_pairs.get(pair.name), parameters, p_vol=p_vol)
-        if not file.load(bitmap, paired=paired, new_from=new_from) and paired:
-            log.warning("pair %s: dirty bitmap is missing; the next resync copies the whole volume", pair.name)
-        # Save the new size only after the added regions are marked dirty.
-        self._store.save_pair_parameters(pair.name, parameters, record.rolled_back)
-        dirty_regions = DirtyRegions(bitmap, file)
-        name = pair.group if pair.group in consistency_groups(self._config.pairs) else ""
-        group = self.peer.find_group(name)
-        if group is None:
-            group = PairGroup(name, self._store, _wait_shielded, lambda: int(time.time()))
-            group.enable_auto_resync(asyncio.sleep)
-        hooks = ReplicaHooks(
-            is_busy=lambda: (
-                unit.operation is not None or _may_have_lost_writes(replica) or pair.name in self.reloading_pairs
-            ),
-            has_peer_paths=lambda: self._server.peer_port_groups.has_groups_outside(self._server.port_groups),
-            on_changed=self._on_pair_changed,
-            on_access_changed=unit.on_access_state_changed,
-            on_wwid_changed=lambda: self._server.set_identity(unit, UnitIdentity(replica.wwid)),
-        )
-        replica: Replica = Replica(
-            identity,
-            volume,
-            record,
-            dirty_regions,
-            group.replicas,
-            self.peer.link,
-            hooks,
-            throttle=self._select_throttle(pair.copy_rate),
-            grace_seconds=RECONNECT_GRACE_SECONDS,
-        )
-        reservations = PairReservations(replica, self._store.load_pair_reservation(pair.name), self._store)
-        return replica, PairControl(replica, group, reservations), reservations
-
-    def _verify_backing_store(
-        self, config: VolumeConfig, pair: PairConfig, volume: Volume, record: PairRecord
-    ) -> tuple[PairRecord, PairParameters]:
-        """Return the pair's record and current parameters. Raises UserError if the backing store cannot be used.
-
-        If the backing store was replaced, or was modified while the array was stopped, the returned record marks the
-        local replica as rolled back.
-        """
-        assert self._store is not None and self._config.remote_copy is not None
-        kind = volume.size_bytes, volume.block_length, config.quorum
-        identity = persistent_volume_id(volume)
-        parameters = PairParameters(identity, config.name, *kind, pair.group, self._config.remote_copy.peer_serial)
-        is_replaced = is_volume_replaced(self._config, pair, parameters, self._stored_pairs)
-        if is_replaced or pair.name in self._changed_offline:
-            record = self._mark_rolled_back(record)
-            log.error(
-                "pair %s: %s %s; the replica rejects host I/O until you choose the resync source (see pairctl status)",
-                pair.name,
-                config.remote_url or self._resolve_path(config.file or ""),
-                "is a copy or a different file, not the one that the pair was created with"
-                if is_replaced
-                else "was modified or restored from a backup while the array was stopped",
-            )
-        return record, parameters
-
-    def _mark_rolled_back(self, record: PairRecord) -> PairRecord:
-        return replace(record, rolled_back=tuple(sorted({*record.rolled_back, self._config.serial})))
 
     def _select_throttle(self, copy_rate: int | None) -> Throttle:
         """Return a new throttle for ``copy_rate`` bytes per second, or the array's shared throttle if it is None."""
@@ -523,8 +365,8 @@ class Array:
 
     def attach_pairs(self, pairs: Sequence[PairConfig], units: Mapping[str, LogicalUnit]) -> None:
         """Attach all of ``pairs`` to their ``units`` (by volume name), or none. Raises UserError."""
-        assert self._store is not None
-        self._stored_pairs, self._changed_offline = self._store.load_known_pairs(), frozenset()
+        assert self._store is not None and self._pair_factory is not None
+        self._pair_factory.set_history(self._store.load_known_pairs(), changed_offline=frozenset())
         volumes = {volume.name: volume for volume in self._config.volumes}
         attached: list[PairConfig] = []
         try:
@@ -612,8 +454,8 @@ class Array:
             )
             clean = (replica.identity.name for replica in replicas if replica.identity.volume_name in closed)
             await self._offline_changes.record({name: files[name] for name in clean if name in files})
-        for bitmap in self._bitmaps.values():
-            bitmap.close()
+        if self._pair_factory is not None:
+            self._pair_factory.close()
         if self._lun_identity_store is not None:
             await self._lun_identity_store.stop()
         if self._store is not None:

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 import initiator_shim.portal
 import target.array
+import target.pair_factory
 import target.runtime.memory_tuning
 from storage_model.options.address import Address
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -55,7 +56,7 @@ def _no_splice() -> NoReturn:
 def substituted(random: Random, etcd: SimulatedEtcd | None = None) -> Iterator[None]:
     """Replace the product's non-injected dependencies with simulated ones, and reduce a random set of limits."""
     parts: list[tuple[Any, str, Any]] = [
-        (target.array, "BitmapFile", SimulatedBitmapFile),
+        (target.pair_factory, "BitmapFile", SimulatedBitmapFile),
         (target.array, "get_volume_id", lambda medium: ""),  # simulated hosts never check the WWID
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),

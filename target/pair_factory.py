@@ -1,0 +1,259 @@
+"""Construction of an array's pairs from their persisted state, and the checks of their backing stores. [IO]"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar
+
+from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import DirtyBitmap
+from storage_model.pair.record import PairRecord
+from storage_model.pair.replica_state import PairIdentity
+from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
+from storage_model.volume import Volume
+from target.backends import (
+    BackingStore,
+    persistent_volume_id,
+)
+from target.configuration.config import ArrayConfig
+from target.configuration.pair_parameters import (
+    PairParameters,
+    StoredPair,
+    first_new_region,
+    is_volume_replaced,
+)
+from target.configuration.pairs import PairConfig, consistency_groups
+from target.configuration.volume_files import base_directory
+from target.configuration.volumes import VolumeConfig
+from target.pairs.control import PairControl
+from target.pairs.group import PairGroup
+from target.pairs.reservations import PairReservations
+from target.peer import Peer
+from target.remote_copy.dirty_regions import DirtyRegions
+from target.remote_copy.replica import Replica, ReplicaHooks
+from target.remote_copy.throttle import Throttle
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.state.metadata_store import MetadataStore
+from target.state.wwid_store import reset_if_other_volume
+from target.volumes.bitmap_file import BitmapFile
+from target.volumes.file_volume import FileVolume
+from target.volumes.volume_identity import read_volume_id
+
+log = logging.getLogger("pairvol.array")
+
+T = TypeVar("T")
+
+
+async def _wait_shielded(task: "asyncio.Task[T]", seconds: float) -> T:
+    """Return the task's result, or raise TimeoutError after ``seconds`` without cancelling the task.
+
+    ``asyncio.wait_for`` is unsuitable: since Python 3.12 it needs a current task, and a command starts without one.
+    """
+    shielded = asyncio.shield(task)
+    try:
+        if not shielded.done():
+            await asyncio.wait([shielded], timeout=seconds)
+        if not shielded.done():
+            raise TimeoutError
+        return shielded.result()
+    finally:
+        shielded.cancel()
+
+
+def _may_have_lost_writes(replica: Replica) -> bool:
+    """Return True if the replica is in PSUE and its first flush after a crash has not yet completed.
+
+    Until that flush, acknowledged writes may turn out to be lost locally and to exist only on the peer.
+    """
+    volume = replica.volume
+    return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
+
+
+def _mark_rolled_back(record: PairRecord, serial: str) -> PairRecord:
+    """Return a copy of ``record`` in which the replica at the array ``serial`` is rolled back."""
+    return replace(record, rolled_back=tuple(sorted({*record.rolled_back, serial})))
+
+
+class PairFactory:
+    """The builder of each pair's replica, dirty bitmap, reservations and control. Owns the open bitmap files.
+
+    Each replica calls ``on_changed`` after its state changes. A pair reports busy while ``is_reloading`` returns True
+    for its name.
+    """
+
+    def __init__(
+        self,
+        store: MetadataStore,
+        state_dir: Path | None,
+        server: DeviceServer,
+        *,
+        on_changed: Callable[[Replica], None],
+        is_reloading: Callable[[str], bool],
+    ) -> None:
+        self._store = store
+        self._state_dir = state_dir
+        self._server = server
+        self._on_changed = on_changed
+        self._is_reloading = is_reloading
+        self._bitmaps: dict[str, BitmapFile] = {}  # by pair name
+        self._stored_pairs: Mapping[str, StoredPair] = {}
+        self._changed_offline: frozenset[str] = frozenset()
+
+    def set_history(self, stored_pairs: Mapping[str, StoredPair], changed_offline: frozenset[str]) -> None:
+        """Set the stored pairs, by name, against which :meth:`check_file` and :meth:`build` check backing stores.
+
+        ``changed_offline`` names the pairs whose files were modified while the array was stopped.
+        """
+        self._stored_pairs, self._changed_offline = stored_pairs, changed_offline
+
+    def check_file(self, array: ArrayConfig, config: VolumeConfig, pair: PairConfig) -> None:
+        """Raise UserError if a replica's file is missing or truncated, because new zeros would pass for its data."""
+        record = self._store.load_pair(pair.name)
+        if config.file is None:
+            return
+        path = base_directory(array) / config.file
+        if record.state is not PairState.SMPL and not path.exists():
+            raise UserError(
+                f"volume file {path} is missing, but pair {pair.name} is"
+                f" {record.state.name}: restore it. If the file is lost, run pairctl delete --force on the peer, start"
+                " this array with an empty state directory, and create the pair again from the peer"
+            )
+        self._check_not_truncated(path, pair, record, array.serial)
+
+    def _check_not_truncated(self, path: Path, pair: PairConfig, record: PairRecord, serial: str) -> None:
+        """Raise UserError if a replica's file is shorter than recorded, and mark the replica as rolled back.
+
+        The flag is persisted, because the lost part would read as zeros if the file were extended again.
+        """
+        stored = self._stored_pairs.get(pair.name)
+        if stored is None or not path.is_file():
+            return
+        size, expected = path.stat().st_size, stored.parameters.size_bytes
+        if not 0 < size < expected or read_volume_id(path) not in (None, stored.parameters.volume):
+            return  # an empty file gets a new volume ID; another pair's file is rejected later
+        if pair.name not in self._changed_offline:  # otherwise the offline-change record covers it
+            self._store.save_pair_parameters(
+                pair.name, stored.parameters, _mark_rolled_back(record, serial).rolled_back
+            )
+        raise UserError(
+            f"volume file {path}: it has {size} bytes, but pair {pair.name} was created with {expected}: the rest of"
+            " its data is lost. Restore the complete file, or prepare a full resync from the peer with"
+            f" truncate -s {expected} {path}; the replica then rejects host I/O until you choose the resync source"
+            " (see pairctl status)"
+        )
+
+    def build(
+        self,
+        array: ArrayConfig,
+        config: VolumeConfig,
+        pair: PairConfig,
+        *,
+        unit: LogicalUnit,
+        volume: BackingStore,
+        peer: Peer,
+        throttle: Throttle,
+    ) -> tuple[PairControl, PairReservations]:
+        """Build the pair's local replica on ``volume``, the backing store of ``unit``, from the persisted state.
+
+        Returns the pair's control and reservations, which the caller attaches to ``unit`` and ``peer``. Raises
+        UserError if the backing store cannot be used.
+        """
+        wwid, remote_copy = unit.identity.serial, array.remote_copy
+        assert self._state_dir and remote_copy
+        identity = PairIdentity(
+            pair.name,
+            pair.group,
+            config.name,
+            array.serial,
+            remote_copy.peer_serial,
+            config.ldev,
+            config.quorum,
+            pair.fence,
+            wwid,
+            pair.is_stretched,
+            pair.uses_read_lease,
+        )
+        bitmap = DirtyBitmap(volume.size_bytes)
+        file = BitmapFile(self._state_dir / f"{pair.name}.bitmap")
+        self._bitmaps[pair.name] = file
+        record = reset_if_other_volume(self._store.load_pair(pair.name), array.serial, wwid)
+        record, parameters = self._verify_backing_store(array, config, pair, volume, record)
+        paired = record.state is not PairState.SMPL
+        p_vol = record.committed.role_at(array.serial) is PairRole.P_VOL
+        new_from = first_new_region(self._stored_pairs.get(pair.name), parameters, p_vol=p_vol)
+        if not file.load(bitmap, paired=paired, new_from=new_from) and paired:
+            log.warning("pair %s: dirty bitmap is missing; the next resync copies the whole volume", pair.name)
+        # Save the new size only after the added regions are marked dirty.
+        self._store.save_pair_parameters(pair.name, parameters, record.rolled_back)
+        dirty_regions = DirtyRegions(bitmap, file)
+        group = self._find_or_create_group(array, pair, peer)
+        hooks = ReplicaHooks(
+            is_busy=lambda: (
+                unit.operation is not None or _may_have_lost_writes(replica) or self._is_reloading(pair.name)
+            ),
+            has_peer_paths=lambda: self._server.peer_port_groups.has_groups_outside(self._server.port_groups),
+            on_changed=self._on_changed,
+            on_access_changed=unit.on_access_state_changed,
+            on_wwid_changed=lambda: self._server.set_identity(unit, UnitIdentity(replica.wwid)),
+        )
+        replica: Replica = Replica(
+            identity,
+            volume,
+            record,
+            dirty_regions,
+            group.replicas,
+            peer.link,
+            hooks,
+            throttle=throttle,
+            grace_seconds=RECONNECT_GRACE_SECONDS,
+        )
+        reservations = PairReservations(replica, self._store.load_pair_reservation(pair.name), self._store)
+        return PairControl(replica, group, reservations), reservations
+
+    def _find_or_create_group(self, array: ArrayConfig, pair: PairConfig, peer: Peer) -> PairGroup:
+        """Return the pair's consistency group if ``peer`` already has it, or else a new group."""
+        name = pair.group if pair.group in consistency_groups(array.pairs) else ""
+        group = peer.find_group(name)
+        if group is None:
+            group = PairGroup(name, self._store, _wait_shielded, lambda: int(time.time()))
+            group.enable_auto_resync(asyncio.sleep)
+        return group
+
+    def _verify_backing_store(
+        self, array: ArrayConfig, config: VolumeConfig, pair: PairConfig, volume: Volume, record: PairRecord
+    ) -> tuple[PairRecord, PairParameters]:
+        """Return the pair's record and current parameters. Raises UserError if the backing store cannot be used.
+
+        If the backing store was replaced, or was modified while the array was stopped, the returned record marks the
+        local replica as rolled back.
+        """
+        assert array.remote_copy is not None
+        kind = volume.size_bytes, volume.block_length, config.quorum
+        identity = persistent_volume_id(volume)
+        parameters = PairParameters(identity, config.name, *kind, pair.group, array.remote_copy.peer_serial)
+        is_replaced = is_volume_replaced(array, pair, parameters, self._stored_pairs)
+        if is_replaced or pair.name in self._changed_offline:
+            record = _mark_rolled_back(record, array.serial)
+            log.error(
+                "pair %s: %s %s; the replica rejects host I/O until you choose the resync source (see pairctl status)",
+                pair.name,
+                config.remote_url or base_directory(array) / (config.file or ""),
+                "is a copy or a different file, not the one that the pair was created with"
+                if is_replaced
+                else "was modified or restored from a backup while the array was stopped",
+            )
+        return record, parameters
+
+    def close_bitmap(self, pair_name: str) -> None:
+        """Close the bitmap file of a pair that has been detached."""
+        self._bitmaps.pop(pair_name).close()
+
+    def close(self) -> None:
+        """Close the bitmap files of all pairs."""
+        for bitmap in self._bitmaps.values():
+            bitmap.close()
