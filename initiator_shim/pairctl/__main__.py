@@ -181,15 +181,15 @@ async def _cmd_curchk(session: IscsiSession, args: argparse.Namespace) -> int:
 async def _cmd_array(session: IscsiSession, args: argparse.Namespace) -> int:
     """Print the array report. With --follow, repeat it until interrupted; on a terminal, redraw it in place."""
     lun = min(await report_luns(session, args.timeout_seconds), default=0)
-    report, lines_drawn = await report_array(session, lun, args.timeout_seconds), 0
+    report, printed_lines = await report_array(session, lun, args.timeout_seconds), 0
     lines = format_array_report(report)
     while True:
         if args.json:
             print(json.dumps(report.as_json(), indent=None if args.follow else 2), flush=True)
         elif args.follow and sys.stdout.isatty():
             lines = fit_to_terminal(lines, *shutil.get_terminal_size(), "lines")
-            print(redraw(lines, lines_drawn), end="", flush=True)
-            lines_drawn = len(lines)
+            print(redraw(lines, printed_lines), end="", flush=True)
+            printed_lines = len(lines)
         else:
             print("\n".join(lines), flush=True)
         if not args.follow:
@@ -203,7 +203,7 @@ async def _cmd_watch(session: IscsiSession, args: argparse.Namespace) -> int:
     """Show copy and verify progress: redrawn in place on a terminal, otherwise one line for each change."""
     all_units = await find_pairs(session, args.timeout_seconds)
     units = _select_units(all_units, args) if _has_selection(args) else all_units
-    progress, lines_drawn, shown = CopyProgress(), 0, list[str]()
+    progress, printed_lines, shown = CopyProgress(), 0, list[str]()
     loop = asyncio.get_running_loop()
     while True:
         lines = progress.format_lines(units, loop.time())
@@ -211,8 +211,8 @@ async def _cmd_watch(session: IscsiSession, args: argparse.Namespace) -> int:
             lines = [json.dumps(as_json(unit)) for unit in units]
         if sys.stdout.isatty() and not args.json:
             lines = fit_to_terminal(lines, *shutil.get_terminal_size())
-            print(redraw(lines, lines_drawn), end="", flush=True)
-            lines_drawn = len(lines)
+            print(redraw(lines, printed_lines), end="", flush=True)
+            printed_lines = len(lines)
         else:
             print("".join(f"{line}\n" for line in lines if line not in shown), end="", flush=True)
             shown = lines

@@ -50,11 +50,11 @@ def array(directory: Path, root: Path, arguments: Sequence[str], name: str = "ar
 
 
 @contextlib.contextmanager
-def shim(directory: Path, root: Path, behind: Server) -> Iterator[Server]:
-    """Run ``pairvol-shim`` in front of the array ``behind``. The result has the shim's URLs and both process IDs."""
-    options = "--listen", "127.0.0.1:0", "--array", urlsplit(behind.urls[0]).netloc, "--quiet"
-    with blocking(Shim(directory, *options, name=f"shim-of-{behind.name}", root=root)) as started:
-        yield replace(server_of(started), name="shim + array", pid=behind.pid, relay=started.process.pid)
+def shim(directory: Path, root: Path, backend: Server) -> Iterator[Server]:
+    """Run ``pairvol-shim`` in front of the array ``backend``. The result has the shim's URLs and both process IDs."""
+    options = "--listen", "127.0.0.1:0", "--array", urlsplit(backend.urls[0]).netloc, "--quiet"
+    with blocking(Shim(directory, *options, name=f"shim-of-{backend.name}", root=root)) as started:
+        yield replace(server_of(started), name="shim + array", pid=backend.pid, relay=started.process.pid)
 
 
 def server_of(program: Program) -> Server:

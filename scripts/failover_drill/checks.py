@@ -83,7 +83,7 @@ def failure_outcome(expectation: Expectation, owner_before: Site, good: Iterable
             held = len(winners) == 1 and winners <= expectation.good
         case Outcome.OWNER_KEEPS:
             held = winners == {owner_before} and winners <= expectation.good
-        case Outcome.NOBODY:
+        case Outcome.NO_WINNER:
             held = not winners
     seen = " and ".join(site.host for site in sorted(winners)) or "no host"
     return Check(f"after the failure: {expectation.outcome.value}", held, f"{seen} got GOOD; {expectation.why}")
@@ -152,7 +152,7 @@ class RaceSeries:
     races: int
     won: Mapping[Site, int]
     both: int
-    nobody: int
+    neither: int
     timed_out: int
     refused: int
     latency_median: float
@@ -165,7 +165,7 @@ class RaceSeries:
             races=len(races),
             won={site: sum(race.good == {site} for race in races) for site in Site},
             both=sum(len(race.good) > 1 for race in races),
-            nobody=sum(not race.good for race in races),
+            neither=sum(not race.good for race in races),
             timed_out=sum(race.timed_out for race in races),
             refused=sum(len(race.seconds) - len(race.good) for race in races),
             latency_median=median(longest),
@@ -180,7 +180,7 @@ class RaceSeries:
             Check(
                 f"exactly one winner in each of {self.races} races",
                 decided == self.races,
-                f"{wins}, both {self.both}, neither {self.nobody}",
+                f"{wins}, both {self.both}, neither {self.neither}",
             ),
             Check("no race timed out", self.timed_out == 0, f"{self.timed_out} timed out"),
         ]

@@ -222,7 +222,7 @@ class Timeline:
             "races": series.races,
             "won": {f"site {site}": count for site, count in series.won.items()},
             "both": series.both,
-            "nobody": series.nobody,
+            "nobody": series.neither,
             "refused": series.refused,
             "timed out": series.timed_out,
             "latency median ms": round(series.latency_median / _MILLISECOND, 2),
@@ -230,7 +230,7 @@ class Timeline:
         }
         self._print(self._palette.heading(f"Races      {series.races} start races"))
         wins = "   ".join(f"site {site} won {count}" for site, count in series.won.items())
-        self._line("winners", f"{wins}   both {series.both}   neither {series.nobody}")
+        self._line("winners", f"{wins}   both {series.both}   neither {series.neither}")
         self._line("RESERVE", f"rejected {series.refused}   timed out {series.timed_out}")
         median, longest = series.latency_median / _MILLISECOND, series.latency_max / _MILLISECOND
         self._line("latency", f"until both RESERVEs completed: median {median:.1f} ms, maximum {longest:.1f} ms")

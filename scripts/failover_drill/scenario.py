@@ -138,7 +138,7 @@ class Outcome(Enum):
 
     ONE_WINS = "exactly one host wins the next epoch"
     OWNER_KEEPS = "ownership cannot change; the current owner keeps running"
-    NOBODY = "no host can win"
+    NO_WINNER = "no host can win"
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,8 +205,8 @@ _OWNER_B = Expectation(
     why="a new owner needs both arrays' votes, so only the renewal succeeds",
     repaired=PairState.PAIR,
 )
-_NOBODY = Expectation(
-    Outcome.NOBODY,
+_NO_WINNER = Expectation(
+    Outcome.NO_WINNER,
     frozenset(),
     takeover=False,
     quorum=PairState.PSUS,
@@ -224,10 +224,10 @@ EXPECTATIONS: dict[tuple[Failure, Site], Expectation] = {
     (Failure.HOST_B, Site.B): _SURVIVOR_A,
     (Failure.LINK, Site.A): _OWNER_A,
     (Failure.LINK, Site.B): _OWNER_B,
-    (Failure.ARRAY_A, Site.A): _NOBODY,
+    (Failure.ARRAY_A, Site.A): _NO_WINNER,
     (Failure.ARRAY_A, Site.B): _OWNER_B,
     (Failure.ARRAY_B, Site.A): _OWNER_A,
-    (Failure.ARRAY_B, Site.B): _NOBODY,
+    (Failure.ARRAY_B, Site.B): _NO_WINNER,
 }
 """Expectations by failure and by the site that owned the quorum pair, which the startup race decides."""
 

@@ -91,6 +91,7 @@ class Refusal(Enum):
     that persist until the pair is changed have ILLEGAL REQUEST.
     """
 
+    # Do not rename members: the arrays send these names to each other (target/pairs/messages.py).
     NOT_PAIRED = (0x5, 0x8001, "the volume is not paired (SMPL)")
     IS_P_VOL = (0x5, 0x8002, "the local volume is the P-VOL")
     IS_S_VOL = (0x5, 0x8003, "the local volume is the S-VOL")

@@ -273,7 +273,7 @@ class GatewayUnit:
 
     def _set_parameters(self) -> None:
         recorded = UnitChange.decode(self._record.parameters.encode()).parameters
-        self._unit.set_parameters(recorded if recorded.pages else self._default_parameters, tell=True)
+        self._unit.set_parameters(recorded if recorded.pages else self._default_parameters, notify_hosts=True)
 
     async def set_serving(self, is_serving: bool) -> None:
         """Resume any unfinished SANITIZE or FORMAT UNIT when this gateway becomes active; stop it on demotion."""

@@ -113,7 +113,7 @@ class LinkProxy:
         target_writer: asyncio.StreamWriter | None = None
         try:
             await self._accepting.wait()
-            assert self.target is not None, "nobody may dial a proxy that has no target yet"
+            assert self.target is not None, "the proxy accepted a connection before its target was set"
             target_reader, target_writer = await asyncio.open_connection(*self.target)
             await self._pump_both(client_reader, client_writer, target_reader, target_writer)
         except OSError:

@@ -27,10 +27,10 @@ class SharedUnit(Protocol):
         """Return all current mode pages and the started state."""
         ...
 
-    def set_parameters(self, parameters: UnitParameters, *, tell: bool) -> None:
+    def set_parameters(self, parameters: UnitParameters, *, notify_hosts: bool) -> None:
         """Set the LU's mode pages and its started or stopped state from ``parameters``.
 
-        If ``tell`` is True, a changed mode page raises a unit attention for every nexus (SPC-4 6.9).
+        If ``notify_hosts`` is True, a changed mode page raises a unit attention for every nexus (SPC-4 6.9).
         """
         ...
 
@@ -176,5 +176,5 @@ class LuSync:
 
         A quorum volume gets no unit attention, because that could make a host's RESERVE fail.
         """
-        unit.set_parameters(parameters, tell=not self._replica.identity.is_quorum)
+        unit.set_parameters(parameters, notify_hosts=not self._replica.identity.is_quorum)
         self.is_current = True

@@ -36,10 +36,10 @@ class PeerCommands:
         lu = self._lu
         return UnitParameters({int(code): bytes(page) for code, page in lu.mode_pages.items()}, lu.is_started)
 
-    def set_parameters(self, parameters: UnitParameters, *, tell: bool) -> None:
+    def set_parameters(self, parameters: UnitParameters, *, notify_hosts: bool) -> None:
         """Apply replicated parameters. Only changeable mode page bits are taken, and unknown pages are ignored.
 
-        If ``tell`` is True, a changed page establishes the unit attention MODE PARAMETERS CHANGED.
+        If ``notify_hosts`` is True, a changed page establishes the unit attention MODE PARAMETERS CHANGED.
         """
         lu = self._lu
         if parameters.is_started is not None:
@@ -52,7 +52,7 @@ class PeerCommands:
         if any(lu.mode_pages[code] != page for code, page in pages.items()):
             lu.mode_pages.update(pages)
             lu.apply_mode_pages()
-            if tell:
+            if notify_hosts:
                 lu.unit_attentions.establish(AscAscq.MODE_PARAMETERS_CHANGED)
 
     async def execute(self, command: ForwardedCommand) -> ForwardedOutcome:

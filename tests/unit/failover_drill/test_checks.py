@@ -23,7 +23,7 @@ ISID = bytes.fromhex("800000000001")
 RACE = EXPECTATIONS[Failure.HEARTBEAT, Site.A]
 SURVIVOR_B = EXPECTATIONS[Failure.HOST_A, Site.A]
 OWNER_KEEPS = EXPECTATIONS[Failure.LINK, Site.A]
-NOBODY = EXPECTATIONS[Failure.ARRAY_A, Site.A]
+NO_WINNER = EXPECTATIONS[Failure.ARRAY_A, Site.A]
 
 
 def status(site: Site, role: PairRole, state: PairState, epoch: int = 5, owner: Site | None = Site.A) -> PairStatus:
@@ -93,8 +93,8 @@ def test_one_winner_check_requires_exactly_one(good: list[Site], held: bool) -> 
         (OWNER_KEEPS, [Site.B], False),
         (OWNER_KEEPS, [], False),
         (OWNER_KEEPS, [Site.A, Site.B], False),
-        (NOBODY, [], True),
-        (NOBODY, [Site.B], False),
+        (NO_WINNER, [], True),
+        (NO_WINNER, [Site.B], False),
     ],
 )
 def test_failure_outcome_check_accepts_only_expected_winners(
@@ -132,7 +132,7 @@ def test_retained_ownership_keeps_its_epoch() -> None:
     before = both(PairState.PSUS, epoch=5)
     assert checks.ownership_after(OWNER_KEEPS, before, both(PairState.PSUS, 5), Site.A).held
     assert not checks.ownership_after(OWNER_KEEPS, before, both(PairState.PSUS, 6), Site.A).held
-    assert not checks.ownership_after(NOBODY, before, both(PairState.PSUS, 5, Site.B), None).held
+    assert not checks.ownership_after(NO_WINNER, before, both(PairState.PSUS, 5, Site.B), None).held
 
 
 def test_records_check_fails_if_records_are_missing_or_none_were_written() -> None:

@@ -52,7 +52,7 @@ def test_takeover_requires_both_arrays_and_the_link(failure: Failure, owner: Sit
 @pytest.mark.parametrize("expectation", list(dict.fromkeys(EXPECTATIONS.values())), ids=lambda e: e.why[:30])
 def test_outcome_is_consistent_with_the_allowed_winners(expectation: Expectation) -> None:
     match expectation.outcome:
-        case Outcome.NOBODY:
+        case Outcome.NO_WINNER:
             assert not expectation.good
         case Outcome.OWNER_KEEPS:
             assert len(expectation.good) == 1
