@@ -207,7 +207,7 @@ class Array:
         self._attach_unit(unit, config, volume_id)
 
     def _attach_unit(self, unit: LogicalUnit, config: VolumeConfig, volume_id: str) -> None:
-        """Connect the LU to its persisted SANITIZE state and its Ceph gateway, as the last step before it serves."""
+        """Connect the LU to its persisted SANITIZE state and its Ceph gateway. Hosts may use the LU after this call."""
         self._sanitize_store.attach(unit, config.name, volume_id, config.file or config.remote_url)
         self._backends.attach(unit, self._volumes[config.name], self._server)
 
@@ -318,7 +318,7 @@ class Array:
         return self._volumes
 
     def set_config(self, config: ArrayConfig) -> None:
-        """Make ``config`` the configuration in effect, without applying any of it."""
+        """Replace the configuration that :attr:`config` returns. The caller applies the changes to the array."""
         self._config = config
 
     def check_stored_pairs(self, config: ArrayConfig) -> None:

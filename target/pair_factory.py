@@ -112,7 +112,7 @@ class PairFactory:
         self._stored_pairs, self._changed_offline = stored_pairs, changed_offline
 
     def check_file(self, array: ArrayConfig, config: VolumeConfig, pair: PairConfig) -> None:
-        """Raise UserError if a replica's file is missing or truncated, because new zeros would pass for its data."""
+        """Raise UserError if a replica's file is missing or truncated, so that zeros are not served as its data."""
         record = self._store.load_pair(pair.name)
         if config.file is None:
             return
@@ -126,9 +126,10 @@ class PairFactory:
         self._check_not_truncated(path, pair, record, array.serial)
 
     def _check_not_truncated(self, path: Path, pair: PairConfig, record: PairRecord, serial: str) -> None:
-        """Raise UserError if a replica's file is shorter than recorded, and mark the replica as rolled back.
+        """Raise UserError if a replica's file is smaller than when the pair was created.
 
-        The flag is persisted, because the lost part would read as zeros if the file were extended again.
+        Also persists that the replica is rolled back, because the lost part would read as zeros if an operator extended
+        the file again.
         """
         stored = self._stored_pairs.get(pair.name)
         if stored is None or not path.is_file():

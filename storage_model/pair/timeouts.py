@@ -88,8 +88,8 @@ the P-VOL's array becomes the arbiter, and the pair does not survive the loss of
 TAKEOVER_PUBLISH_RETRY_SECONDS: Final = 0.5
 """Interval between attempts to record a forced takeover at the witness."""
 TAKEOVER_RETRIES_PER_POLL: Final = 10
-"""Number of those intervals between checks by a standalone array for a forced takeover at its peer. Until the next
-check, both arrays may accept writes."""
+"""Number of ``TAKEOVER_PUBLISH_RETRY_SECONDS`` intervals between checks by a standalone array for a forced takeover at
+its peer. Until the next check, both arrays may accept writes."""
 
 assert WITNESS_POLL_INTERVAL_SECONDS + HEARTBEAT_INTERVAL_SECONDS < ARBITER_MAX_FAILED_POLLS * ARBITER_POLL_SECONDS, (
     "the peer must have time to reach the witness and to report that"
