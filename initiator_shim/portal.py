@@ -171,7 +171,7 @@ class ShimPortal:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()):
-            _log.error("internal error", exc_info=error)
+            _log.error("internal error in a background task of the shim", exc_info=error)
 
     async def _on_login_started(self, connection: RelayedConnection, event: LoginStarted) -> None:
         if event.target_name is not None and event.target_name not in self._controls:

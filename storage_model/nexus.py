@@ -61,7 +61,10 @@ def nexus_to_json(nexus: ITNexus) -> list[object]:
 def nexus_from_json(name: object, isid: str, port: object) -> ITNexus:
     """Build a nexus from the elements of :func:`nexus_to_json`. Raises ``ValueError`` for invalid values."""
     if not isinstance(port, int) or not 0 <= port <= 0xFFFF or len(isid) != 12:
-        raise ValueError(f"{name!r}, {isid!r}, {port!r} is not a nexus")
+        raise ValueError(
+            f"{name!r}, {isid!r}, {port!r} is not a nexus: expected an initiator name, a 12-digit ISID and a 16-bit"
+            " port number"
+        )
     return ITNexus(str(name), bytes.fromhex(isid), port)
 
 

@@ -142,10 +142,10 @@ class PairFactory:
                 pair.name, stored.parameters, _mark_rolled_back(record, serial).rolled_back
             )
         raise UserError(
-            f"volume file {path}: it has {size} bytes, but pair {pair.name} was created with {expected}: the rest of"
-            " its data is lost. Restore the complete file, or prepare a full resync from the peer with"
-            f" truncate -s {expected} {path}; the replica then rejects host I/O until you choose the resync source"
-            " (see pairctl status)"
+            f"volume file {path}: it has {size} bytes, but pair {pair.name} was created with {expected} bytes: the rest"
+            " of its data is lost. Restore the complete file. Alternatively, to resync from the peer, extend the file:"
+            f" truncate -s {expected} {path} (the replica then rejects host I/O until you choose the resync source;"
+            " see pairctl status)"
         )
 
     def build(

@@ -207,7 +207,12 @@ def _restore_pairs(
         array.attach_pairs(pairs, units)
     except UserError as error:
         names = ", ".join(pair.name for pair in pairs)
-        log.error("pair %s: cannot be restored after a failed reload: %s; detached until the next reload", names, error)
+        log.error(
+            "pair %s: cannot be restored after a failed reload: %s; the pair is not replicated until the next"
+            " successful reload",
+            names,
+            error,
+        )
         array.set_config(replace(old, pairs=tuple(pair for pair in old.pairs if pair not in pairs)))
         return ()
     return pairs

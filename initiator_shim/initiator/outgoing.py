@@ -50,7 +50,10 @@ class PduSender:
         """
         if stat_sn is not None:
             if stat_sn != self.exp_stat_sn:  # without error recovery a lost status is a lost session
-                raise RemoteProtocolError(f"StatSN {stat_sn}, expected {self.exp_stat_sn}", RejectReason.PROTOCOL_ERROR)
+                raise RemoteProtocolError(
+                    f"response out of sequence: StatSN {stat_sn}, expected {self.exp_stat_sn}",
+                    RejectReason.PROTOCOL_ERROR,
+                )
             self.exp_stat_sn = serial_add(stat_sn, 1)
         impossible = serial_lt(max_cmd_sn, serial_add(exp_cmd_sn, -1))
         if not impossible and serial_lt(self._max_cmd_sn, max_cmd_sn):

@@ -228,7 +228,9 @@ class InitiatorSession:
     def _receive(self, pdu: Pdu, now: float) -> None:
         if self._login is not None:
             if not isinstance(pdu, LoginResponsePdu):
-                raise RemoteProtocolError(f"opcode {pdu.opcode:02X}h during login", _MALFORMED)
+                raise RemoteProtocolError(
+                    f"opcode {pdu.opcode:02X}h during login; expected a Login Response", _MALFORMED
+                )
             self._receive_login(self._login, pdu)
             return
         match pdu:

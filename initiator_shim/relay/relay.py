@@ -291,7 +291,9 @@ class Relay:
                     return
             case Opcode.DATA_IN if raw.bhs[1] & 1 and raw.itt in self._reserves:
                 # Status in a Data-In PDU would bypass arbitration, and RESERVE transfers no data.
-                raise RemoteProtocolError("Data-In with status in response to RESERVE", _PROTOCOL_ERROR)
+                raise RemoteProtocolError(
+                    "Data-In with status in response to RESERVE; expected a SCSI Response", _PROTOCOL_ERROR
+                )
             case Opcode.LOGIN_RESPONSE if self.in_login:
                 raw, login_ends = self._relay_login_response(raw, events)
             case Opcode.TEXT_RESPONSE:

@@ -35,7 +35,7 @@ def split_address(text: str, default_port: int | None = None, *, brackets: bool 
         host, port = text, "" if default_port is None else str(default_port)
     bare = host.removeprefix("[").removesuffix("]")
     if not is_host(bare) or (brackets and ":" in bare and not host.startswith("[")):
-        raise ValueError("not HOST:PORT (an IPv6 address in brackets)")
+        raise ValueError("not HOST:PORT; write an IPv6 address in brackets, as in [::1]:3260")
     if not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535:
         raise ValueError("the port must be a number from 0 to 65535")
     return Address(bare, int(port))

@@ -79,7 +79,10 @@ class DirtyBitmap:
         Raises ValueError if the sizes differ.
         """
         if len(bits) != len(self._bits):
-            raise ValueError(f"a bitmap of {len(bits)} bytes for a volume that has {len(self._bits)}")
+            raise ValueError(
+                f"a bitmap of {len(bits)} bytes has the wrong size: this volume's dirty bitmap needs"
+                f" {len(self._bits)} bytes"
+            )
         merged = int.from_bytes(self._bits, "little") | int.from_bytes(bits, "little")
         self._replace(merged.to_bytes(len(self._bits), "little"))
 
@@ -93,7 +96,10 @@ class DirtyBitmap:
         Raises ValueError if the sizes differ.
         """
         if len(bits) != len(self._bits):
-            raise ValueError(f"a bitmap of {len(bits)} bytes for a volume that needs {len(self._bits)}")
+            raise ValueError(
+                f"a bitmap of {len(bits)} bytes has the wrong size: this volume's dirty bitmap needs"
+                f" {len(self._bits)} bytes"
+            )
         self._replace(bits)
         self._unsaved.clear()
 

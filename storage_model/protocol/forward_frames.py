@@ -47,7 +47,10 @@ class ForwardedCommand:
     def decode(cls, payload: Buffer, data_in_length: int) -> "ForwardedCommand":
         """Decode a FORWARD payload. Raises RemoteProtocolError."""
         if len(payload) < _COMMAND.size:
-            raise RemoteProtocolError(f"FORWARD with a payload of {len(payload)} bytes", 0)
+            raise RemoteProtocolError(
+                f"FORWARD with a payload of {len(payload)} bytes is truncated: expected at least {_COMMAND.size} bytes",
+                0,
+            )
         cdb, table = _COMMAND.unpack_from(payload)
         return cls(cdb, memoryview(payload)[_COMMAND.size :], data_in_length, table)
 
@@ -96,13 +99,21 @@ def decode_forwarded_writes(payload: Buffer, count: int) -> list[ForwardedWrite]
     position = count * _WRITE.size
     view = memoryview(payload)
     if not 0 < position <= len(view):
-        raise RemoteProtocolError(f"FORWARD_WRITES of {count} writes with a payload of {len(view)} bytes", 0)
+        raise RemoteProtocolError(
+            f"FORWARD_WRITES of {count} writes with a payload of {len(view)} bytes is malformed: expected at least"
+            f" one write and a {_WRITE.size}-byte header for each",
+            0,
+        )
     writes = []
     for number, offset, length in _WRITE.iter_unpack(view[:position]):
         writes.append(ForwardedWrite(number, offset, view[position : position + length]))
         position += length
     if position != len(view):
-        raise RemoteProtocolError(f"FORWARD_WRITES with a payload of {len(view)} bytes, expected {position}", 0)
+        raise RemoteProtocolError(
+            f"FORWARD_WRITES with a payload of {len(view)} bytes is malformed: its write headers imply {position}"
+            " bytes",
+            0,
+        )
     return writes
 
 
@@ -114,5 +125,9 @@ def encode_extents(extents: Sequence[tuple[int, int]]) -> bytes:
 def decode_extents(payload: Buffer) -> list[tuple[int, int]]:
     """Decode a CONFIRM payload into (byte offset, length) extents. Raises RemoteProtocolError."""
     if len(payload) % _EXTENT.size or len(payload) > MAX_CONFIRM_EXTENTS * _EXTENT.size:
-        raise RemoteProtocolError(f"CONFIRM with a payload of {len(payload)} bytes", 0)
+        raise RemoteProtocolError(
+            f"CONFIRM with a payload of {len(payload)} bytes is malformed: expected at most {MAX_CONFIRM_EXTENTS}"
+            f" extents of {_EXTENT.size} bytes each",
+            0,
+        )
     return [(offset, length) for offset, length in _EXTENT.iter_unpack(payload)]

@@ -496,7 +496,9 @@ class FrameStream:
             raise RemoteProtocolError(f"frame of unknown type {kind}", 0)
         if payload_length > self.max_payload_length:
             raise RemoteProtocolError(
-                f"frame of {payload_length} bytes, at most {self.max_payload_length} are allowed", 0
+                f"frame of {payload_length} bytes is too large: at most {self.max_payload_length} payload bytes are"
+                " allowed",
+                0,
             )
         return Frame(frame_type, pair, request, epoch, offset, length, flags), payload_length, payload_crc
 
@@ -569,7 +571,9 @@ def decode_numbers(frame: Frame) -> tuple[int, ...]:
     """Decode the 4-byte numbers in an ANSWERS or FORWARDED payload. Raises RemoteProtocolError."""
     payload = frame.payload
     if len(payload) % 4:
-        raise RemoteProtocolError(f"{frame.type.name} with a payload of {len(payload)} bytes", 0)
+        raise RemoteProtocolError(
+            f"{frame.type.name} with a payload of {len(payload)} bytes is malformed: expected a multiple of 4 bytes", 0
+        )
     return struct.unpack(f"!{len(payload) // 4}I", payload)
 
 
@@ -586,7 +590,7 @@ def decode_parts(payload: Buffer, count: int | None) -> list[bytes]:
         parts.append(data[start + 4 : start + 4 + length])
         start += 4 + length
     if start != len(data):
-        raise RemoteProtocolError("part lengths do not match the payload length", 0)
+        raise RemoteProtocolError("malformed frame: part lengths do not match the payload length", 0)
     return parts
 
 
@@ -595,7 +599,7 @@ def decode_json(payload: Buffer) -> dict[str, Any]:
     try:
         document = json.loads(bytes(payload))
     except (ValueError, RecursionError) as error:  # RecursionError: deeply nested JSON
-        raise RemoteProtocolError(f"payload is not JSON: {error}", 0) from None
+        raise RemoteProtocolError(f"frame payload is not JSON: {error}", 0) from None
     if not isinstance(document, dict):
-        raise RemoteProtocolError("payload is not a JSON object", 0)
+        raise RemoteProtocolError("frame payload is not a JSON object", 0)
     return document

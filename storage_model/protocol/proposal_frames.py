@@ -39,13 +39,19 @@ class Proposal:
         fields = decode_json(document)
         names = lock_order(fields)
         if not 0 < len(names) == len(bitmaps) <= MAX_GROUP_PAIRS:
-            raise RemoteProtocolError(f"invalid PROPOSE: {len(names)} pairs, {len(bitmaps)} dirty bitmaps", 0)
+            raise RemoteProtocolError(
+                f"invalid PROPOSE: {len(names)} pairs, {len(bitmaps)} dirty bitmaps; expected 1 to {MAX_GROUP_PAIRS}"
+                " pairs with one bitmap each",
+                0,
+            )
         try:
             pairs = {name: tuple(PairEpoch.decode(text) for text in fields[name]) for name in names}
             values = {name: value for name, (value, _) in pairs.items()}
             previous = {name: before for name, (_, before) in pairs.items()}
         except (ValueError, TypeError) as error:
-            raise RemoteProtocolError(f"a proposal cannot be read: {error}", 0) from None
+            raise RemoteProtocolError(
+                f"the peer's proposal of a pair state change cannot be read: {error}", 0
+            ) from None
         return cls(values, previous, dict(zip(names, bitmaps, strict=True)))
 
 
@@ -70,4 +76,4 @@ def decode_request(payload: Buffer) -> tuple[PairRequest, frozenset[str]]:
     try:
         return PairRequest.decode(request.decode()), frozenset(map(str, json.loads(written)))
     except (ValueError, TypeError, RecursionError) as error:
-        raise RemoteProtocolError(f"a request cannot be read: {error}", 0) from None
+        raise RemoteProtocolError(f"the peer's pair request cannot be read: {error}", 0) from None

@@ -429,16 +429,18 @@ class PersistentReservation:
         if len(self.registrations) > MAXIMUM_REGISTRATIONS:
             raise ValueError(f"{len(self.registrations)} registrations exceed the limit of {MAXIMUM_REGISTRATIONS}")
         if not all(0 < registration.key < 1 << 64 for registration in self.registrations.values()):
-            raise ValueError("a reservation key is 0 or longer than eight bytes")
+            raise ValueError("invalid registration: its reservation key must be nonzero and fit in eight bytes")
         if self.scsi2_holder is not None:
             if self.registrations:
                 raise ValueError("a SCSI-2 reservation cannot coexist with registrations")
             return
         single = self.reservation_type is not None and not self.reservation_type.is_all_registrants
         if single is (self.holder is None) or (single and self.holder not in self.registrations):
-            raise ValueError("the holder is not registered")
+            raise ValueError(
+                "invalid persistent reservation: the holder is not registered or does not match the reservation type"
+            )
         if self.reservation_type is not None and not self.registrations:
-            raise ValueError("a reservation without a registration")
+            raise ValueError("invalid persistent reservation: a reservation is held, but no I_T nexus is registered")
 
 
 def _unit_attentions(

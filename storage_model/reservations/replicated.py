@@ -168,7 +168,9 @@ def _decode_json(what: str, text: str, read: Callable[[Any], T]) -> T:
 def _parse_update(fields: Any) -> ReservationUpdate:
     epoch, number, generation, aptpl, table = fields
     if not all(isinstance(each, int) and 0 <= each <= 0xFFFFFFFF for each in (epoch, number, generation)):
-        raise ValueError("epoch, number and generation must be unsigned 32-bit integers")
+        raise ValueError(
+            "reservation update: the epoch, update number and PR generation must be unsigned 32-bit integers"
+        )
     state = replace(PersistentReservation.decode(table), generation=generation, aptpl=bool(aptpl))
     return ReservationUpdate(epoch, number, state)
 

@@ -75,18 +75,18 @@ def decode_binary(text: str) -> bytes:
     prefix, digits = text[:2], text[2:]
     if prefix in ("0x", "0X"):
         if not 0 < len(digits) <= 2 * MAX_BINARY_BYTES or len(digits) % 2:
-            raise ValueError("not an even number of hexadecimal digits, or too many")
+            raise ValueError(f"expected an even number of hexadecimal digits, 2 to {2 * MAX_BINARY_BYTES}")
         if not _HEX_DIGITS.issuperset(digits):  # bytes.fromhex alone would take spaces
             raise ValueError("not hexadecimal")
         return bytes.fromhex(digits)
     if prefix in ("0b", "0B"):
         if not 0 < len(digits) <= (MAX_BINARY_BYTES + 2) // 3 * 4:
-            raise ValueError("no base64 digits, or too many")
+            raise ValueError(f"expected a base64 value of 1 to {MAX_BINARY_BYTES} bytes")
         try:
             value = a2b_base64(digits.encode("ascii"), strict_mode=True)
         except (Error, UnicodeEncodeError):
             raise ValueError("not base64") from None
         if not 0 < len(value) <= MAX_BINARY_BYTES:
-            raise ValueError("empty, or too long")
+            raise ValueError(f"the decoded value must have 1 to {MAX_BINARY_BYTES} bytes")
         return value
-    raise ValueError("does not start with 0x or 0b")
+    raise ValueError("the binary value does not start with 0x or 0b")

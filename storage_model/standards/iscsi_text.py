@@ -158,7 +158,7 @@ def format_text(pairs: Mapping[str, str] | Iterable[tuple[str, str]]) -> bytes:
 def parse_number(text: str) -> int:
     """Parse a decimal or 0x-prefixed hexadecimal value (§6.1). Raises ``ValueError``."""
     if len(text) > 20:
-        raise ValueError("number too long")
+        raise ValueError("number too long: the limit is 20 characters")
     if text[:2] in ("0x", "0X"):
         return _parse_digits(text[2:], "0123456789abcdefABCDEF", 16)
     return _parse_digits(text, "0123456789", 10)

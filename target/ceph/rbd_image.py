@@ -218,7 +218,7 @@ class RbdImage:
         if (code := completion.get_return_value()) < 0:
             result = self._to_volume_error(-code)
         elif data is not None and len(data) != length_bytes:
-            result = MediumFailure(f"{self.name} has shrunk")
+            result = MediumFailure(f"{self.name} has shrunk: a read of the RBD image returned less data than requested")
         self._completions.append((done, result))
         # The flag is read after the append and cleared before the queue is drained, so no completion is missed.
         if not self._is_wakeup_pending and len(self._completions) >= self._coalesce_count:

@@ -203,7 +203,12 @@ class LoginNegotiation:
         self._request_count += 1
         self._received_bytes += len(request.data)
         if self._request_count > self._limits.login_requests or self._received_bytes > self._limits.login_bytes:
-            raise RemoteProtocolError("login exceeds the size or request limit", LoginStatus.INITIATOR_ERROR)
+            raise RemoteProtocolError(
+                f"login exceeds the size or request limit: received {self._received_bytes} bytes in"
+                f" {self._request_count} Login Requests; the limits are {self._limits.login_bytes} bytes and"
+                f" {self._limits.login_requests} requests",
+                LoginStatus.INITIATOR_ERROR,
+            )
 
     def _check_header(self, request: LoginRequestPdu) -> None:
         if request.version_min > 0:
@@ -222,7 +227,8 @@ class LoginNegotiation:
             forward = request.nsg > request.csg and request.nsg in _NEXT_STAGES
             if not forward or request.cont:
                 raise RemoteProtocolError(
-                    "T bit set with the C bit or with an invalid next stage", LoginStatus.INITIATOR_ERROR
+                    "Login Request has the T bit set with the C bit or with an invalid next stage",
+                    LoginStatus.INITIATOR_ERROR,
                 )
 
     def _build_declarations(self, stage: Stage, pairs: dict[str, str]) -> list[tuple[str, str]]:
@@ -253,7 +259,7 @@ class LoginNegotiation:
         """
         name = pairs.get("InitiatorName", "")
         if not name:
-            raise RemoteProtocolError("no InitiatorName", LoginStatus.MISSING_PARAMETER)
+            raise RemoteProtocolError("Login Request has no InitiatorName", LoginStatus.MISSING_PARAMETER)
         if not is_valid_name_length(name) or not name.isprintable():
             raise RemoteProtocolError("InitiatorName is not an iSCSI name", LoginStatus.INITIATOR_ERROR)
         self.initiator_name = name
@@ -263,7 +269,7 @@ class LoginNegotiation:
         self.is_discovery = session_type == "Discovery"
         target_name = pairs.get("TargetName")
         if target_name is None and not self.is_discovery:
-            raise RemoteProtocolError("no TargetName", LoginStatus.MISSING_PARAMETER)
+            raise RemoteProtocolError("Login Request has no TargetName", LoginStatus.MISSING_PARAMETER)
         if target_name is not None and target_name.lower() != self._target.iqn.lower():
             raise RemoteProtocolError(f"unknown target name {target_name!r}", LoginStatus.NOT_FOUND)
         rule = self._find_rule()
@@ -296,7 +302,9 @@ class LoginNegotiation:
 
     def _authenticate(self, chap_keys: dict[str, str]) -> list[tuple[str, str]]:
         if self._chap is None or self._stage is not Stage.SECURITY_NEGOTIATION:
-            raise RemoteProtocolError("CHAP keys, but CHAP was not negotiated", LoginStatus.INITIATOR_ERROR)
+            raise RemoteProtocolError(
+                "initiator sent CHAP keys, but CHAP was not negotiated", LoginStatus.INITIATOR_ERROR
+            )
         return self._chap.receive(chap_keys)
 
     def _negotiate_auth_method(self, offered: str) -> str:
@@ -318,7 +326,10 @@ class LoginNegotiation:
         if key in _NAMING_KEYS and self._seen.get(key) == value:
             return None
         if key in self._seen or len(self._seen) >= self._limits.login_keys:
-            raise RemoteProtocolError(f"duplicate key {key!r}, or too many keys", LoginStatus.INITIATOR_ERROR)
+            raise RemoteProtocolError(
+                f"duplicate key {key!r}, or too many keys in the login (the limit is {self._limits.login_keys})",
+                LoginStatus.INITIATOR_ERROR,
+            )
         self._seen[key] = value
         if key not in KEYS:
             return NOT_UNDERSTOOD

@@ -39,7 +39,9 @@ class TaskManagementRequests:
         behind that gap are passed to ``deliver``. Raises RemoteProtocolError with a RejectReason.
         """
         if pdu.itt == RESERVED_TAG or pdu.itt in self._itts or pdu.itt in tasks:
-            raise RemoteProtocolError("ITT is in use", RejectReason.TASK_IN_PROGRESS)
+            raise RemoteProtocolError(
+                "task management request: its ITT is in use or reserved", RejectReason.TASK_IN_PROGRESS
+            )
         if len(self._itts) >= self._limit:
             raise RemoteProtocolError(
                 "too many pending task management requests", RejectReason.IMMEDIATE_COMMAND_REJECT

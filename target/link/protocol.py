@@ -200,7 +200,9 @@ class LinkProtocol:
             has, has_not = (peer, self._hello) if self._key is None else (self._hello, peer)
             raise RemoteProtocolError(f"array {has.serial} has a link key, array {has_not.serial} has none", 0)
         if self._key is not None and (not _NONCE.fullmatch(peer.nonce) or peer.nonce == self._hello.nonce):
-            raise RemoteProtocolError("the nonce in HELLO is not 32 fresh bytes", 0)
+            raise RemoteProtocolError(
+                "the nonce in the peer's HELLO is not 32 fresh bytes: it is malformed or repeats this array's nonce", 0
+            )
 
     def _receive_authenticate(self, frame: Frame, peer: Hello) -> list[LinkEvent]:
         assert self._keys is not None

@@ -124,7 +124,8 @@ class QuorumOwner:
                     continue  # a fault suspended the pair first; retry in the new state
                 if self._is_owner(nexus):  # retried after the next handshake
                     log.warning(
-                        "pair %s: release failed, so %s remains the owner: %s; retrying after the next handshake",
+                        "pair %s: cannot release ownership of the quorum volume, so host %s remains the owner: %s;"
+                        " retrying after the next handshake with the peer",
                         replica.identity.name,
                         nexus.initiator_name,
                         error,

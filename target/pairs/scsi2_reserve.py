@@ -71,4 +71,9 @@ class ReserveHolder:
         try:
             await self._reservations.execute(request, lambda: False)
         except (PairRefused, VolumeError) as error:  # retried after the next handshake or conflict
-            log.info("pair %s: cannot release the SCSI-2 reservation: %s; still %s", self._name, error, update.state)
+            log.info(
+                "pair %s: cannot release the SCSI-2 reservation: %s; the reservation state remains: %s",
+                self._name,
+                error,
+                update.state,
+            )

@@ -119,7 +119,12 @@ class OwnerNexus:
             return False
         if not self._nexuses.is_active(nexus):
             return False  # a late command of a closed session must not displace the next session
-        log.info("pair %s: the owner has logged in again; ownership passes to I_T nexus %s", self._pair_name, nexus)
+        log.info(
+            "pair %s: the host that owns the quorum volume has logged in again; ownership passes to its new I_T nexus"
+            " %s",
+            self._pair_name,
+            nexus,
+        )
         self.current = nexus
         return True
 

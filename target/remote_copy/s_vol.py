@@ -119,10 +119,15 @@ class SecondaryVolume:
         elif len(payload) == frame.length_bytes:
             writes = ((frame.offset_bytes, payload),)
         else:
-            raise MediumFailure(f"WRITE of {frame.length_bytes} bytes that carries {len(payload)}")
+            raise MediumFailure(
+                f"WRITE of {frame.length_bytes} bytes is malformed: its payload has {len(payload)} bytes"
+            )
         for offset, data in writes:
             if not len(data) or offset + len(data) > size_bytes:
-                raise MediumFailure(f"{frame.type.name} of {len(data)} bytes at {offset}, the volume has {size_bytes}")
+                raise MediumFailure(
+                    f"{frame.type.name} of {len(data)} bytes at offset {offset} is empty or out of range: the volume"
+                    f" has {size_bytes} bytes"
+                )
         return writes
 
     async def receive(self, frame: Frame) -> Frame:
@@ -201,12 +206,14 @@ class SecondaryVolume:
             raise MediumFailure(f"{frame.type.name} beyond the end of the volume")
         if frame.type is FrameType.DIGEST:
             if frame.length_bytes > CHUNK_REGIONS * REGION_BYTES:
-                raise MediumFailure(f"DIGEST of {frame.length_bytes} bytes exceeds the limit")
+                raise MediumFailure(
+                    f"DIGEST of {frame.length_bytes} bytes exceeds the limit of {CHUNK_REGIONS * REGION_BYTES} bytes"
+                )
             data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
             return Frame(FrameType.ANSWER, payload=compute_digests(data))
         if frame.type is FrameType.READ:
             if frame.length_bytes > MAX_READ_LENGTH:
-                raise MediumFailure(f"READ of {frame.length_bytes} bytes exceeds the limit")
+                raise MediumFailure(f"READ of {frame.length_bytes} bytes exceeds the limit of {MAX_READ_LENGTH} bytes")
             if frame.flags & _ZEROS:  # set for a fetch; other reads are of data that both replicas have
                 await self._flush_source_once(frame.epoch)
             if frame.flags & _ZEROS and not any(

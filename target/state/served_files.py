@@ -44,8 +44,9 @@ class ServedFiles:
         for other in self._mismatched_files(volumes):
             if other != path and _file_size(other) == volume.size_bytes:
                 raise UserError(
-                    f"volume file {path}: it has {size} bytes, not the {volume.size_bytes} of the volume, but {other}"
-                    " has that size; if volumes were reordered or removed, assign their files with file=FILE"
+                    f"volume file {path}: it has {size} bytes, not the {volume.size_bytes} of the volume. The file"
+                    f" {other}"
+                    " has the volume's size. If volumes were reordered or removed, assign their files with file=FILE"
                 )
 
     def _mismatched_files(self, volumes: Iterable[VolumeConfig]) -> Iterator[Path]:

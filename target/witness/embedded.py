@@ -67,7 +67,9 @@ class _KeyFile:
             with self._database:
                 self._database.executemany("REPLACE INTO keys VALUES (?, ?)", changes.items())
         except sqlite3.Error as error:
-            raise RequestError(f"cannot persist the keys: {error}", Code.UNAVAILABLE) from None
+            raise RequestError(
+                f"cannot persist the keys of the witness's key-value store: {error}", Code.UNAVAILABLE
+            ) from None
         self.keys.update(changes)
 
     def close(self) -> None:

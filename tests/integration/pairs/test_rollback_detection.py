@@ -164,7 +164,9 @@ async def test_truncated_and_extended_volume_is_marked_rolled_back(tmp_path: Pat
         volume = arrays.a.state / "data.vol"
         os.truncate(volume, 1 << 20)
         line = await asyncio.to_thread(refused_start, arrays.a)
-        assert "it has 1048576 bytes, but pair data was created with 4194304: the rest of its data is lost" in line
+        assert (
+            "it has 1048576 bytes, but pair data was created with 4194304 bytes: the rest of its data is lost" in line
+        )
         (repair_command,) = re.findall("truncate -s [0-9]+ [^ ;]+", line)
         subprocess.run(repair_command.split(), check=True)
         await arrays.a.start()

@@ -128,9 +128,9 @@ INVALID_HANDSHAKES: dict[str, tuple[Callable[[], bytes | Frame], str]] = {
     "infinite version": (lambda: hello_of(versions=[float("inf")]), "HELLO cannot be read"),
     "half a hello": (lambda: hello_text('{"versions": [1]}'), "HELLO cannot be read"),
     "pairs of nothing": (lambda: hello_of(pairs=[[1, 2], 3]), "HELLO cannot be read"),
-    "not json": (lambda: hello_text("versions=1"), "payload is not JSON"),
-    "deep json": (lambda: hello_text("[" * 100_000), "payload is not JSON"),
-    "not an object": (lambda: hello_text("[1, 2]"), "payload is not a JSON object"),
+    "not json": (lambda: hello_text("versions=1"), "frame payload is not JSON"),
+    "deep json": (lambda: hello_text("[" * 100_000), "frame payload is not JSON"),
+    "not an object": (lambda: hello_text("[1, 2]"), "frame payload is not a JSON object"),
     "forged log line": (lambda: hello_of(serial="1\n2026-01-01 ERROR"), "array 1?2026-01-01 ERROR is at"),
     "endless serial": (lambda: hello_of(serial="9" * 100_000), "array 999999"),
     "half a character": (

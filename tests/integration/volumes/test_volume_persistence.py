@@ -74,8 +74,8 @@ async def test_renumbered_unnamed_volumes_are_rejected(tmp_path: Path) -> None:
     await write_block(tmp_path, *state, "--volume", f"file={tmp_path}/state/volume1.img", data=b"2")
     (tmp_path / "state" / "volume0.img").write_bytes(bytes(1 << 20))
     exchanged = (
-        f"{tmp_path}/state/volume0.img: it has 1048576 bytes, not the 2097152 of the volume,"
-        f" but {tmp_path}/state/volume1.img has that size; if volumes were reordered or removed"
+        f"{tmp_path}/state/volume0.img: it has 1048576 bytes, not the 2097152 of the volume."
+        f" The file {tmp_path}/state/volume1.img has the volume's size. If volumes were reordered or removed"
     )
     assert exchanged in startup_error(*state, "--volume", "2MiB", "--volume", "1MiB", directory=tmp_path)
     assert exchanged in startup_error(*state, "--volume", "2MiB", directory=tmp_path)

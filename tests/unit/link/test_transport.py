@@ -99,7 +99,7 @@ def test_peer_with_a_changed_identity_is_refused(known: str | None, accepted: bo
     [
         (wire(Frame(FrameType.PING)), "PING before HELLO"),
         (wire(Frame(FrameType.ANSWER, request=1)), "ANSWER before HELLO"),
-        (wire(Frame(FrameType.HELLO, payload=b"x")), "payload is not JSON"),
+        (wire(Frame(FrameType.HELLO, payload=b"x")), "frame payload is not JSON"),
         (b"GET / HTTP/1.1\r\nHost: 127.0.0.1:3262\r\n\r\n", "not a remote-copy frame"),
         (wire(HELLO_B.to_frame()) * 2, "a second HELLO"),
     ],
@@ -142,7 +142,7 @@ def test_acknowledgements_are_batched_without_reordering() -> None:
 def test_malformed_answers_frame_fails_the_link() -> None:
     a, _ = opened()
     (event,) = a.receive_data(wire(Frame(FrameType.ANSWERS, payload=b"12345")), 0)
-    assert event == LinkFailed("ANSWERS with a payload of 5 bytes")
+    assert event == LinkFailed("ANSWERS with a payload of 5 bytes is malformed: expected a multiple of 4 bytes")
 
 
 def test_silence_ends_the_link_and_pings_prevent_it() -> None:

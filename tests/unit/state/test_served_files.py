@@ -59,6 +59,7 @@ async def test_file_may_grow_unless_volumes_appear_to_be_reordered(store: Metada
     for fitting in (2 * MIB, None):
         files.check(larger, [larger, volume("b.img", fitting)])
     with pytest.raises(
-        UserError, match=r"a\.img: it has 1048576 bytes.* but \S*/b\.img has that size; if volumes were reordered"
+        UserError,
+        match=r"a\.img: it has 1048576 bytes.* The file \S*/b\.img has the volume's size\. If volumes were reordered",
     ):
         files.check(larger, [larger, volume("b.img", MIB)])
