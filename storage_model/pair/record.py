@@ -253,13 +253,19 @@ class PairRecord:
 
     @property
     def is_source_in_doubt(self) -> bool:
-        """True if the in-doubt epoch resyncs from the S-VOL. The P-VOL blocks writes, which would be overwritten."""
+        """True if a prepared pair change, whose outcome is unknown, would start a resync from the S-VOL.
+
+        The P-VOL blocks writes until the outcome is known, because that resync would overwrite them.
+        """
         prepared = self.prepared
         return prepared is not None and prepared.state is PairState.COPY and prepared.source is Side.S_VOL
 
     @property
     def is_role_in_doubt(self) -> bool:
-        """True if the in-doubt epoch moves the P-VOL. The old P-VOL blocks reads, because its data may be stale."""
+        """True if a prepared pair change, whose outcome is unknown, would give the P-VOL role to a different array.
+
+        The old P-VOL blocks reads until the outcome is known, because its data may already be stale.
+        """
         return self.prepared is not None and self.prepared.p_serial not in ("", self.committed.p_serial)
 
     @property

@@ -1,4 +1,4 @@
-"""Pair-control requests, and the rules that turn a request into the next epoch or a refusal (Figure 4).
+"""Pair-control requests, and the rules that turn a request into the pair's next epoch or a refusal (patent Figure 4).
 
 A request applies to one pair or to all pairs of a consistency group (I9). If one pair refuses, the whole request fails.
 A pair other than the addressed one is skipped if it is in SMPL or already in the requested state, for example because
@@ -75,10 +75,11 @@ class PairRequest:
 def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch | None) -> bool:
     """Return True if ``request`` is a repeated RESERVE by the quorum volume's owner that can succeed without a commit.
 
-    In COPY, PAIR and PSUE, no other host can win the volume (patent Figure 4), so the owner gets GOOD at once. In PSUS
-    a host at the other site could win it, so the owner must commit a new epoch like any other host (Figure 12).
-    ``coming`` is the epoch that is in doubt or being saved, if any. If there is one, the result is True only if it has
-    the same owner.
+    In COPY, PAIR and PSUE, no other host can win the volume, so the owner gets GOOD at once. In PSUS (split), a host at
+    the other site could win it, so the owner must compete like any other host, by committing a new epoch.
+
+    ``coming`` is the next epoch, if one is in doubt or being saved. It then replaces the test of the pair state: the
+    result is True only if that epoch keeps the same owner.
     """
     claims = request.claim is not None and request.verb not in (PairVerb.RELEASE, PairVerb.TAKEOVER)
     expected = request.expected_epoch in (0, record.committed.epoch)
@@ -100,7 +101,7 @@ def next_epoch(
     stretched: bool = False,
     alone: bool = False,
 ) -> PairEpoch:
-    """Return the epoch that ``request`` leads to, according to Figure 4 and the ownership rules.
+    """Return the pair's next epoch: the state, roles and quorum owner that result from ``request``.
 
     ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
     the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number. ``alone`` is True if the

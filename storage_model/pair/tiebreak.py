@@ -73,11 +73,16 @@ def make_forced_epoch(record: PairRecord, value: PairEpoch, number: int) -> Pair
 
 
 def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, number: int) -> PairEpoch:
-    """Return the epoch with which the array ``serial`` takes over after winning the tiebreak.
+    """Return the epoch (the new pair state) with which the array ``serial`` continues alone after winning a tiebreak.
 
-    If a pair change is in doubt, the takeover builds on it, because the peer may have committed it and reported success
-    to a new quorum owner. If that change takes the pair out of PAIR, its epoch is returned unchanged, so that both
-    arrays continue with the same epoch. Raises PairRefused if the local replica is not up to date.
+    The result depends on the pair change that this array has prepared but does not know to be committed:
+
+    - No such change: a takeover epoch, numbered ``number``, that is based on the committed epoch.
+    - A change that stays in PAIR: a takeover epoch that is based on that change. The peer may have committed the change
+      and reported success to a new quorum owner.
+    - A change that leaves PAIR: the epoch of that change itself, so that both arrays continue with the same epoch.
+
+    In the first two cases, raises PairRefused if the local replica is not up to date.
     """
     if record.prepared is not None and record.prepared.state is not PairState.PAIR:
         return record.prepared

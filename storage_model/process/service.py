@@ -23,7 +23,11 @@ def sd_notify(state: str) -> None:
 
 
 def configure_logging(level: str) -> None:
-    """Log to standard error, with a timestamp, or with a priority prefix instead if it is the journal."""
+    """Send log messages of severity ``level`` or higher to standard error.
+
+    Each message starts with a timestamp. If standard error is connected to the systemd journal, which adds its own
+    timestamps, each message starts with its syslog priority instead.
+    """
     handler = logging.StreamHandler()
     plain = "%(levelname)s %(name)s: %(message)s"
     handler.setFormatter(_JournalFormatter(plain) if _is_journal(2) else logging.Formatter(f"%(asctime)s {plain}"))

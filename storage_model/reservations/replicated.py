@@ -113,7 +113,10 @@ class ReservationRecord:
 
     @property
     def scsi2_reserve_update(self) -> ReservationUpdate | None:
-        """The prepared update if its state has a SCSI-2 reservation, else the committed one if it has, else None."""
+        """The newest update in which a host holds a SCSI-2 reservation, or None if there is no such update.
+
+        The prepared (in-doubt) update is examined first, then the committed one.
+        """
         return next((update for update in self.updates if update.state.scsi2_holder is not None), None)
 
 

@@ -73,7 +73,10 @@ class Reservation:
         return True
 
     def release_conflicts(self, nexus: ITNexus) -> bool:
-        """Return True if a SCSI-2 RELEASE conflicts: registrations exist and ``nexus`` has not been granted access."""
+        """Return True if a SCSI-2 RELEASE from ``nexus`` must fail with RESERVATION CONFLICT (SPC-4 5.13.3).
+
+        It fails if the LU has persistent registrations, unless a persistent reservation grants access to ``nexus``.
+        """
         return self._has_registrations and not self._grants_access(nexus)
 
     @property

@@ -142,7 +142,10 @@ def parse_discovery_option(text: str) -> AccessConfig:
 def _split_option(
     text: str, where: str, once: Sequence[str], repeatable: Sequence[str] = (), flags: Sequence[str] = ()
 ) -> tuple[dict[str, str], dict[str, list[str]]]:
-    """Split a comma-separated option into its single values (a flag has the value "") and its repeatable values."""
+    """Split a comma-separated option into its single values (a flag has the value "") and its repeatable values.
+
+    ``once``, ``repeatable`` and ``flags`` list the allowed keys of each kind. ``where`` names the option in errors.
+    """
     repeated: dict[str, list[str]] = {key: [] for key in repeatable}
     single: dict[str, str] = {}
     for item in text.split(","):
@@ -216,9 +219,11 @@ def _parse_lun(value: object, where: str) -> int:
 def _parse_account(
     user: str | None, file: str | None, variable: str | None, where: str, separator: str
 ) -> AccountConfig | None:
-    """Validate the settings of one CHAP account; return None if none of them is given. Raises UserError.
+    """Validate the settings of one CHAP account and return it, or None if no setting is given. Raises UserError.
 
-    ``where`` ends with the account's key prefix, such as ``chap_``; error messages append the rest of the key.
+    An account needs a ``user`` name and one source for its secret: a ``file`` or an environment ``variable``.
+    The other two arguments only serve to name a setting in messages. ``where`` is the setting's location plus the start
+    of its key, such as ``chap_``. ``separator`` joins the words of a key: "_" in a file, "-" on the command line.
     """
     secret_file, secret_env = f"secret{separator}file", f"secret{separator}env"
     if user is None:

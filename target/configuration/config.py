@@ -146,7 +146,8 @@ def parse_config(text: str, source: str, credentials_directory: str | None = Non
     if pairs and highest >= SECOND_ARRAY_PORT_OFFSET:
         raise UserError(
             f"{source}: portal_groups.tag = {highest} must be below {SECOND_ARRAY_PORT_OFFSET} on an array with pairs,"
-            " because persistent reservations use the higher port numbers for the peer"
+            " because the tag is also the SCSI target port number, and persistent reservations use the higher port"
+            " numbers for the peer's ports; choose a lower tag"
         )
     config = replace(
         config,

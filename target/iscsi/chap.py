@@ -64,7 +64,10 @@ class Challenges:
             if len(challenge) == length and not self.was_issued(challenge):
                 break
         else:
-            raise RemoteProtocolError("the random source repeats itself", LoginStatus.TARGET_ERROR)
+            raise RemoteProtocolError(
+                "cannot generate an unused CHAP challenge: the random source repeats itself; the login is rejected",
+                LoginStatus.TARGET_ERROR,
+            )
         self._outstanding.add(challenge)
         self._recent[challenge] = None
         if len(self._recent) > MAX_RECENT_CHALLENGES:

@@ -221,12 +221,19 @@ class OutstandingCommands:
             self._begin_transfer(command)
 
     def add_batch(self, tags: Sequence[int]) -> None:
-        """Register the tags of a write batch that the fast path is executing."""
+        """Count a batch of WRITE commands as outstanding, given their Initiator Task Tags.
+
+        The fast path executes the writes of a batch together and creates no ``Command`` object for them.
+        """
         self._batched_tags.update(tags)
         self._outgoing.window.active += len(tags)
 
     def split_batch(self, tags: Sequence[int], headers: bytes) -> list[Command]:
-        """Convert a write batch into running ``Command`` objects, which must then be completed individually."""
+        """Create and return a running ``Command`` for each WRITE of a batch, so that each can get its own status.
+
+        A batch is a group of writes that the fast path executes together, tracked only by their task ``tags``.
+        ``headers`` holds their 48-byte PDU headers, concatenated. The caller must complete each returned command.
+        """
         self._batched_tags.difference_update(tags)
         commands = [
             Command(RawPdu(headers[at : at + BHS_LENGTH]), self.nexus) for at in range(0, len(headers), BHS_LENGTH)
@@ -237,7 +244,7 @@ class OutstandingCommands:
         return commands
 
     def complete_batch(self, tags: Sequence[int], *, silently: bool) -> None:
-        """Release the tags of a write batch and, unless ``silently``, send GOOD status for each write."""
+        """End the WRITE commands that :meth:`add_batch` registered. Send GOOD status for each, unless ``silently``."""
         self._batched_tags.difference_update(tags)
         outgoing, window = self._outgoing, self._outgoing.window
         window.active -= len(tags)

@@ -328,7 +328,9 @@ class LinkTransport:
             except (OSError, TimeoutError) as error:
                 self.down_reason = f"{format_address(peer)} cannot be reached: {str(error) or 'timeout'}"
                 if not attempt:
-                    log.warning("array %s at %s", self.hello.peer_serial, self.down_reason)
+                    log.warning(
+                        "replication link: peer array %s at %s; retrying", self.hello.peer_serial, self.down_reason
+                    )
             # Add jitter so that many arrays do not reconnect in lockstep after a network failure.
             pause = LINK_RECONNECT_BACKOFF_SECONDS[min(attempt, len(LINK_RECONNECT_BACKOFF_SECONDS) - 1)]
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))  # noqa: S311 - it is no secret

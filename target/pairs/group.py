@@ -96,7 +96,10 @@ class PairGroup:
         self.start_auto_resync()
 
     def on_link_up(self, advertised: Mapping[str, AdvertisedPair]) -> None:
-        """Start the handshake of each pair, given all pairs that the peer advertises, by name."""
+        """Start the handshake with the peer for each pair of this group, after the replication link has connected.
+
+        ``advertised`` holds all pairs that the peer has announced, including those of other groups, keyed by pair name.
+        """
         self.replicas.wake_waiters()  # the handshake must drain the write gates
         self._reconnection.on_link_up(advertised)
 

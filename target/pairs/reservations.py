@@ -515,7 +515,7 @@ class PairReservations:
     async def _save(self, record: ReservationRecord) -> None:
         before = self.record.committed
         if self._replica.saving.is_retired:
-            raise MediumFailure("a reload has changed the pair")
+            raise MediumFailure("reservations not saved: a configuration reload has changed the pair")
         await self._store.save_pair_reservation(self._replica.identity.name, record)
         self.record = record
         self._update_unit()

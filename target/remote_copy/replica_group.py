@@ -146,7 +146,7 @@ class ReplicaGroup(dict[str, Replica]):
             self[pair].saving.on_save_started(record)
         try:
             if any(self[pair].saving.is_retired for pair in records):
-                raise MediumFailure("a reload has replaced the pair")
+                raise MediumFailure("pair state not saved: a configuration reload has replaced the pair")
             await self._store.save_pairs(records)
         except VolumeError as error:
             for pair in records:

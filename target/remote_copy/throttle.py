@@ -142,7 +142,11 @@ class RateMeter:
             self.window_start, self._window_count = now, self.count
 
     def per_second(self, now: float) -> float:
-        """Return the rate at the time ``now``, or 0 if no time has passed."""
+        """Return the counter's average increase per second over the last one to two ``RATE_WINDOW_SECONDS``.
+
+        ``now`` is the current time in seconds and ends the period, so the period is longer if the counter has stalled.
+        Returns 0 if no time has passed since the meter was created.
+        """
         return (self.count - self._previous_count) / (now - self._previous_start) if now > self._previous_start else 0.0
 
 

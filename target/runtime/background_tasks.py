@@ -51,7 +51,10 @@ class BackgroundTasks:
 
 
 async def gather_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run the coroutines concurrently. After all have ended, raise the first one's exception if any failed."""
+    """Run the coroutines concurrently and wait until all have ended, even if some fail.
+
+    If any failed, raise the exception of the failed coroutine that comes first in ``coroutines``.
+    """
     for error in await gather(*coroutines, return_exceptions=True):
         if error is not None:
             raise error

@@ -21,7 +21,11 @@ _STOP_THREAD_SIGNAL = signal.SIGURG
 
 @contextmanager
 def handle_signals(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Iterator[None]:
-    """Dispatch signals to ``handlers`` in the running loop. Enter from the main thread before starting others."""
+    """Call each signal's function from ``handlers`` in the running event loop, for the duration of the ``with`` block.
+
+    Enter the block in the main thread before any other thread is started. It blocks the signals so that one dedicated
+    thread can receive them, and only threads that start later inherit that signal mask.
+    """
     old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*handlers, _STOP_THREAD_SIGNAL})
     loop = asyncio.get_running_loop()
     signal_thread = threading.Thread(target=_wait_for_signals, args=(loop, handlers), name="signals", daemon=True)

@@ -423,9 +423,12 @@ class DeviceServer:
         return TaskOutcome(ScsiStatus.BUSY) if task.is_aborted else outcome
 
     def _admit(self, lu: LogicalUnit, task: ScsiTask) -> CommandContext | TaskOutcome:
-        """Run the admission checks for one command, in the order of the module docstring, from the stale LUN check on.
+        """Check whether a command may run on the logical unit, and return the context for its handler if so.
 
-        Returns the context for the handler, or the outcome of a command that ends here. Raises ``CheckCondition``.
+        The checks are, in order: stale LUN mapping, reset unit attention, unsupported command, reservation conflict,
+        other unit attentions, ALUA state, forbidden CDB bits, medium readiness, write protection, and access to the
+        pair or gateway. The first check that fails ends the command, by raising ``CheckCondition`` or by returning a
+        ``TaskOutcome`` such as RESERVATION CONFLICT.
         """
         nexus, cdb = task.nexus, task.cdb
         if len(cdb) < _CDB_LENGTH:

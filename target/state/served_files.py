@@ -45,8 +45,8 @@ class ServedFiles:
             if other != path and _file_size(other) == volume.size_bytes:
                 raise UserError(
                     f"volume file {path}: it has {size} bytes, not the {volume.size_bytes} of the volume. The file"
-                    f" {other}"
-                    " has the volume's size. If volumes were reordered or removed, assign their files with file=FILE"
+                    f" {other} has the volume's size. If volumes were reordered or removed, they may now have each"
+                    " other's files; assign their files with file=FILE"
                 )
 
     def _mismatched_files(self, volumes: Iterable[VolumeConfig]) -> Iterator[Path]:

@@ -26,11 +26,13 @@ def check_unique_wwids(volumes: Iterable[object], store: MetadataStore) -> None:
 
 
 def reset_if_other_volume(record: PairRecord, serial: str, wwid: str) -> PairRecord:
-    """Return a deleted (SMPL) pair's record, emptied if the pair's volume has since been replaced by another.
+    """Return an empty pair record if ``record`` is left over from a different volume; otherwise return ``record``.
 
-    The record holds the old volume's WWID. The new volume must not inherit it, because the old one may still be served.
-    The emptied record has the next epoch number, so that the peer adopts it too. Any other record is returned
-    unchanged.
+    The record of a deleted (SMPL) pair still holds the WWID of its volume at the local array ``serial``. If that is not
+    ``wwid``, the WWID of the volume now configured, the volume has been replaced. The new volume must not inherit the
+    old WWID, because the old volume may still be served.
+
+    The empty record has the next epoch number, so that the peer adopts it too. A record with a change in doubt is kept.
     """
     committed = record.committed
     if record.state is not PairState.SMPL or record.prepared is not None or committed.wwid_at(serial, wwid) == wwid:

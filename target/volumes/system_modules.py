@@ -1,4 +1,7 @@
-"""Import of bindings that only the distribution packages, even from an isolated virtual environment. [IO]"""
+"""Import of the Python bindings for Ceph and libnbd from the Linux distribution's package directories. [IO]
+
+These bindings are installed with the system's package manager, so a virtual environment does not normally see them.
+"""
 
 import importlib
 import sys
@@ -16,9 +19,10 @@ NATIVE_CALLBACK_SOURCES: set[object] = set()
 
 
 def import_system_module(name: str, where: str, packages: str) -> Any:
-    """Import a module, also searching the system's packages.
+    """Import and return the module ``name``, also searching the distribution's Python package directories.
 
-    Raises UserError that names the ``packages`` to install.
+    Raises UserError if the import fails. The message starts with ``where``, the volume that needs the module, and
+    names the distribution ``packages`` to install.
     """
     before = list(sys.path)
     sys.path += _SYSTEM_PACKAGE_DIRS

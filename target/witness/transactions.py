@@ -177,7 +177,7 @@ def _list(fields: Mapping[str, object], name: str) -> list[object]:
 def _key(fields: Mapping[str, object]) -> bytes:
     key = _decode(fields, "key")
     if not key:
-        raise RequestError("key is not provided")
+        raise RequestError("key is not provided: the request needs a non-empty, base64-encoded 'key' field")
     return key
 
 

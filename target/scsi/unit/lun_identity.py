@@ -96,5 +96,8 @@ class LunIdentities:
 
 
 def _get_wwid(unit: LogicalUnit) -> str:
-    """Return the first designator in hexadecimal. Hosts name the disk by it; later versions may add others."""
+    """Return the WWID of the logical unit: its first designator in VPD page 83h, in hexadecimal.
+
+    Hosts identify the disk by that designator. Any others are ignored, so that adding one does not change the WWID.
+    """
     return unit.identity.unit_designators()[0].value.hex()

@@ -111,4 +111,6 @@ class MediumOperation:
                 bool(fields["failed"]),
             )
         except (KeyError, TypeError) as error:
-            raise ValueError(f"not a medium operation: {error!r}") from None
+            raise ValueError(
+                f"the saved erase progress is not a medium operation record: missing or invalid field: {error!r}"
+            ) from None
