@@ -623,7 +623,8 @@ def _open_descriptor(path: Path, create: bool, read_only: bool) -> int:
     try:
         return os.open(path, flags, 0o600)
     except FileNotFoundError as error:
-        missing = "no such directory" if create else "no such file"
+        hint = "" if read_only or is_missing_device(path) else "; to create it, give the volume a size"
+        missing = "no such directory" if create else f"no such file{hint}"
         raise UserError(f"volume file {path}: {missing}") from error
     except IsADirectoryError as error:
         raise UserError(f"volume file {path}: not a regular file") from error
