@@ -387,7 +387,7 @@ class Requests:
         checks = (self._check_can_pair(self._pairs[name], epochs[name]) for name in names)
         for name, result in zip(names, await gather(*checks, return_exceptions=True), strict=True):
             if isinstance(result, PairRefused) and len(epochs) > 1:
-                raise PairRefused(result.refusal, f"pair {name}, so none of group {self._name}")
+                raise PairRefused(result.refusal, f"pair {name} refused, so no pair of group {self._name} was changed")
             if result is not None:
                 raise result
 

@@ -26,6 +26,7 @@ COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
     "README.md": 1,
     "scripts/README.md": 1,
+    "target/docs/operations.md": 1,
     "target/docs/quickstart.md": 2,
     "target/docs/quorum-disk.md": 1,
     "target/docs/volumes.md": 1,
