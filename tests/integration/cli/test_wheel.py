@@ -36,7 +36,11 @@ def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("command", "expected"),
-    [("pairvol-array", "write-protected  read-only"), ("pairvol-shim", "--deadline"), ("pairctl", "--yes-i-know")],
+    [
+        ("pairvol-array", "write-protected  serve the volume read-only"),
+        ("pairvol-shim", "--deadline"),
+        ("pairctl", "--yes-i-know"),
+    ],
 )
 def test_man_finds_a_page(command: str, expected: str, prefix: Path, require_tool: Callable[[str], str]) -> None:
     assert expected in output("env", "-i", f"PATH={prefix}/bin:/usr/bin", require_tool("man"), command)
