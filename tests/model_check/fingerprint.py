@@ -40,7 +40,9 @@ _IGNORED_ATTRIBUTES = {
         {"_last_ticket", "_saved_ticket"}
     ),  # equal between inputs, because the bitmap is saved immediately
     "DirtyBitmap": frozenset({"_unsaved"}),  # the pages that differ from the disk
-    "ShimPortal": frozenset("receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log".split()),
+    "_CheckedPortal": frozenset(
+        "receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log".split()
+    ),
     "CopyControl": frozenset({"progress"}),  # only for status and log
     "ArbiterSelection": frozenset({"_failed_polls"}),  # without a clock, one failed poll equals many
     "Tiebreak": frozenset({"_result_text"}),  # for status

@@ -52,6 +52,15 @@ class HostView(NamedTuple):
     errors: tuple[str, ...]
 
 
+class _CheckedPortal(ShimPortal):
+    """A shim portal in which an exception in a background task is a violation, and not only a log line."""
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        super()._on_task_done(task)
+        if not task.cancelled() and (error := task.exception()):
+            task.get_loop().call_exception_handler({"message": "a task of the shim failed", "exception": error})
+
+
 class HostMachine:
     """A shim, initially with no RESERVE in arbitration."""
 
@@ -70,7 +79,7 @@ class HostMachine:
         asyncio.events._set_running_loop(self.loop)
         try:
             control = cast(ControlSession, _Control(self))
-            self._portal = ShimPortal(Address("", 0), DEADLINE_SECONDS, {_TARGET: control}, lambda name: control)
+            self._portal = _CheckedPortal(Address("", 0), DEADLINE_SECONDS, {_TARGET: control}, lambda name: control)
         finally:
             asyncio.events._set_running_loop(None)
 
@@ -173,6 +182,6 @@ class _Control:
         machine.outputs.append(Command(what, tag, bytes(cdb), bytes(data_out)))
         return await future
 
-    def drop(self) -> None:
+    def reset(self) -> None:
         self._machine.lost()
         self._machine.outputs.append(Dropped())
