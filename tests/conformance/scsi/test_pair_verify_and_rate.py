@@ -19,7 +19,7 @@ class Pair:
         self.verified = 0
         self.rates = []
 
-    def refuse(self, nexus, *, writes):
+    def access_status(self, nexus, *, writes):
         return ScsiStatus.GOOD
 
     def verify(self):

@@ -18,10 +18,10 @@ class Pair:
     def access_states(self, _near):
         return self.states
 
-    async def released(self, nexus):
+    async def on_release(self, nexus):
         pass
 
-    async def reservations_settled(self):
+    async def wait_reservations_settled(self):
         pass
 
 
