@@ -59,7 +59,7 @@ class RawInitiator:
 
     def send(self, *pdus: EncodablePdu) -> None:
         for pdu in pdus:
-            self._writer.writelines(encode_pdu(pdu, self.header_digest, self.data_digest))
+            self._writer.write(b"".join(encode_pdu(pdu, self.header_digest, self.data_digest)))
 
     def command(self, pdu: ScsiCommandPdu, **fields: Any) -> int:
         """Send ``pdu`` with the next ITT and CmdSN, unless ``fields`` overrides them; return the allocated ITT."""

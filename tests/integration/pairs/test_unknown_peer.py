@@ -54,7 +54,7 @@ class LinkClient:
 
     def send(self, *frames: Frame) -> None:
         for frame in frames:
-            self.writer.writelines(frame.encode())
+            self.writer.write(b"".join(frame.encode()))
 
     async def receive(self) -> Frame:
         async with asyncio.timeout(ANSWER_SECONDS):

@@ -202,7 +202,7 @@ async def test_valid_hello_without_the_key_does_not_replace_the_link() -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", b.port)
         hello = Hello(*ENDS, (), nonce="c3" * 32, required=("key",))
         for frame in (hello.to_frame(), Frame(FrameType.AUTHENTICATE, payload=bytes(32))):
-            writer.writelines(frame.encode())
+            writer.write(b"".join(frame.encode()))
         received = b""
         while data := await reader.read(4096):
             received += data
