@@ -193,7 +193,8 @@ async def test_a_guest_does_not_take_all_sessions(names: str, caplog: pytest.Log
     with pytest.raises(LoginRefused) as refused:
         await log_in(portal, GUEST, names.format("more"), 999)
     assert refused.value.status == LoginStatus.OUT_OF_RESOURCES
-    assert f" {len(sessions)} sessions" in caplog.text
+    reason = "has {} sessions, and" if "{" in names else "the limit of {} sessions per initiator is reached"
+    assert reason.format(len(sessions)) in caplog.text
     await (await log_in(portal, HOST)).logout()
     await sessions.pop().logout()
     sessions.append(await log_in(portal, GUEST, names.format("again"), 1000))

@@ -175,7 +175,9 @@ async def test_malformed_pair_record_is_a_user_error(path: Path, text: str) -> N
 
 def test_a_record_is_written_with_all_of_its_fields() -> None:
     known = PairRecord(EPOCH, PairState.PSUS, PairEpoch(8), True, (OWNER.nexus,), True, ("1",), ("2",), ("3",), 4)
-    assert len(json.loads(known.encode())) == len(fields(PairRecord))
+    stored_keys = "decided state accepted equal withdrawn swap_in_doubt turned_back lost ahead since".split()
+    assert list(json.loads(known.encode())) == stored_keys
+    assert len(stored_keys) == len(fields(PairRecord))
     assert PairRecord.decode(known.encode()) == known
 
 
