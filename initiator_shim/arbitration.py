@@ -102,7 +102,7 @@ async def _decide(
             try:
                 await _claim(executor, nexus, lun, status, deadline)
             except PairRefused as refused:
-                if refused.refusal is not Refusal.EPOCH_MOVED or attempt:
+                if refused.refusal is not Refusal.EPOCH_CHANGED or attempt:
                     return Decision(
                         False, epoch, f"{refused}; {_describe_owner(status)}{_refusal_hint(refused, status)}"
                     )

@@ -15,7 +15,7 @@ _HINTS_BY_VERB = {
     ("resync", Refusal.IS_P_VOL): "; run this on the S-VOL's array, {peer}, or swap roles with -swapp --peer",
     ("resync", Refusal.MIRRORING): "",
     ("verify", Refusal.IS_S_VOL): "; run this on the P-VOL's array, {peer}",
-    ("takeover", Refusal.OUTDATED): "; use --incomplete to promote it anyway",
+    ("takeover", Refusal.STALE): "; use --incomplete to promote it anyway",
     ("takeover", Refusal.PEER_REACHABLE): "; omit --force",
     ("takeover", Refusal.PEER_UNREACHABLE): "; use --force to take over without it",
 }
@@ -23,21 +23,21 @@ _DEFAULT_HINTS = {
     Refusal.NOT_PAIRED: "; create the pair with pairctl create",
     Refusal.COPYING: "; wait for the copy with pairctl wait NAME PAIR",
     Refusal.MIRRORING: "; suspend it with pairctl split",
-    Refusal.EPOCH_MOVED: "; check pairctl status, then retry",
+    Refusal.EPOCH_CHANGED: "; check pairctl status, then retry",
     Refusal.ALREADY_SUSPENDED: "; resume replication with pairctl resync",
     Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
     Refusal.OWNED: "; the P-VOL moves when a host of the other site wins a RESERVE",
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
-    Refusal.OUTDATED: "; use --force to make it the resync source anyway",
+    Refusal.STALE: "; use --force to make it the resync source anyway",
     Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
     Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
     Refusal.IN_DOUBT: "; it is resolved when the link is back up",
     Refusal.NO_VOTE: "; check pairctl status, then retry",
     Refusal.BUSY: "; retry",
     Refusal.FENCES_DIFFER: "; choose one with --fence",
-    Refusal.LOST_WRITES: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
+    Refusal.DISK_FAILED: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
 }
-_NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusal.INCOMPLETE, Refusal.TURNED_BACK)
+_NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusal.INCONSISTENT, Refusal.ROLLED_BACK)
 _SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
 
 
@@ -59,7 +59,7 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus | None =
     if refusal is None:
         return ""
     need_force = set() if status is None else sides_needing_force(status)
-    needs_source = refusal in _NEEDS_RESYNC_SOURCE or (verb == "resync" and refusal is Refusal.OUTDATED and need_force)
+    needs_source = refusal in _NEEDS_RESYNC_SOURCE or (verb == "resync" and refusal is Refusal.STALE and need_force)
     if not needs_source:
         peer = "the peer" if status is None else status.peer_serial
         return _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, "")).format(peer=peer)

@@ -115,4 +115,4 @@ def takeover_exit_code(refusal: Refusal | None) -> int:
     """Return the exit status for a takeover step that the array rejected."""
     if refusal is Refusal.BOTH_WRITTEN:
         return EX_VOLCRE
-    return EX_VOLCUR if refusal is Refusal.OUTDATED else refusal_exit_code(refusal)
+    return EX_VOLCUR if refusal is Refusal.STALE else refusal_exit_code(refusal)

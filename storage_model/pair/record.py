@@ -110,18 +110,18 @@ class PairEpoch:
         return json.dumps(
             {
                 "epoch": self.epoch,
-                "p": self.p_serial,
+                "p_serial": self.p_serial,
                 "state": self.state.name,
                 "source": self.source.name,
                 "fence": self.fence.name,
                 "s_vol_writable": self.s_vol_writable,
                 "owner": owner,
-                "arm": self.should_arm,
-                **({"outdated": self.superseded} if self.superseded else {}),
+                "should_arm": self.should_arm,
+                **({"superseded": self.superseded} if self.superseded else {}),
                 **({"group": self.group} if self.group else {}),
                 **({"forced": True} if self.is_forced else {}),
-                **({"disk": self.wwid} if self.wwid else {}),
-                **({"disk_at": self.wwid_holder} if self.wwid_holder else {}),
+                **({"wwid": self.wwid} if self.wwid else {}),
+                **({"wwid_holder": self.wwid_holder} if self.wwid_holder else {}),
                 **({"arbiter": self.arbiter} if self.arbiter else {}),
             }
         )
@@ -137,18 +137,18 @@ class PairEpoch:
                 owner = Owner(str(serial), nexus_from_json(*nexus))
             return cls(
                 check_uint32(fields["epoch"]),
-                str(fields["p"]),
+                str(fields["p_serial"]),
                 PairState[fields["state"]],
                 Side[fields["source"]],
                 FenceLevel[fields["fence"]],
                 bool(fields["s_vol_writable"]),
                 owner,
-                bool(fields["arm"]),
-                str(fields.get("outdated", "")),
+                bool(fields["should_arm"]),
+                str(fields.get("superseded", "")),
                 str(fields.get("group", "")),
                 bool(fields.get("forced")),
-                str(fields.get("disk", "")),
-                str(fields.get("disk_at", "")),
+                str(fields.get("wwid", "")),
+                str(fields.get("wwid_holder", "")),
                 str(fields.get("arbiter", "")),
             )
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
@@ -213,16 +213,16 @@ class PairRecord:
     def encode(self) -> str:
         """Return the record as one line of JSON for the metadata store. Empty, false and zero fields are omitted."""
         fields = {
-            "decided": self.committed.encode(),
+            "committed": self.committed.encode(),
             "state": self.state.name,
-            "accepted": self.prepared and self.prepared.encode(),
-            "equal": self.was_in_sync,
+            "prepared": self.prepared and self.prepared.encode(),
+            "was_in_sync": self.was_in_sync,
             "withdrawn": [nexus_to_json(nexus) for nexus in self.withdrawn],
             "swap_in_doubt": self.swap_in_doubt,
-            "turned_back": self.rolled_back,
-            "lost": self.disk_failed,
+            "rolled_back": self.rolled_back,
+            "disk_failed": self.disk_failed,
             "ahead": self.ahead,
-            "since": self.suspended_at,
+            "suspended_at": self.suspended_at,
         }
         return json.dumps({name: value for name, value in fields.items() if value})
 
@@ -231,7 +231,7 @@ class PairRecord:
         """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed or has an unknown field."""
         try:
             fields: dict[str, Any] = json.loads(text)
-            return cls(**{_RECORD_FIELDS[key][0]: _RECORD_FIELDS[key][1](value) for key, value in fields.items()})
+            return cls(**{key: _RECORD_FIELDS[key](value) for key, value in fields.items()})
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
             raise ValueError(f"not a pair record: {text[:80]!r}: {error!r}") from None
 
@@ -303,19 +303,19 @@ def _decode_strings(values: list[object]) -> tuple[str, ...]:
     return tuple(map(str, values))
 
 
-_RECORD_FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
-    "decided": ("committed", PairEpoch.decode),
-    "state": ("state", PairState.__getitem__),
-    "accepted": ("prepared", PairEpoch.decode),
-    "equal": ("was_in_sync", bool),
-    "withdrawn": ("withdrawn", lambda nexuses: tuple(nexus_from_json(*fields) for fields in nexuses)),
-    "swap_in_doubt": ("swap_in_doubt", bool),
-    "turned_back": ("rolled_back", _decode_strings),
-    "lost": ("disk_failed", _decode_strings),
-    "ahead": ("ahead", _decode_strings),
-    "since": ("suspended_at", int),
+_RECORD_FIELDS: dict[str, Callable[[Any], Any]] = {
+    "committed": PairEpoch.decode,
+    "state": PairState.__getitem__,
+    "prepared": PairEpoch.decode,
+    "was_in_sync": bool,
+    "withdrawn": lambda nexuses: tuple(nexus_from_json(*fields) for fields in nexuses),
+    "swap_in_doubt": bool,
+    "rolled_back": _decode_strings,
+    "disk_failed": _decode_strings,
+    "ahead": _decode_strings,
+    "suspended_at": int,
 }
-"""For each key of the stored JSON object: the field of ``PairRecord``, and the function that decodes its value."""
+"""The function that decodes each field of ``PairRecord`` from the stored JSON object."""
 
 
 MIRRORED_STATES = (PairState.COPY, PairState.PAIR)

@@ -110,7 +110,7 @@ def next_epoch(
     committed = record.committed
     if request.expected_epoch and request.expected_epoch != committed.epoch:
         raise PairRefused(
-            Refusal.EPOCH_MOVED, f"expected epoch {request.expected_epoch}, current epoch {committed.epoch}"
+            Refusal.EPOCH_CHANGED, f"expected epoch {request.expected_epoch}, current epoch {committed.epoch}"
         )
     if request.claim is not None and not quorum:
         raise PairRefused(Refusal.NOT_QUORUM)
@@ -166,7 +166,7 @@ def _stretched_claim_epoch(record: PairRecord, request: PairRequest, alone: bool
     base = replace(committed, epoch=committed.epoch + 1, state=record.state, group="", is_forced=False)
     if request.verb is PairVerb.RELEASE:
         if not committed.is_owned_by(request.serial, claim):
-            raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner")
+            raise PairRefused(Refusal.EPOCH_CHANGED, "the nexus is not the owner")
         return replace(base, owner=None)
     owner = committed.owner
     if owner is not None and owner.serial != committed.superseded and not (alone and owner.serial != request.serial):
@@ -210,7 +210,7 @@ def _split_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> P
 
 def _release_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
     if not record.committed.is_owned_by(request.serial, request.claim):
-        raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner")
+        raise PairRefused(Refusal.EPOCH_CHANGED, "the nexus is not the owner")
     if record.state is PairState.COPY and record.committed.source is Side.S_VOL:
         return replace(base, state=PairState.COPY, owner=None, should_arm=True)
     return replace(base, owner=None, s_vol_writable=False, should_arm=record.state is PairState.PSUE)
@@ -244,15 +244,15 @@ def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p
     committed = record.committed
     rolled_back = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.rolled_back}
     if good in rolled_back and (len(rolled_back) == 1 or request.good_side is Side.NONE):
-        raise PairRefused(Refusal.TURNED_BACK, f"the {good.label}")
+        raise PairRefused(Refusal.ROLLED_BACK, f"the {good.label}")
     unfinished = not record.was_in_sync and (record.state is PairState.PSUE or p_vol_written)
     if unfinished and good is not committed.source:
         # The target of the interrupted copy still has old regions, so using it as the source requires force.
-        raise PairRefused(Refusal.INCOMPLETE, f"only the {committed.source.label} is complete; --force discards it")
+        raise PairRefused(Refusal.INCONSISTENT, f"only the {committed.source.label} is complete; --force discards it")
     failed = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.disk_failed}
     # In PSUS, only its own hosts were affected, and they got the error.
     if good in failed and record.state is PairState.PSUE:
-        raise PairRefused(Refusal.OUTDATED, f"the disk of the {good.label} has lost writes")
+        raise PairRefused(Refusal.STALE, f"the disk of the {good.label} has lost writes")
 
 
 def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_serial: str) -> PairEpoch:
@@ -275,7 +275,7 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
     is_stale = (own_side is Side.S_VOL or not committed.superseded) and record.is_stale(request.serial)
     is_up_to_date = is_consistent and not is_stale and committed.superseded != request.serial
     if not is_up_to_date and not request.force:
-        raise PairRefused(Refusal.OUTDATED)
+        raise PairRefused(Refusal.STALE)
     number = next_unused_epoch(record)
     return PairEpoch(
         number,

@@ -91,14 +91,14 @@ class Refusal(Enum):
     that persist until the pair is changed have ILLEGAL REQUEST.
     """
 
-    # Do not rename members: the arrays send these names to each other (target/pairs/messages.py).
+    # The member names are part of the link protocol (target/pairs/messages.py).
     NOT_PAIRED = (0x5, 0x8001, "the volume is not paired (SMPL)")
     IS_P_VOL = (0x5, 0x8002, "the local volume is the P-VOL")
     IS_S_VOL = (0x5, 0x8003, "the local volume is the S-VOL")
     COPYING = (0x5, 0x8004, "the pair is copying (COPY)")
     MIRRORING = (0x5, 0x8005, "the pair is mirroring (PAIR)")
     SUSPENDED_BY_ERROR = (0x5, 0x8006, "the pair is suspended by an error (PSUE): specify the resync source")
-    EPOCH_MOVED = (0x5, 0x8007, "the pair changed since its epoch was read")
+    EPOCH_CHANGED = (0x5, 0x8007, "the pair changed since its epoch was read")
     ALREADY_PAIRED = (0x5, 0x8008, "the volume is already paired")
     ALREADY_SUSPENDED = (0x5, 0x8009, "the pair is already suspended (PSUS)")
     NOT_CONFIGURED = (0x5, 0x800A, "the pair is not configured on this array or on the peer")
@@ -106,14 +106,14 @@ class Refusal(Enum):
     OWNED = (0x5, 0x800C, "the quorum volume has an owner")
     VOLUMES_DIFFER = (0x5, 0x800D, "the two volumes differ in size, block length or kind")
     NOT_QUORUM = (0x5, 0x800E, "only a quorum volume can have an owner")
-    OUTDATED = (0x5, 0x800F, "the replica to be promoted is superseded, stale or inconsistent")
+    STALE = (0x5, 0x800F, "the replica to be promoted is superseded, stale or inconsistent")
     PEER_REACHABLE = (0x5, 0x8014, "a forced takeover is not allowed while the peer is reachable")
     GROUP_DIVIDED = (0x5, 0x8015, "the group has P-VOLs on both arrays: change its pairs one by one")
     RESERVED = (0x5, 0x8016, "the volume has persistent registrations or is reserved by a host")
-    INCOMPLETE = (0x5, 0x8018, "the resync source is inconsistent, and the other replica is complete")
-    TURNED_BACK = (0x5, 0x8019, "the resync source was rolled back to an earlier state")
+    INCONSISTENT = (0x5, 0x8018, "the resync source is inconsistent, and the other replica is complete")
+    ROLLED_BACK = (0x5, 0x8019, "the resync source was rolled back to an earlier state")
     FENCES_DIFFER = (0x5, 0x801A, "the arrays are configured with different fence levels for the pair")
-    LOST_WRITES = (0x5, 0x801B, "the disk of the copy source has failed and lost writes")
+    DISK_FAILED = (0x5, 0x801B, "the disk of the copy source has failed and lost writes")
     PEER_UNREACHABLE = (0x2, 0x8010, "the peer is unreachable")
     IN_DOUBT = (0x2, 0x8011, "an earlier change of this pair is in doubt")
     NO_VOTE = (0x2, 0x8012, "the peer did not confirm the change in time")

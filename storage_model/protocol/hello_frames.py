@@ -15,7 +15,7 @@ from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import Frame, FrameType, decode_json
 from storage_model.volume import Buffer
 
-VERSIONS = (1,)
+VERSIONS = (2,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
 MAX_HELLO_LENGTH = 1 << 20
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""
@@ -115,13 +115,15 @@ class Hello:
     def decode(cls, payload: Buffer) -> "Hello":
         """Decode a HELLO payload. Raises RemoteProtocolError."""
         document = decode_json(payload)
+        versions: tuple[int, ...] = VERSIONS
         try:
+            versions = tuple(int(version) for version in document["versions"])
             own, peer = document["counts"]
             return cls(
                 str(document["serial"]),
                 str(document["peer"]),
                 tuple(AdvertisedPair.from_json(pair) for pair in document["pairs"]),
-                tuple(int(version) for version in document["versions"]),
+                versions,
                 str(document["identity"]),
                 str(document["nonce"]),
                 tuple(str(feature) for feature in document["required"]),
@@ -129,7 +131,20 @@ class Hello:
             )
         # OverflowError: JSON Infinity.
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
+            negotiate_version(VERSIONS, versions)  # another version's HELLO may have other fields
             raise RemoteProtocolError(f"HELLO cannot be read: {error!r}", 0) from None
+
+
+def negotiate_version(local: tuple[int, ...], peer: tuple[int, ...]) -> int:
+    """Return the highest protocol version that both arrays support. Raises RemoteProtocolError if there is none."""
+    common = set(local) & set(peer)
+    if not common:
+        raise RemoteProtocolError(
+            f"no common version of the link protocol: the peer supports {list(peer[:8])}, this array {list(local)};"
+            " install the same release of pairvol at both sites",
+            0,
+        )
+    return max(common)
 
 
 def pairs_frame(pairs: Iterable[AdvertisedPair], changed: Iterable[str]) -> Frame:

@@ -12,7 +12,7 @@ PAIR CONTROL IN (C0h)                           PAIR CONTROL OUT (C1h)
                                                   10-13      PARAMETER LIST LENGTH (claim, rate, faults, or 0)
                                                   14, 15     reserved, CONTROL
 
-EXPECTED EPOCH makes the command a compare-and-set: it fails with EPOCH_MOVED if the pair has changed since the caller
+EXPECTED EPOCH makes the command a compare-and-set: it fails with EPOCH_CHANGED if the pair has changed since the caller
 read its status. The parameter list of RESYNC, SWAP RESYNC, TAKEOVER and WITHDRAW is a claim: the I_T nexus that
 requests or gives up ownership of the quorum volume. SET COPY RATE takes the rate, and SET FAULTS lines of UTF-8 text.
 """

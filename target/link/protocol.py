@@ -17,7 +17,14 @@ from storage_model.pair.timeouts import (
     STRETCHED_PEER_TIMEOUT_SECONDS,
     STRETCHED_PING_INTERVAL_SECONDS,
 )
-from storage_model.protocol.hello_frames import FEATURES, KEY_FEATURE, MAX_HELLO_LENGTH, STRETCHED_FEATURE, Hello
+from storage_model.protocol.hello_frames import (
+    FEATURES,
+    KEY_FEATURE,
+    MAX_HELLO_LENGTH,
+    STRETCHED_FEATURE,
+    Hello,
+    negotiate_version,
+)
 from storage_model.protocol.link_frames import (
     MAX_PAYLOAD_LENGTH,
     Frame,
@@ -184,13 +191,7 @@ class LinkProtocol:
             )
 
     def _check_features(self, peer: Hello) -> None:
-        local_versions = self._hello.versions
-        common = set(peer.versions) & set(local_versions)
-        if not common:
-            raise RemoteProtocolError(
-                f"no common version: the peer speaks {peer.versions}, this array {local_versions}", 0
-            )
-        self.version = max(common)
+        self.version = negotiate_version(self._hello.versions, peer.versions)
         unknown = sorted(set(peer.required) - FEATURES)
         if unknown:
             raise RemoteProtocolError(

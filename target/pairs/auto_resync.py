@@ -27,7 +27,7 @@ from target.remote_copy.replica import Replica
 
 log = logging.getLogger("pairvol.pair")
 
-_TRANSIENT_REFUSALS = (Refusal.BUSY, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.EPOCH_MOVED)
+_TRANSIENT_REFUSALS = (Refusal.BUSY, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.EPOCH_CHANGED)
 
 
 class AutoResync:

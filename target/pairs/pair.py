@@ -66,7 +66,7 @@ def check_pairable(replica: Replica, *, is_source: bool) -> None:
     """Raise PairRefused if the volume is busy, or if it has lost writes and would be a source of the new pair."""
     check_not_busy(replica)
     if is_source and replica.has_lost_writes:
-        raise PairRefused(Refusal.LOST_WRITES)
+        raise PairRefused(Refusal.DISK_FAILED)
 
 
 def check_not_busy(replica: Replica) -> None:

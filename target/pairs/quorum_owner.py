@@ -79,7 +79,7 @@ class QuorumOwner:
         except InTransition as error:
             raise PairRefused(Refusal.PEER_UNREACHABLE, str(error)) from None
         if nexus in replica.saving.withdrawn_claims or not self._is_owner(nexus):
-            raise PairRefused(Refusal.EPOCH_MOVED, "this I_T nexus is no longer the owner")
+            raise PairRefused(Refusal.EPOCH_CHANGED, "this I_T nexus is no longer the owner")
 
     async def on_released(self, nexus: ITNexus) -> None:
         """Handle a successful SCSI RELEASE from ``nexus`` by ending its ownership of the quorum volume.

@@ -32,47 +32,49 @@ log = logging.getLogger("pairvol.array")
 
 _APPLICATION_ID = 0x70766F6C
 """The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
+_OLDEST_SCHEMA = 2
+"""The oldest schema version that can be opened. Version 1 was never released."""
 _MIGRATIONS: tuple[str, ...] = ()
-"""SQL scripts that upgrade the schema: the first from version 1 to 2, and so on. New tables need none.
+"""SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need none.
 
 An array can open the previous version's state, so that sites can be upgraded one at a time.
 """
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS pair (
-    name   TEXT PRIMARY KEY,
-    record TEXT NOT NULL, -- the PairRecord, as JSON
-    terms  TEXT           -- what the pair was made with, as JSON; NULL without a pair
+    name       TEXT PRIMARY KEY,
+    record     TEXT NOT NULL, -- the PairRecord, as JSON
+    parameters TEXT           -- the PairParameters, as JSON; NULL in SMPL
 ) STRICT;
--- identity: drawn once; tells this array from another with the same serial number, and from itself without its memory
--- state_count: tells this array from itself with an earlier state; of the peer the highest that it has told
+-- identity: randomly generated with the database; detects a duplicate serial number or a lost state directory
+-- generation: detects a rollback; for the peer, the highest generation number that it has reported
 CREATE TABLE IF NOT EXISTS array (
-    serial TEXT PRIMARY KEY, identity TEXT NOT NULL, state_count INTEGER NOT NULL DEFAULT 0
+    serial TEXT PRIMARY KEY, identity TEXT NOT NULL, generation INTEGER NOT NULL DEFAULT 0
 ) STRICT;
--- by which the witness's memory is judged: the highest that this array may have there
-CREATE TABLE IF NOT EXISTS witness_mark (mark INTEGER NOT NULL) STRICT;
--- while an array with stretched pairs runs: the machine's boot
-CREATE TABLE IF NOT EXISTS running (boot TEXT NOT NULL) STRICT;
--- what SANITIZE or FORMAT UNIT has begun on a volume's medium and not finished, as JSON
-CREATE TABLE IF NOT EXISTS operation (medium TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
 CREATE TABLE IF NOT EXISTS peer (
-    serial TEXT PRIMARY KEY, identity TEXT NOT NULL, state_count INTEGER NOT NULL DEFAULT 0
+    serial TEXT PRIMARY KEY, identity TEXT NOT NULL, generation INTEGER NOT NULL DEFAULT 0
 ) STRICT;
+-- The highest generation number that this array may have written to the witness; detects a restored witness.
+CREATE TABLE IF NOT EXISTS witness_generation (generation INTEGER NOT NULL) STRICT;
+-- The kernel's boot ID while an array with stretched pairs runs. A clean shutdown deletes it.
+CREATE TABLE IF NOT EXISTS running (boot TEXT NOT NULL) STRICT;
+-- An unfinished SANITIZE or FORMAT UNIT, as JSON.
+CREATE TABLE IF NOT EXISTS operation (volume_id TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
 CREATE TABLE IF NOT EXISTS pair_reservation (
-    name     TEXT PRIMARY KEY, -- of a pair that is not SMPL
-    decided  TEXT NOT NULL,    -- the entry in force, as JSON
-    accepted TEXT              -- this array's vote for the next one, while it is undecided
+    name      TEXT PRIMARY KEY, -- a pair that is not SMPL
+    committed TEXT NOT NULL,    -- the reservation update in force, as JSON
+    prepared  TEXT              -- the next update, while it is in doubt
 ) STRICT;
--- nexus: one, as JSON; units: which disk it found at which LUN, as JSON
-CREATE TABLE IF NOT EXISTS known_units (nexus TEXT PRIMARY KEY, units TEXT NOT NULL) STRICT;
--- while APTPL is on: registrations and what they hold, as JSON
-CREATE TABLE IF NOT EXISTS persistent_reservation (medium TEXT PRIMARY KEY, state TEXT NOT NULL) STRICT;
--- volumes that hosts know by another identity than their medium's: halves of pairs that were deleted
-CREATE TABLE IF NOT EXISTS known_disk (medium TEXT PRIMARY KEY, disk TEXT NOT NULL) STRICT;
--- files that volumes have, or had; served: 1: a volume of the last configuration has it
+-- The WWID that an I_T nexus has seen at each LUN. Both columns are JSON.
+CREATE TABLE IF NOT EXISTS lun_mapping (nexus TEXT PRIMARY KEY, wwids TEXT NOT NULL) STRICT;
+-- Registrations and the reservation while APTPL is set, as JSON.
+CREATE TABLE IF NOT EXISTS persistent_reservation (volume_id TEXT PRIMARY KEY, state TEXT NOT NULL) STRICT;
+-- The WWIDs of the replicas of deleted pairs, which may differ from their volume IDs.
+CREATE TABLE IF NOT EXISTS retained_wwid (volume_id TEXT PRIMARY KEY, wwid TEXT NOT NULL) STRICT;
+-- Every volume file that the array has served. served is 1 if the last configuration had the file.
 CREATE TABLE IF NOT EXISTS volume_file (file TEXT PRIMARY KEY, served INTEGER NOT NULL) STRICT;
--- while no array serves: the file of a pair as it was left, with the time of its last write in nanoseconds
-CREATE TABLE IF NOT EXISTS medium_at_rest (
-    pair TEXT PRIMARY KEY, size_bytes INTEGER NOT NULL, written INTEGER NOT NULL
+-- The size and mtime of a pair's file at a clean shutdown; detects changes made while the array was stopped.
+CREATE TABLE IF NOT EXISTS file_stat (
+    pair TEXT PRIMARY KEY, size_bytes INTEGER NOT NULL, mtime_ns INTEGER NOT NULL
 ) STRICT;
 """
 
@@ -152,10 +154,11 @@ class MetadataStore:
         (found,) = database.execute("PRAGMA quick_check(1)").fetchone()
         if found != "ok":
             raise sqlite3.DatabaseError(" ".join(str(found).split()))
-        upgrades = "".join(_MIGRATIONS[self._read_schema_version() - 1 :])
+        upgrades = "".join(_MIGRATIONS[self._read_schema_version() - _OLDEST_SCHEMA :])
         database.execute("PRAGMA journal_mode = WAL")
         database.execute("PRAGMA synchronous = FULL")
-        header = f"PRAGMA application_id = {_APPLICATION_ID}; PRAGMA user_version = {1 + len(_MIGRATIONS)};"
+        latest = _OLDEST_SCHEMA + len(_MIGRATIONS)
+        header = f"PRAGMA application_id = {_APPLICATION_ID}; PRAGMA user_version = {latest};"
         # Upgrade in one transaction, so that a crash leaves either the old or the new schema.
         database.executescript(f"BEGIN; {upgrades} {_SCHEMA} {header} COMMIT")
         # Pages that the previous process failed to flush may exist only in the page cache; a checkpoint rewrites them.
@@ -169,21 +172,23 @@ class MetadataStore:
                 raise UserError(f"{path}: belongs to array {known[0]}, not to array {serial}")
         self.serial: str = known[0]
         self.identity: str = known[1]
-        self._wwids.update(database.execute("SELECT medium, disk FROM known_disk"))
+        self._wwids.update(database.execute("SELECT volume_id, wwid FROM retained_wwid"))
 
     def _read_schema_version(self) -> int:
         """Return the schema version, or the latest for a new file. Raises UserError if the file is incompatible."""
         queries = "PRAGMA application_id", "PRAGMA user_version", "SELECT count(*) FROM sqlite_master"
         application, version, tables = (self._database.execute(query).fetchone()[0] for query in queries)
-        latest = 1 + len(_MIGRATIONS)
+        latest = _OLDEST_SCHEMA + len(_MIGRATIONS)
         if (application, version, tables) == (0, 0, 0):
             return latest
-        if application == _APPLICATION_ID and 1 <= version <= latest:
+        if application == _APPLICATION_ID and _OLDEST_SCHEMA <= version <= latest:
             return int(version)
         ours = application == _APPLICATION_ID
-        writer = "a later version of pairvol" if ours else "another program, or pairvol before its first release"
+        age = "a later" if version > latest else "an earlier"
+        writer = f"{age} version of pairvol" if ours else "another program, or pairvol before its first release"
+        fix = "Run that version, or start" if ours else "Start"
         raise UserError(
-            f"{self._path}: written by {writer} (schema {version}, not {latest}); nothing was changed. Start with an"
+            f"{self._path}: written by {writer} (schema {version}, not {latest}); nothing was changed. {fix} with an"
             f" empty state directory, and {_RECREATE_HINT}"
         )
 
@@ -199,14 +204,14 @@ class MetadataStore:
 
     def load_generation(self, peer_serial: str) -> Generation:
         """Return this array's generation number and the highest one that the peer has reported (0 if none)."""
-        own = self._fetch_one("SELECT state_count FROM array")
-        peer = self._fetch_one("SELECT state_count FROM peer WHERE serial = ?", peer_serial)
+        own = self._fetch_one("SELECT generation FROM array")
+        peer = self._fetch_one("SELECT generation FROM peer WHERE serial = ?", peer_serial)
         return Generation(own[0], 0 if peer is None else peer[0])
 
     async def save_generation(self, peer_serial: str, generation: Generation) -> None:
         """Durably store the generation numbers of this array and the peer. Raises MediumFailure."""
-        own: _Statement = ("UPDATE array SET state_count = ?", (generation.own,))
-        peer: _Statement = ("UPDATE peer SET state_count = ? WHERE serial = ?", (generation.peer, peer_serial))
+        own: _Statement = ("UPDATE array SET generation = ?", (generation.own,))
+        peer: _Statement = ("UPDATE peer SET generation = ? WHERE serial = ?", (generation.peer, peer_serial))
         await self._execute_all("the generation numbers", (own, peer))
 
     def record_startup(self, boot_id: str) -> bool:
@@ -229,20 +234,20 @@ class MetadataStore:
 
     def load_witness_generation(self) -> int:
         """Return the highest generation number that this array may have written to the witness, or 0."""
-        row = self._fetch_one("SELECT max(mark) FROM witness_mark")
+        row = self._fetch_one("SELECT max(generation) FROM witness_generation")
         return row[0] or 0
 
     async def save_witness_generation(self, generation: int) -> None:
         """Durably store the highest generation number that this array writes to the witness. Raises MediumFailure."""
         statements: tuple[_Statement, ...] = (
-            ("DELETE FROM witness_mark", ()),
-            ("INSERT INTO witness_mark VALUES (?)", (generation,)),
+            ("DELETE FROM witness_generation", ()),
+            ("INSERT INTO witness_generation VALUES (?)", (generation,)),
         )
         await self._execute_all("the witness generation", statements)
 
     def load_operations(self) -> dict[str, MediumOperation]:
         """Return the unfinished SANITIZE and FORMAT UNIT operations by volume ID. Raises UserError."""
-        rows = self._fetch_all("SELECT medium, record FROM operation")
+        rows = self._fetch_all("SELECT volume_id, record FROM operation")
         try:
             return {str(volume_id): MediumOperation.decode(record) for volume_id, record in rows}
         except ValueError as error:
@@ -252,14 +257,14 @@ class MetadataStore:
         """Durably store a volume's unfinished operation, or delete it if None. Raises MediumFailure."""
         what = f"the SANITIZE or FORMAT UNIT state of volume {volume_id}"
         if operation is None:
-            await self._execute(what, "DELETE FROM operation WHERE medium = ?", (volume_id,))
+            await self._execute(what, "DELETE FROM operation WHERE volume_id = ?", (volume_id,))
         else:
             values = volume_id, operation.encode()
             await self._execute(what, "INSERT OR REPLACE INTO operation VALUES (?, ?)", values)
 
     def load_lun_identities(self) -> list[tuple[ITNexus, dict[int, str]]]:
         """Return each I_T nexus with the LUN-to-WWID mapping that it has seen, oldest first."""
-        rows = self._database.execute("SELECT nexus, units FROM known_units ORDER BY rowid").fetchall()
+        rows = self._database.execute("SELECT nexus, wwids FROM lun_mapping ORDER BY rowid").fetchall()
         try:
             return [
                 (decode_nexuses(nexus)[0], {int(lun): str(wwid) for lun, wwid in json.loads(units).items()})
@@ -274,9 +279,9 @@ class MetadataStore:
         for nexus, units in known.items():
             key = encode_nexuses((nexus,))
             if units:
-                statements.append(("INSERT OR REPLACE INTO known_units VALUES (?, ?)", (key, json.dumps(units))))
+                statements.append(("INSERT OR REPLACE INTO lun_mapping VALUES (?, ?)", (key, json.dumps(units))))
             else:
-                statements.append(("DELETE FROM known_units WHERE nexus = ?", (key,)))
+                statements.append(("DELETE FROM lun_mapping WHERE nexus = ?", (key,)))
         await self._execute_all("the LUN mappings of hosts", statements)
 
     def load_pair(self, name: str) -> PairRecord:
@@ -293,7 +298,8 @@ class MetadataStore:
     def load_known_pairs(self) -> dict[str, StoredPair]:
         """Return all stored pairs that are not SMPL, by name, whether or not they are still configured."""
         known = {}
-        for name, record, parameters in self._fetch_all("SELECT name, record, terms FROM pair WHERE terms IS NOT NULL"):
+        rows = self._fetch_all("SELECT name, record, parameters FROM pair WHERE parameters IS NOT NULL")
+        for name, record, parameters in rows:
             try:
                 known[str(name)] = StoredPair(
                     self._decode_record(name, record).state, PairParameters.decode(parameters)
@@ -310,8 +316,8 @@ class MetadataStore:
         """
         self._pair_parameters[name] = parameters
         values = replace(self.load_pair(name), rolled_back=rolled_back).encode(), parameters.encode()
-        statement = "UPDATE pair SET (record, terms) = (?, ?) WHERE name = ? AND terms IS NOT NULL"
-        self._write_blocking(f"{statement} AND (record, terms) != (?, ?)", *values, name, *values)
+        statement = "UPDATE pair SET (record, parameters) = (?, ?) WHERE name = ? AND parameters IS NOT NULL"
+        self._write_blocking(f"{statement} AND (record, parameters) != (?, ?)", *values, name, *values)
 
     def wwid_for(self, volume_id: str) -> str:
         """Return the WWID that hosts see for the volume with this ID while it is unpaired.
@@ -347,7 +353,7 @@ class MetadataStore:
 
     def load_pair_reservation(self, name: str) -> ReservationRecord:
         """Return the replicated reservation state of a pair, or an empty record if there is none."""
-        row = self._fetch_one("SELECT decided, accepted FROM pair_reservation WHERE name = ?", name)
+        row = self._fetch_one("SELECT committed, prepared FROM pair_reservation WHERE name = ?", name)
         if row is None:
             return ReservationRecord()
         try:
@@ -358,8 +364,8 @@ class MetadataStore:
 
     async def save_pair_reservation(self, name: str, record: ReservationRecord) -> None:
         """Durably store the replicated reservation state of a pair. On MediumFailure, it is unchanged."""
-        accepted = record.prepared.encode() if record.prepared is not None else None
-        row = (name, record.committed.encode(), accepted)
+        prepared = record.prepared.encode() if record.prepared is not None else None
+        row = (name, record.committed.encode(), prepared)
         what = f"the persistent reservation of pair {name}"
         await self._execute(what, "INSERT OR REPLACE INTO pair_reservation VALUES (?, ?, ?)", row)
 
@@ -378,23 +384,21 @@ class MetadataStore:
 
     def load_file_stats(self) -> dict[str, tuple[int, int]]:
         """Return (size in bytes, mtime in ns) of each pair's file at the last clean shutdown, by pair name."""
-        rows = self._fetch_all("SELECT pair, size_bytes, written FROM medium_at_rest")
+        rows = self._fetch_all("SELECT pair, size_bytes, mtime_ns FROM file_stat")
         return {str(pair): (int(size), int(written)) for pair, size, written in rows}
 
     async def save_file_stats(self, file_stats: Mapping[str, tuple[int, int] | None]) -> None:
         """Durably store (size, mtime) by pair name. None deletes the entry. Raises MediumFailure."""
-        statements: list[_Statement] = [("DELETE FROM medium_at_rest WHERE pair = ?", (pair,)) for pair in file_stats]
+        statements: list[_Statement] = [("DELETE FROM file_stat WHERE pair = ?", (pair,)) for pair in file_stats]
         statements += [
-            ("INSERT INTO medium_at_rest VALUES (?, ?, ?)", (pair, *known))
-            for pair, known in file_stats.items()
-            if known
+            ("INSERT INTO file_stat VALUES (?, ?, ?)", (pair, *known)) for pair, known in file_stats.items() if known
         ]
         if statements:
             await self._execute_all("the size and mtime of paired volume files", statements)
 
     def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""
-        row = self._fetch_one("SELECT state FROM persistent_reservation WHERE medium = ?", volume_id)
+        row = self._fetch_one("SELECT state FROM persistent_reservation WHERE volume_id = ?", volume_id)
         try:
             return PersistentReservation() if row is None else PersistentReservation.decode(row[0])
         except ValueError as error:
@@ -404,7 +408,7 @@ class MetadataStore:
         """Durably store a volume's APTPL reservation state, or delete it if None. On MediumFailure, it is unchanged."""
         what = f"the persistent reservation of volume {volume_id}"
         if reservation is None:
-            await self._execute(what, "DELETE FROM persistent_reservation WHERE medium = ?", (volume_id,))
+            await self._execute(what, "DELETE FROM persistent_reservation WHERE volume_id = ?", (volume_id,))
             return
         row = (volume_id, reservation.encode())
         await self._execute(what, "INSERT OR REPLACE INTO persistent_reservation VALUES (?, ?)", row)
@@ -432,7 +436,7 @@ class MetadataStore:
         if record.state is PairState.SMPL:  # same transaction: a later pair of this name must not inherit them
             statements.append(("DELETE FROM pair_reservation WHERE name = ?", (name,)))
             known = self._retained_wwids(name, record).items()
-            statements += [("INSERT OR REPLACE INTO known_disk VALUES (?, ?)", row) for row in known]
+            statements += [("INSERT OR REPLACE INTO retained_wwid VALUES (?, ?)", row) for row in known]
         return statements
 
     def close(self) -> None:

@@ -140,7 +140,7 @@ class Operator:
         try:
             await self._do(array, pair, command)
         except PairRefused as refused:
-            if refused.refusal is Refusal.LOST_WRITES:
+            if refused.refusal is Refusal.DISK_FAILED:
                 self.rewrite_in_place(pair)
             raise
 
@@ -181,7 +181,7 @@ class Operator:
         try:
             await self._name(array, pair, verb, status, good)
         except PairRefused as refused:
-            if refused.refusal is not Refusal.OUTDATED:
+            if refused.refusal is not Refusal.STALE:
                 raise
             # The replica is consistent except for the writes that its disk lost.
             options = _GOOD[good] | PairOption.FORCE
@@ -211,7 +211,7 @@ class Operator:
         try:
             await self._do(array, pair, PairControlOut(verb, PairOption.GOOD_P_VOL, expected_epoch=status.epoch))
         except PairRefused as refused:
-            if refused.refusal not in (Refusal.INCOMPLETE, Refusal.TURNED_BACK):
+            if refused.refusal not in (Refusal.INCONSISTENT, Refusal.ROLLED_BACK):
                 raise
             await self._take_the_s_vol(array, pair, verb, status)
 
@@ -221,14 +221,14 @@ class Operator:
         try:
             await self._do(array, pair, good)
         except PairRefused as refused:
-            if refused.refusal is not Refusal.TURNED_BACK:
+            if refused.refusal is not Refusal.ROLLED_BACK:
                 raise
             self._registers.named(pair, status.serial if status.role is PairRole.S_VOL else status.peer_serial)
             await self._do(array, pair, replace(good, options=good.options | PairOption.FORCE), alone=True)
 
     async def _repair_failed_disk(self, array: str, pair: str, verb: PairOut, status: PairStatus) -> None:
         """Resync after a disk lost writes: try each replica as the source, then force the consistent one."""
-        lost = (Refusal.SUSPENDED_BY_ERROR, Refusal.OUTDATED, Refusal.INCOMPLETE)
+        lost = (Refusal.SUSPENDED_BY_ERROR, Refusal.STALE, Refusal.INCONSISTENT)
         good = PairControlOut(verb, PairOption.GOOD_P_VOL, expected_epoch=status.epoch)
         try:
             await self._do(array, pair, good, alone=True)
@@ -236,13 +236,13 @@ class Operator:
         except PairRefused as refused:
             if refused.refusal not in lost:
                 raise
-            complete = PairOption.GOOD_P_VOL if refused.refusal is Refusal.OUTDATED else PairOption.GOOD_S_VOL
+            complete = PairOption.GOOD_P_VOL if refused.refusal is Refusal.STALE else PairOption.GOOD_S_VOL
         try:
             await self._name(array, pair, verb, status, PairRole.S_VOL)
         except PairRefused as refused:
             if refused.refusal not in lost:
                 raise
-            if refused.refusal is Refusal.INCOMPLETE:
+            if refused.refusal is Refusal.INCONSISTENT:
                 complete = PairOption.GOOD_P_VOL
             # That replica lacks only unflushed writes.
             await self._do(array, pair, replace(good, options=complete | PairOption.FORCE), alone=True)

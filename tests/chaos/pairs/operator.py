@@ -168,7 +168,7 @@ class Operator:
                 await self._name(site, volume, PairOut.RESYNC, status, good)
                 return
             except PairRefused as refused:
-                if refused.refusal is not Refusal.INCOMPLETE:
+                if refused.refusal is not Refusal.INCONSISTENT:
                     raise
 
     async def _resync(self, site: str, volume: PairedVolume, status: PairStatus, random: Random) -> None:

@@ -130,7 +130,7 @@ async def test_lun_reassigned_across_a_restart_rejects_io(tmp_path: Path, number
 
 def _disks_known(state_dir: Path) -> int:
     with closing(sqlite3.connect(state_dir / "metadata.sqlite")) as database:
-        return sum(len(json.loads(units)) for (units,) in database.execute("SELECT units FROM known_units"))
+        return sum(len(json.loads(units)) for (units,) in database.execute("SELECT wwids FROM lun_mapping"))
 
 
 @pytest.mark.parametrize(

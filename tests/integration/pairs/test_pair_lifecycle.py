@@ -108,7 +108,7 @@ async def test_expected_epoch_makes_a_verb_conditional(tmp_path: Path) -> None:
         await arrays.a.control(0, PairOut.SPLIT)
         with pytest.raises(PairRefused) as refused:
             await arrays.a.control(0, PairOut.RESYNC, epoch=read)
-        assert refused.value.refusal is Refusal.EPOCH_MOVED
+        assert refused.value.refusal is Refusal.EPOCH_CHANGED
         assert (await arrays.a.status(0)).state is PairState.PSUS
 
 

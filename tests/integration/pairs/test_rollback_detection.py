@@ -28,7 +28,7 @@ SYNCHRONIZE_CACHE = bytes([0x35, *bytes(9)])
 def stored_generation(state: Path, whose: str) -> int:
     """Return the stored generation number of the array itself (``whose`` is "array") or of its peer ("peer")."""
     with closing(sqlite3.connect(state / "metadata.sqlite")) as metadata:
-        return int(metadata.execute(f"SELECT state_count FROM {whose}").fetchone()[0])  # noqa: S608
+        return int(metadata.execute(f"SELECT generation FROM {whose}").fetchone()[0])  # noqa: S608
 
 
 async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
@@ -72,7 +72,7 @@ async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s
         assert sense_of(await arrays.a.write(0, 8, OLD)) == MANUAL_INTERVENTION_REQUIRED
         with pytest.raises(PairRefused) as refused:
             await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
-        assert refused.value.refusal is Refusal.TURNED_BACK
+        assert refused.value.refusal is Refusal.ROLLED_BACK
         await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
         await arrays.mirroring()
         assert (await arrays.a.read(0, 8)).data_in == NEW and arrays.equal()
@@ -174,7 +174,7 @@ async def test_truncated_and_extended_volume_is_marked_rolled_back(tmp_path: Pat
         assert sense_of(await arrays.a.read(0, 8000)) == MANUAL_INTERVENTION_REQUIRED
         with pytest.raises(PairRefused) as refused:
             await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
-        assert refused.value.refusal is Refusal.TURNED_BACK
+        assert refused.value.refusal is Refusal.ROLLED_BACK
         await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
         await arrays.mirroring()
         assert (await arrays.a.read(0, 8000)).data_in == NEW and arrays.equal()

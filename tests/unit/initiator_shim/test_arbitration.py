@@ -114,7 +114,7 @@ async def test_role_selects_the_verb_and_its_success_wins(role: PairRole, verb: 
 
 
 @pytest.mark.parametrize("role", [PairRole.P_VOL, PairRole.S_VOL])
-@pytest.mark.parametrize("refusal", [refusal for refusal in Refusal if refusal is not Refusal.EPOCH_MOVED])
+@pytest.mark.parametrize("refusal", [refusal for refusal in Refusal if refusal is not Refusal.EPOCH_CHANGED])
 async def test_refused_verb_is_a_conflict_and_the_reservation_is_withdrawn(role: PairRole, refusal: Refusal) -> None:
     array = ScriptedArray([status(role)], verbs=[refused(refusal)])
     decision = await decide(array)
@@ -173,7 +173,7 @@ async def test_owner_at_the_peer_wins_a_new_epoch_on_this_array() -> None:
 @pytest.mark.parametrize("owner", [HOST, replace(HOST, isid=bytes(6))], ids=["this login", "an earlier login"])
 async def test_owner_retries_after_the_epoch_has_moved(owner: ITNexus) -> None:
     moved = status(PairRole.P_VOL, PairState.COPY, epoch=7, owner=owner, owner_serial="30095")
-    array = ScriptedArray([status(PairRole.S_VOL), moved], verbs=[refused(Refusal.EPOCH_MOVED), None])
+    array = ScriptedArray([status(PairRole.S_VOL), moved], verbs=[refused(Refusal.EPOCH_CHANGED), None])
     decision = await decide(array)
     assert decision.has_won and decision.epoch == 7
     assert array.log == [("REPORT", 0), ("SWAP_RESYNC", 6), ("REPORT", 0), ("RESYNC", 7)]
@@ -182,7 +182,7 @@ async def test_owner_retries_after_the_epoch_has_moved(owner: ITNexus) -> None:
 @pytest.mark.parametrize("owner", [OTHER, None])
 async def test_moved_epoch_with_another_or_no_owner_is_a_conflict(owner: ITNexus | None) -> None:
     moved = status(PairRole.P_VOL, PairState.COPY, epoch=7, owner=owner)
-    array = ScriptedArray([status(), moved], verbs=[refused(Refusal.EPOCH_MOVED)])
+    array = ScriptedArray([status(), moved], verbs=[refused(Refusal.EPOCH_CHANGED)])
     decision = await decide(array)
     assert not decision.has_won and decision.epoch == 7
     assert array.log == [("REPORT", 0), ("RESYNC", 6), ("REPORT", 0), ("WITHDRAW", 0)]
@@ -190,7 +190,7 @@ async def test_moved_epoch_with_another_or_no_owner_is_a_conflict(owner: ITNexus
 
 async def test_an_epoch_that_moves_again_is_a_conflict() -> None:
     moved = status(epoch=7, owner=HOST)
-    array = ScriptedArray([status(), moved], verbs=[refused(Refusal.EPOCH_MOVED)])
+    array = ScriptedArray([status(), moved], verbs=[refused(Refusal.EPOCH_CHANGED)])
     assert not (await decide(array)).has_won
     assert len(array.log) == 5
 

@@ -65,13 +65,19 @@ def test_frames_that_come_with_the_hello_are_not_lost() -> None:
     ]
 
 
+NO_VERSION = (
+    "no common version of the link protocol: the peer supports {}, this array [2]; install the same release of pairvol"
+    " at both sites"
+)
+
+
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
         (Hello("30097", "30095", ()), "array 30097 is at the other end, but array 30096 is the configured peer"),
         (Hello("30096", "30099", ()), "array 30096 expects array 30099, this is array 30095"),
-        (Hello("30096", "30095", (), (2, 3)), "no common version: the peer speaks (2, 3), this array (1,)"),
-        (Hello("30096", "30095", (), ()), "no common version: the peer speaks (), this array (1,)"),
+        (Hello("30096", "30095", (), (1, 3)), NO_VERSION.format([1, 3])),
+        (Hello("30096", "30095", (), ()), NO_VERSION.format([])),
     ],
 )
 def test_refused_hello_gives_the_reason_to_both_ends(hello: Hello, reason: str) -> None:

@@ -92,7 +92,7 @@ async def test_takeover_at_stale_replica_requires_force_and_changes_wwid(crashed
         site = {"a": a, "b": b}[crashed]
         await site.crash()
         await site.start()
-    assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
+    assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.STALE
     before = b.replica.wwid
     await b.do(PairVerb.TAKEOVER, force=True)
     assert b.replica.role is PairRole.P_VOL

@@ -65,11 +65,11 @@ async def test_former_p_vol_is_superseded_on_reconnect_and_rejects_promotion() -
         assert await refusal(site.do(verb)) is Refusal.SUSPENDED_BY_ERROR
     pair.wire.cut()
     await pair.quiet()
-    assert await refusal(a.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
+    assert await refusal(a.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await a.crash()
     await a.start()
     assert flags(a) & StatusFlag.SUPERSEDED, "it is durable"
-    assert await refusal(a.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
+    assert await refusal(a.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await pair.stop()
 
 
@@ -296,7 +296,7 @@ def test_takeover_at_inconsistent_replica_requires_force() -> None:
     request = PairRequest(PairVerb.TAKEOVER, "b")
     with pytest.raises(PairRefused) as error:
         make_takeover_epoch(interrupted, request, other_serial="a")
-    assert error.value.refusal is Refusal.OUTDATED
+    assert error.value.refusal is Refusal.STALE
     forced = PairRequest(PairVerb.TAKEOVER, "b", force=True)
     assert make_takeover_epoch(interrupted, forced, other_serial="a").p_serial == "b"
     assert make_takeover_epoch(interrupted, PairRequest(PairVerb.TAKEOVER, "a"), other_serial="b").superseded == "b"
@@ -313,7 +313,7 @@ def test_epoch_with_superseded_replica_round_trips() -> None:
     value = PairEpoch(9, "b", PairState.PSUE, owner=Owner("b", pair.b.nexus()), superseded="a")
     assert PairEpoch.decode(value.encode()) == value
     plain = PairEpoch(9, "b", PairState.PSUE)
-    assert "outdated" not in plain.encode(), "the encoding must match versions without forced takeover"
+    assert "superseded" not in plain.encode(), "the encoding must match versions without forced takeover"
     assert PairEpoch.decode(plain.encode()) == plain
 
 

@@ -107,7 +107,7 @@ async def test_group_with_p_vols_at_both_arrays_rejects_split_but_accepts_swap(g
 async def test_expected_epoch_is_that_of_the_addressed_pair(group: Group) -> None:
     await group.mirror()
     epoch = group.a.epochs["log"]
-    assert await refusal(group.a.do(PairVerb.SPLIT, "log", expected_epoch=epoch + 1)) is Refusal.EPOCH_MOVED
+    assert await refusal(group.a.do(PairVerb.SPLIT, "log", expected_epoch=epoch + 1)) is Refusal.EPOCH_CHANGED
     await group.a.do(PairVerb.SPLIT, "log", expected_epoch=epoch)
     await group.until(PairState.PSUS)
 

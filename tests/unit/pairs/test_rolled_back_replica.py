@@ -40,7 +40,7 @@ async def test_rolled_back_s_vol_gets_full_copy(detected_by: str) -> None:
     assert await pair.b.medium(1) == ""
     assert pair.a.control.status().flags & StatusFlag.PEER_ROLLED_BACK
     assert pair.b.control.status().flags & StatusFlag.ROLLED_BACK
-    assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.TURNED_BACK
+    assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.ROLLED_BACK
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
     assert await pair.b.medium(1) == "new"
@@ -58,7 +58,7 @@ async def test_rolled_back_p_vol_rejects_io_until_resynced_from_s_vol(detected_b
         with pytest.raises(CheckCondition) as refused:
             await access
         assert refused.value.asc_ascq == AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED
-    assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.TURNED_BACK
+    assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.ROLLED_BACK
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
     await pair.until(PairState.PAIR)
     assert await pair.a.read(1) == "new" == await pair.b.medium(1)
@@ -83,7 +83,7 @@ async def test_resync_needs_named_source_if_both_replicas_are_rolled_back() -> N
     both = {pair.a.serial, pair.b.serial}
     for site in (pair.a, pair.b):
         await site.replica.save_rolled_back(both)
-    assert await refusal(pair.a.do(PairVerb.RESYNC)) is Refusal.TURNED_BACK
+    assert await refusal(pair.a.do(PairVerb.RESYNC)) is Refusal.ROLLED_BACK
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
     await pair.until(PairState.PAIR)
     await pair.stop()
@@ -97,7 +97,7 @@ async def test_rollback_survives_restart_and_takeover_requires_force() -> None:
     await pair.b.crash()
     await pair.b.start()
     assert pair.b.replica.is_rolled_back
-    assert await refusal(pair.b.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
+    assert await refusal(pair.b.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await pair.b.do(PairVerb.TAKEOVER, force=True)
     assert not pair.b.replica.is_rolled_back and await pair.b.write(1, "taken")
     await pair.stop()

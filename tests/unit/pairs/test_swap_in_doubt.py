@@ -202,7 +202,7 @@ async def test_rejection_keeps_s_vol_read_only_while_another_request_is_pending(
         waiting = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))
         writing = asyncio.create_task(a.write(6, "at A"))
         await pair.quiet()
-    assert await refused is Refusal.EPOCH_MOVED
+    assert await refused is Refusal.EPOCH_CHANGED
     b.impatient.set()
     assert await waiting is Refusal.NO_VOTE
     b.impatient.clear()
@@ -249,7 +249,7 @@ async def test_swap_request_is_rejected_if_epoch_has_changed(pair: Pair) -> None
     await pair.quiet()
     a.disk.running.set()
     assert await resyncing is None
-    assert await swapping is Refusal.EPOCH_MOVED
+    assert await swapping is Refusal.EPOCH_CHANGED
     await pair.until(PairState.PAIR)
     assert b.replica.role is PairRole.S_VOL and not doubts(b)
 

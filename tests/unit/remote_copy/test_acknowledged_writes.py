@@ -92,7 +92,7 @@ async def test_region_of_interrupted_swap_copy_is_not_ready_until_resync(pair: P
         await pair.b.read(7)
     with pytest.raises(NotReady):
         await pair.b.write(7, "over it")
-    assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.INCOMPLETE
+    assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.INCONSISTENT
     assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is None
     assert await pair.b.read(7) == "acknowledged by A"
 

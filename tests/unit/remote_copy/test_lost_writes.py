@@ -133,7 +133,7 @@ async def test_replica_that_lost_writes_is_failed_whichever_flush_detects_it(
         assert await refusal(site.do(PairVerb.SPLIT)) is Refusal.SUSPENDED_BY_ERROR
         assert await refusal(site.do(PairVerb.SWAP_RESYNC)) is Refusal.SUSPENDED_BY_ERROR
         bad_side = Side.P_VOL if bad == "a" else Side.S_VOL
-        assert await refusal(site.do(PairVerb.RECOVER, good_side=bad_side)) is Refusal.OUTDATED
+        assert await refusal(site.do(PairVerb.RECOVER, good_side=bad_side)) is Refusal.STALE
     await pair.a.do(PairVerb.RECOVER, good_side=good)
     await pair.until(PairState.PAIR)
     assert not pair.a.replica.record.disk_failed and not pair.b.replica.record.disk_failed
@@ -178,7 +178,7 @@ async def test_replica_that_lost_writes_stays_failed_after_restart(pair: LosingP
     await site.crash()
     pair.volumes[bad].clear_lost_writes()  # the lost ranges were only in the memory of the crashed process
     await site.start()
-    assert await refusal(site.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
+    assert await refusal(site.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await pair.connect()
     assert site.control.status().flags & StatusFlag.DISK_FAILED
     other = pair.a if site is pair.b else pair.b
@@ -389,7 +389,7 @@ async def test_create_from_volume_with_lost_writes_is_rejected(pair: LosingPair,
     await volume.write(0, block("not flushed"))
     assert await outcome(volume.flush()) is MediumFailure
     volume.bad = False
-    assert await refusal(site.do(PairVerb.CREATE, remote_p_vol=requester == "b")) is Refusal.LOST_WRITES
+    assert await refusal(site.do(PairVerb.CREATE, remote_p_vol=requester == "b")) is Refusal.DISK_FAILED
     assert pair.a.replica.state is pair.b.replica.state is PairState.SMPL
     await site.do(PairVerb.CREATE, remote_p_vol=requester == "a")
     await pair.until(PairState.PAIR)
@@ -409,7 +409,7 @@ async def test_recovery_hint_works_if_only_consistent_replica_lost_writes(
         (line,) = recovery_hints(site.control.status())
         assert "fix the disk, then resync --good p --force" in line
     for side in (Side.P_VOL, Side.S_VOL):
-        assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=side)) in (Refusal.OUTDATED, Refusal.INCOMPLETE)
+        assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=side)) in (Refusal.STALE, Refusal.INCONSISTENT)
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.until(PairState.PAIR)
     assert not recovery_hints(pair.a.control.status())

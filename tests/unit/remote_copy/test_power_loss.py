@@ -62,7 +62,7 @@ async def fetch_the_rest(pair: Pair, resume: asyncio.Event) -> None:
     """Resync out of PSUE from the former P-VOL, which is the only consistent replica."""
     assert pair.b.replica.state is PairState.PSUE
     resume.set()
-    assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.INCOMPLETE
+    assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.INCONSISTENT
     await pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)
     await pair.until(PairState.PAIR)
 
@@ -283,7 +283,7 @@ async def test_swap_after_a_split_out_of_copy_does_not_discard_what_the_s_vol_ha
     await split_before_the_last_flush(pair)
     assert await pair.b.write(LEFT, "elsewhere")
     assert await refusal(pair.b.do(PairVerb.SWAP_RESYNC)) is Refusal.BOTH_WRITTEN
-    assert await refusal(pair.b.do(PairVerb.SWAP_RECOVER, good_side=Side.S_VOL)) is Refusal.INCOMPLETE
+    assert await refusal(pair.b.do(PairVerb.SWAP_RECOVER, good_side=Side.S_VOL)) is Refusal.INCONSISTENT
     await pair.b.do(PairVerb.SWAP_RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
     assert await pair.b.read(FETCHED) == "acknowledged"

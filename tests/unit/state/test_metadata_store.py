@@ -157,7 +157,7 @@ def test_path_that_cannot_be_opened_is_a_user_error(tmp_path: Path) -> None:
     [
         "x",
         "[]",
-        '{"decided": "{}"}',
+        '{"committed": "{}"}',
         '{"state": "OTHER"}',
         '{"withdrawn": [["x", "00", 1]]}',
         '{"later": 1}',
@@ -175,9 +175,8 @@ async def test_malformed_pair_record_is_a_user_error(path: Path, text: str) -> N
 
 def test_a_record_is_written_with_all_of_its_fields() -> None:
     known = PairRecord(EPOCH, PairState.PSUS, PairEpoch(8), True, (OWNER.nexus,), True, ("1",), ("2",), ("3",), 4)
-    stored_keys = "decided state accepted equal withdrawn swap_in_doubt turned_back lost ahead since".split()
+    stored_keys = [field.name for field in fields(PairRecord)]
     assert list(json.loads(known.encode())) == stored_keys
-    assert len(stored_keys) == len(fields(PairRecord))
     assert PairRecord.decode(known.encode()) == known
 
 
@@ -259,8 +258,17 @@ async def test_schema_upgrade_is_atomic_and_one_way(path: Path, monkeypatch: pyt
                 assert store.load_pair("quorum0") == RECORDS[1]
                 await store.save_peer_identity("30096", "beef")
                 assert store._fetch_one("SELECT hue FROM peer") == ("red",)
-    with pytest.raises(UserError, match=r"by a later version of pairvol \(schema 2, not 1\).* empty state directory"):
+    with pytest.raises(UserError, match=r"by a later version of pairvol \(schema 3, not 2\).* empty state directory"):
         MetadataStore(path, "30095")
+
+
+def test_state_of_an_earlier_format_is_rejected_and_left_unchanged(path: Path) -> None:
+    with MetadataStore(path, "30095") as store:
+        store._database.execute("PRAGMA user_version = 1")
+    content = path.read_bytes()
+    with pytest.raises(UserError, match=r"an earlier version of pairvol \(schema 1, not 2\).* Run that version, or"):
+        MetadataStore(path, "30095")
+    assert path.read_bytes() == content
 
 
 def test_generated_serial_number_is_kept_across_restarts(path: Path) -> None:
@@ -310,7 +318,7 @@ async def test_deleting_a_pair_deletes_its_reservation_record(path: Path, groupe
 
 
 @pytest.mark.parametrize(
-    "damage", ["UPDATE pair_reservation SET decided = 'nonsense'", "UPDATE pair_reservation SET accepted = '{}'"]
+    "damage", ["UPDATE pair_reservation SET committed = 'nonsense'", "UPDATE pair_reservation SET prepared = '{}'"]
 )
 async def test_malformed_pair_reservation_is_a_user_error(path: Path, damage: str) -> None:
     with open_store(path) as store:

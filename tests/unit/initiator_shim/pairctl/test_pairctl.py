@@ -174,10 +174,10 @@ INTERRUPTED_COPY = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | Stat
 
 
 def test_hint_names_the_complete_replica_after_an_interrupted_copy() -> None:
-    for refusal in (Refusal.INCOMPLETE, Refusal.SUSPENDED_BY_ERROR):
+    for refusal in (Refusal.INCONSISTENT, Refusal.SUSPENDED_BY_ERROR):
         hint = refusal_hint("resync", refusal, INTERRUPTED_COPY)
         assert hint.startswith(" (--good s;") and "--good p --force" in hint
-    assert "specify the resync source" not in Refusal.INCOMPLETE.text
+    assert "specify the resync source" not in Refusal.INCONSISTENT.text
     assert format_remarks(
         [PairUnit(1, INTERRUPTED_COPY)], [PairUnit(1, INTERRUPTED_COPY)], peer_asked=False
     ).splitlines()[0] == (
@@ -276,7 +276,7 @@ def test_state_names_are_parsed_and_unknown_ones_rejected() -> None:
     [
         (Refusal.MIRRORING, 228),
         (Refusal.NOT_PAIRED, 228),
-        (Refusal.EPOCH_MOVED, 228),
+        (Refusal.EPOCH_CHANGED, 228),
         (Refusal.PEER_UNREACHABLE, 221),
         (Refusal.BUSY, 221),
         (None, 221),
@@ -426,7 +426,7 @@ def test_impossible_takeover_raises_with_its_exit_code(status: PairStatus, force
 
 def test_takeover_refusal_maps_to_its_cci_exit_code() -> None:
     assert takeover_exit_code(Refusal.BOTH_WRITTEN) == 223
-    assert takeover_exit_code(Refusal.OUTDATED) == 225
+    assert takeover_exit_code(Refusal.STALE) == 225
     assert takeover_exit_code(Refusal.PEER_REACHABLE) == 228
     assert takeover_exit_code(Refusal.NO_VOTE) == takeover_exit_code(None) == 221
 
@@ -489,9 +489,9 @@ def test_hints_for_combined_faults_agree_on_one_resync_command(flags: StatusFlag
 
 def test_hint_names_a_valid_source_after_a_disk_failure() -> None:
     lost = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.DISK_FAILED)
-    assert refusal_hint("resync", Refusal.OUTDATED, lost).startswith(" (--good s; --good p --force")
+    assert refusal_hint("resync", Refusal.STALE, lost).startswith(" (--good s; --good p --force")
     incomplete = replace(lost, flags=lost.flags | StatusFlag.S_VOL_INCONSISTENT)
-    for refusal in (Refusal.OUTDATED, Refusal.INCOMPLETE):
+    for refusal in (Refusal.STALE, Refusal.INCONSISTENT):
         assert refusal_hint("resync", refusal, incomplete).startswith(" (resync --good p --force")
 
 

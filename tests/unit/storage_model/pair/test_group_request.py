@@ -110,7 +110,7 @@ def test_group_swap_accepts_pair_state_except_for_a_claimed_quorum_volume() -> N
 def test_expected_epoch_is_that_of_the_addressed_pair() -> None:
     later = PairRecord(PairEpoch(9, A, PairState.PAIR), PairState.PAIR)
     assert propose(PairRequest(PairVerb.SPLIT, A, 7), data=PAIR, log=later)["log"].epoch == 10
-    assert refused(PairRequest(PairVerb.SPLIT, A, 7), log=later, data=PAIR)[0] is Refusal.EPOCH_MOVED
+    assert refused(PairRequest(PairVerb.SPLIT, A, 7), log=later, data=PAIR)[0] is Refusal.EPOCH_CHANGED
 
 
 def test_interrupted_copy_resumes_from_the_complete_replica() -> None:

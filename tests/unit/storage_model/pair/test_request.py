@@ -47,7 +47,7 @@ def refusal_of(before: PairRecord, verb: PairVerb, serial: str = A, **fields) ->
 def test_wrong_expected_epoch_is_refused_in_every_state(verb: PairVerb) -> None:
     for state in (COPY, PAIR, PSUS, PSUE):
         for epoch in (6, 8):
-            assert refusal_of(record(state), verb, expected_epoch=epoch) is Refusal.EPOCH_MOVED
+            assert refusal_of(record(state), verb, expected_epoch=epoch) is Refusal.EPOCH_CHANGED
 
 
 def test_current_or_zero_expected_epoch_is_accepted() -> None:
@@ -177,7 +177,7 @@ def test_interrupted_copy_needs_force_to_promote_the_inconsistent_replica(source
         if good is source:
             assert next_of(before, verb, serial, good_side=good).state is COPY
         else:
-            assert refusal_of(before, verb, serial, good_side=good) is Refusal.INCOMPLETE
+            assert refusal_of(before, verb, serial, good_side=good) is Refusal.INCONSISTENT
             assert next_of(before, verb, serial, good_side=good, force=True).state is COPY
 
 
@@ -190,7 +190,7 @@ def test_pair_split_in_mid_copy_needs_force_to_promote_the_incomplete_s_vol() ->
     """The S-VOL lacks the regions that were not copied, whatever was written to it since (simulation seed 5230)."""
     left = {"p_vol_written": True}  # a dirty bit can mean either not yet copied or written since
     for verb, serial in ((PairVerb.RECOVER, A), (PairVerb.SWAP_RECOVER, B)):
-        assert refusal_of(record(), verb, serial, good_side=Side.S_VOL, **left) is Refusal.INCOMPLETE
+        assert refusal_of(record(), verb, serial, good_side=Side.S_VOL, **left) is Refusal.INCONSISTENT
         assert next_of(record(), verb, serial, good_side=Side.S_VOL, force=True, **left).state is COPY
         assert next_of(record(), verb, serial, good_side=Side.P_VOL, **left).state is COPY
         assert next_of(record(in_sync=True), verb, serial, good_side=Side.S_VOL, **left).state is COPY
@@ -201,7 +201,7 @@ def test_release_in_psue_remembers_the_inconsistent_replica() -> None:
     released = next_of(before, PairVerb.RELEASE, claim=HOST_A)
     assert (released.state, released.source) == (PSUE, Side.S_VOL)
     after = PairRecord(released, PSUE)
-    assert refusal_of(after, PairVerb.RECOVER, good_side=Side.P_VOL) is Refusal.INCOMPLETE
+    assert refusal_of(after, PairVerb.RECOVER, good_side=Side.P_VOL) is Refusal.INCONSISTENT
 
 
 # ---- split and release
@@ -232,8 +232,8 @@ def test_release_while_the_p_vol_still_lacks_data_is_armed_later() -> None:
 
 
 def test_release_by_a_non_owner_is_refused() -> None:
-    assert refusal_of(record(PAIR, owner=OWNER_A), PairVerb.RELEASE, claim=HOST_B) is Refusal.EPOCH_MOVED
-    assert refusal_of(record(PAIR), PairVerb.RELEASE, claim=HOST_A) is Refusal.EPOCH_MOVED
+    assert refusal_of(record(PAIR, owner=OWNER_A), PairVerb.RELEASE, claim=HOST_B) is Refusal.EPOCH_CHANGED
+    assert refusal_of(record(PAIR), PairVerb.RELEASE, claim=HOST_A) is Refusal.EPOCH_CHANGED
 
 
 @pytest.mark.parametrize("state", [COPY, PAIR, PSUS, PSUE])
