@@ -68,6 +68,7 @@ class GenerationExchange:
         self._save_lock = Lock()
         self._peer_at_connect: Generation | None = None  # from the peer's HELLO; None while the link is down
         self._peer_latest = 0
+        self._is_advance_queued = False
         self.generation = store.load_generation(self._peer_serial)
         self.pending_save: Generation | None = None
         """The numbers being saved right now, or None. A busy array saves them four times per second."""
@@ -114,12 +115,14 @@ class GenerationExchange:
     async def receive(self, frame: Frame) -> None:
         """Record the peer's GENERATION frame, and advance the local number too if the frame requests it."""
         self._peer_latest = max(self._peer_latest, frame.epoch)
-        if frame.flags and not self._save_lock.locked():
+        if frame.flags and not self._is_advance_queued:
             await self._advance(request_peer_advance=False)
 
     async def _advance(self, *, request_peer_advance: bool) -> bool:
         """Increment, persist and announce the local generation number. Return False if saving failed."""
+        self._is_advance_queued = True
         async with self._save_lock:
+            self._is_advance_queued = False
             peer = self._peer_at_connect
             if peer is None:
                 return True

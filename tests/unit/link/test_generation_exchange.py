@@ -187,3 +187,20 @@ async def test_replaced_peer_is_not_detected_as_rolled_back() -> None:
 def test_hello_carries_the_generation() -> None:
     hello = Hello(B, A, (), generation=Generation(3, 4))
     assert Hello.decode(hello.to_frame().payload) == hello
+
+
+async def test_advance_requested_during_a_save_is_not_dropped() -> None:
+    """If the link then stays idle, a backup from before the request would otherwise pass as current."""
+    a, b = Store(), Store()
+    async with linked(a, b) as (first, second, _):
+        await work(first)
+        b.hold = saved = asyncio.Event()
+        second.exchange.generation = Generation(b.counts.own)  # so that the next check saves the peer's number
+        second.ticks.release()
+        await quiet()
+        assert b.hold is None, "a save must be in flight"
+        before = b.counts.own
+        await work(first)
+        saved.set()
+        await quiet()
+        assert b.counts.own > before
