@@ -28,5 +28,5 @@ expect 'Read\(16\)' sg_opcodes "$disk"
 expect 'Compare and write' sg_opcodes "$disk"
 expect 'Logical unit reset' sg_opcodes --tmf "$disk"
 expect 'Command is NOT supported' sg_opcodes --opcode=0xe7 "$disk"
-sg_turs "$disk"
+sg_turs --low "$disk"
 logout plain

@@ -3,7 +3,7 @@
 for time in first second; do
     login plain
     disk=$(disk_of plain 0)
-    until_true sg_turs "$disk"
+    until_true sg_turs --low "$disk"
     expect 'SCSI Status: Good' sg_raw "$disk" 16 00 00 00 00 00
     echo "$time login" | dd of="$disk" bs=4096 conv=sync oflag=direct status=none
     logout plain

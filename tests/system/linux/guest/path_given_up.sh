@@ -24,7 +24,7 @@ while [ $retries -gt 0 ]; do
     left=0
     for site in 0 1; do
         # A unit attention reports a past event, so retry.
-        if sg_turs "${disks[$site]}" || sg_turs "${disks[$site]}"; then
+        if sg_turs --low "${disks[$site]}" || sg_turs --low "${disks[$site]}"; then
             dmsetup message both 0 "reinstate_path ${numbers[$site]}"
             left=1
         else

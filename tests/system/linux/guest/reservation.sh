@@ -30,7 +30,7 @@ sg_persist --out --register --param-sark=0xbbb "$second"
 write_block "$second" # a registrant
 sg_persist --out --preempt --param-rk=0xbbb --param-sark=0xaaa --prout-type=5 "$second"
 expect 'Key=0xbbb' sg_persist --in --read-reservation "$second"
-sg_turs "$first" || true # clear the unit attention for the preempted registration
+sg_turs --low "$first" || true # clear the unit attention for the preempted registration
 expect_refused 'Input/output error|Invalid exchange' write_block "$first"
 sg_persist --out --release --param-rk=0xbbb --prout-type=5 "$second"
 expect 'NO reservation held' sg_persist --in --read-reservation "$first"

@@ -11,8 +11,8 @@ sg_persist --out --reserve --param-rk=0xaaa --prout-type=5 "$first"
 announce reserved
 hear_order
 # Both sessions detect the restart and reconnect automatically.
-until_true sg_turs "$first"
-until_true sg_turs "$second"
+until_true sg_turs --low "$first"
+until_true sg_turs --low "$second"
 expect '0xaaa' sg_persist --in --read-keys "$second"
 expect 'type: Write Exclusive, registrants only' sg_persist --in --read-reservation "$second"
 expect 'iqn.2026-11.org.example:one' sg_persist --in --read-full-status "$second"

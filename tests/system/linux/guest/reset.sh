@@ -9,7 +9,7 @@ second=$(disk_of two 0)
 reserve() { sg_raw "$1" 16 00 00 00 00 00; }
 release() { sg_raw "$1" 17 00 00 00 00 00; }
 # The next command after a reset reports it: UNIT ATTENTION, SAM-5 §5.14.
-hear_of_reset() { until_true sg_turs "$1"; }
+hear_of_reset() { until_true sg_turs --low "$1"; }
 
 hear_of_reset "$first"
 hear_of_reset "$second"
