@@ -1,4 +1,4 @@
-"""A User-Mode Linux guest, and the scripts (steps) that run in it.
+"""A Linux guest (User-Mode Linux or QEMU), and the scripts (steps) that run in it.
 
 The guest's init is ``guest/init.sh``. This module and ``guest/agent.sh`` use a line protocol on the guest's serial line
 (the kernel's standard input and output) to start steps, exchange messages and report exit statuses.
@@ -128,8 +128,7 @@ class Guest:
         command = network.inside(
             *("unshare", "--fork", "--pid", "--mount-proc", "--kill-child", "--"),
             *("taskset", "--cpu-list", one_processor(number)),
-            *_memory_elsewhere(directory),
-            *(str(files.kernel), *_kernel_words(number, files, directory)),
+            *(_qemu_command if files.qemu else _uml_command)(number, files, directory),
         )
         process = await ChildProcess.start(name, command, directory)
         guest = cls(number, process, directory)
@@ -203,29 +202,56 @@ class Guest:
             step.end(125)
 
 
-def _kernel_words(number: int, files: GuestFiles, directory: Path) -> list[str]:
-    """Build the kernel command line. The kernel passes unknown parameters to init as environment variables."""
+def _uml_command(number: int, files: GuestFiles, directory: Path) -> list[str]:
+    return [
+        *_memory_elsewhere(directory),
+        *(str(files.kernel), f"mem={_MEMORY_MIB}M", f"umid=guest{number}", f"uml_dir={directory}/uml/"),
+        *("rootfstype=hostfs", "rootflags=/", "ro", "noreboot"),
+        # Kernel messages to standard error, the agent's serial line on standard input and output.
+        *("con=null", "con0=null,fd:2", "ssl=null", "ssl0=fd:0,fd:1"),
+        f"vec0:transport=tap,ifname={tap(number)},depth=128,gro=1,mac={_mac_address(number)}",
+        *_kernel_arguments(number, files, directory),
+    ]
+
+
+def _qemu_command(number: int, files: GuestFiles, directory: Path) -> list[str]:
+    """Return a command that emulates the processor. Nested KVM is often missing, or present but unusable."""
+    arguments = ["console=ttyS1", "panic=-1", "mitigations=off", "net.ifnames=0"]
+    arguments += _kernel_arguments(number, files, directory)
+    export = "local,security_model=none,multidevs=remap"
+    return [
+        *(*files.qemu, "-accel", "tcg", "-m", str(_MEMORY_MIB), "-nodefaults", "-display", "none", "-no-reboot"),
+        *("-kernel", str(files.kernel), "-append", " ".join(arguments)),
+        *("-serial", "stdio", "-chardev", "file,id=log,path=/dev/stderr,append=on", "-serial", "chardev:log"),
+        *("-virtfs", f"{export},mount_tag=host,path=/,readonly=on"),
+        *("-virtfs", f"{export},mount_tag=share,path={directory}/guest{number}"),
+        *("-netdev", f"tap,id=san,ifname={tap(number)},script=no,downscript=no"),
+        *("-device", f"virtio-net-pci,netdev=san,mac={_mac_address(number)},romfile="),
+    ]
+
+
+def _mac_address(number: int) -> str:
+    return f"52:54:00:00:00:{10 + number}"
+
+
+def _kernel_arguments(number: int, files: GuestFiles, directory: Path) -> list[str]:
+    """Return the arguments for either kernel, which passes unknown ones to init as environment variables."""
     name = f"guest{number}"
     settings: Variables = {
         "PAIRVOL_NAME": name,
+        "PAIRVOL_MACHINE": "qemu" if files.qemu else "uml",
         "PAIRVOL_ADDRESS": f"{guest_address(number)}/24",
         "PAIRVOL_GUEST": GUEST_SCRIPTS,
         "PAIRVOL_SHARE": directory / name,
         "PAIRVOL_MODULES": files.modules,
         "PAIRVOL_LAYER": files.layer,
+        "PAIRVOL_LOWER": "/mnt/layer" if files.is_complete else "/mnt/layer:/",
         "PAIRVOL_ROOT": ROOT,
         "PAIRVOL_VENV": sys.prefix,
         "PAIRVOL_PYTHON": sys.base_prefix,
     }
-    arguments = [
-        *(f"mem={_MEMORY_MIB}M", f"umid={name}", f"uml_dir={directory}/uml/"),
-        *("rootfstype=hostfs", "rootflags=/", "ro", "quiet", "log_buf_len=4M", "noreboot"),
-        # Kernel messages to standard error, the agent's serial line on standard input and output.
-        *("con=null", "con0=null,fd:2", "ssl=null", "ssl0=fd:0,fd:1"),
-        f"vec0:transport=tap,ifname={tap(number)},depth=128,gro=1,mac=52:54:00:00:00:{10 + number}",
-        f"init={GUEST_SCRIPTS / 'init.sh'}",
-        *(f"{key}={value}" for key, value in settings.items()),
-    ]
+    arguments = ["quiet", "log_buf_len=4M", f"init={GUEST_SCRIPTS / 'init.sh'}"]
+    arguments += [f"{key}={value}" for key, value in settings.items()]
     assert not any(" " in word for word in arguments), f"a path with a space cannot be told to the kernel: {arguments}"
     return arguments
 

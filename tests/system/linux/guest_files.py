@@ -38,15 +38,21 @@ class GuestFilesMissing(Exception):
 
 @dataclass(frozen=True)
 class GuestFiles:
-    """Paths of the guest's kernel, its modules, and the layer that is overlaid on the host's root."""
+    """Paths of the guest's kernel, its modules, and the layer of unpacked packages.
+
+    The layer is overlaid on the host's root, unless it ``is_complete``. ``qemu`` is the command that boots the kernel,
+    and is empty for User-Mode Linux.
+    """
 
     kernel: Path
     modules: Path
     layer: Path
+    is_complete: bool = False
+    qemu: tuple[str, ...] = ()
 
     @property
     def kernel_version(self) -> str:
-        return _run(str(self.kernel), "--version").strip()
+        return run_tool(str(self.kernel), "--version").strip()
 
 
 def cache_directory(name: str) -> Path:
@@ -68,7 +74,7 @@ def unpacked(packages: Sequence[str], name: str) -> AbstractContextManager[Path]
 
     def fetch(home: Path) -> None:
         with tempfile.TemporaryDirectory(dir=home.parent, prefix="fetch-") as scratch:
-            _unpack(_APT, sorted({*packages, *_missing_on_host(packages)}), Path(scratch, "tree"))
+            unpack(_APT, sorted({*packages, *with_dependencies(_APT, packages)}), Path(scratch, "tree"))
             Path(scratch, "tree").rename(home)
 
     return cached(name, packages, fetch)
@@ -112,32 +118,32 @@ def _fetch(home: Path, packages: Sequence[str]) -> None:
     with tempfile.TemporaryDirectory(dir=home.parent, prefix="fetch-") as scratch:
         work = Path(scratch)
         files = work / "files"
-        _unpack(_APT, _missing_on_host(packages), files / "layer")
+        unpack(_APT, with_dependencies(_APT, packages), files / "layer")
         _compile_python(files / "layer")
-        _unpack(_APT, ["patchelf"], work / "tools")
-        _unpack(_apt_of(KERNEL_SUITE, work), KERNEL_PACKAGES, files / "kernel")
+        unpack(_APT, ["patchelf"], work / "tools")
+        unpack(apt_of(KERNEL_SUITE, work), KERNEL_PACKAGES, files / "kernel")
         libraries = home / "kernel/usr/lib/x86_64-linux-gnu"
         use_own_library = ("--set-rpath", str(libraries), "--set-interpreter", str(libraries / "ld-linux-x86-64.so.2"))
-        _run(str(work / "tools/usr/bin/patchelf"), *use_own_library, str(files / "kernel" / _KERNEL))
+        run_tool(str(work / "tools/usr/bin/patchelf"), *use_own_library, str(files / "kernel" / _KERNEL))
         files.rename(home)
 
 
-def _missing_on_host(packages: Sequence[str]) -> list[str]:
-    """Return the packages, including dependencies, that apt would have to install on this host."""
+def with_dependencies(apt: Sequence[str], packages: Sequence[str]) -> list[str]:
+    """Return the packages, including dependencies, that this apt command would have to install."""
     wanted = ("install", "--simulate", "--no-install-recommends", *packages)
-    return re.findall(r"^Inst (\S+)", _run_with_fresh_lists(_APT, *wanted), re.MULTILINE)
+    return re.findall(r"^Inst (\S+)", _run_with_fresh_lists(apt, *wanted), re.MULTILINE)
 
 
 def debian_mirror() -> str:
     """Return the URL of the host's Debian mirror. Raises GuestFilesMissing."""
     chosen = ("Created-By: Packages", "Origin: Debian", "Label: Debian")
-    mirrors = _run("apt-get", "indextargets", "--format", "$(REPO_URI)", *chosen).split()
+    mirrors = run_tool("apt-get", "indextargets", "--format", "$(REPO_URI)", *chosen).split()
     if not mirrors:
         raise GuestFilesMissing("apt's sources name no mirror of Debian")
     return mirrors[0]
 
 
-def _apt_of(suite: str, work: Path) -> Sequence[str]:
+def apt_of(suite: str, work: Path) -> Sequence[str]:
     """Return an apt-get command for another suite of the host's mirror, with private lists and package state."""
     (work / "sources.list").write_text(f"deb {debian_mirror()} {suite} main\n")
     settings = {
@@ -152,27 +158,27 @@ def _apt_of(suite: str, work: Path) -> Sequence[str]:
     return (*_APT, *(word for name, value in settings.items() for word in ("-o", f"{name}={value}")))
 
 
-def _unpack(apt: Sequence[str], packages: Sequence[str], tree: Path) -> None:
+def unpack(apt: Sequence[str], packages: Sequence[str], tree: Path) -> None:
     tree.mkdir(parents=True)
     if not packages:
         return
     with tempfile.TemporaryDirectory(dir=tree.parent) as folder:
         _run_with_fresh_lists(apt, "download", *packages, cwd=Path(folder))
         for package in sorted(Path(folder).glob("*.deb")):
-            _run("dpkg", "-x", str(package), str(tree))
+            run_tool("dpkg", "-x", str(package), str(tree))
     _merge_usr(tree)
 
 
 def _run_with_fresh_lists(apt: Sequence[str], *arguments: str, cwd: Path | None = None) -> str:
     """Run an apt command. If it fails, update the package lists, which may be missing or stale, and retry once."""
     try:
-        return _run(*apt, *arguments, cwd=cwd)
+        return run_tool(*apt, *arguments, cwd=cwd)
     except GuestFilesMissing:
-        _run(*apt, "update")
-        return _run(*apt, *arguments, cwd=cwd)
+        run_tool(*apt, "update")
+        return run_tool(*apt, *arguments, cwd=cwd)
 
 
-def _run(*command: str, cwd: Path | None = None) -> str:
+def run_tool(*command: str, cwd: Path | None = None) -> str:
     try:
         done = subprocess.run(
             command, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_FETCH_SECONDS
@@ -188,12 +194,12 @@ def _run(*command: str, cwd: Path | None = None) -> str:
 def _compile_python(tree: Path) -> None:
     """Precompile Python files, as installation would. Otherwise each start of a fence agent takes seconds."""
     if any(tree.rglob("*.py")):
-        _run("/usr/bin/python3", "-m", "compileall", "-q", str(tree))
+        run_tool("/usr/bin/python3", "-m", "compileall", "-q", str(tree))
 
 
 def _merge_usr(tree: Path) -> None:
     """Move /bin, /sbin, /lib and /lib64 into /usr, so that the layer does not hide the host's symbolic links."""
     for name in ("bin", "sbin", "lib", "lib64"):
-        if (tree / name).is_dir():
+        if (tree / name).is_dir() and not (tree / name).is_symlink():
             shutil.copytree(tree / name, tree / "usr" / name, symlinks=True, dirs_exist_ok=True)
             shutil.rmtree(tree / name)

@@ -4,24 +4,38 @@
 # kernel command line.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TERM=dumb LC_ALL=C.UTF-8
 
+# from_host DIRECTORY MOUNT_POINT. In QEMU, the initramfs has mounted the host's root, and pivot_root moves it to /old.
+from_host() {
+    case $PAIRVOL_MACHINE in
+        uml) LIBMOUNT_FORCE_MOUNT2=always mount -n -t hostfs none "$2" -o "$1" ;; # fsconfig() rejects a bare path
+        qemu) mount -n --bind "$old_root$1" "$2" ;;
+    esac
+}
+
 if [ "$1" != in-new-root ]; then
+    old_root=
     mount -n -t tmpfs -o size=75% tmpfs /mnt
     mkdir /mnt/upper /mnt/work /mnt/root /mnt/modules /mnt/layer
-    mount -n -t hostfs none /mnt/modules -o "$PAIRVOL_MODULES"
-    mount -n -t hostfs none /mnt/layer -o "$PAIRVOL_LAYER"
-    # If the host lacks kmod, it is in the layer, which the dynamic loader does not search yet.
-    ln -s /mnt/layer/usr/bin/kmod /mnt/insmod
-    PATH=$PATH:/mnt LD_LIBRARY_PATH=/mnt/layer/usr/lib/x86_64-linux-gnu \
-        insmod "/mnt/modules/$(uname -r)/kernel/fs/overlayfs/overlay.ko"
-    mount -n -t overlay -o lowerdir=/mnt/layer:/,upperdir=/mnt/upper,workdir=/mnt/work overlay /mnt/root || exit 1
+    from_host "$PAIRVOL_MODULES" /mnt/modules
+    from_host "$PAIRVOL_LAYER" /mnt/layer
+    overlay=/mnt/modules/$(uname -r)/kernel/fs/overlayfs/overlay.ko
+    if [ "$PAIRVOL_LOWER" != /mnt/layer ]; then
+        # If the host lacks kmod, it is in the layer, which the dynamic loader does not search yet.
+        ln -s /mnt/layer/usr/bin/kmod /mnt/insmod
+        PATH=$PATH:/mnt LD_LIBRARY_PATH=/mnt/layer/usr/lib/x86_64-linux-gnu insmod "$overlay"
+    elif [ "$PAIRVOL_MACHINE" = uml ]; then
+        /mnt/layer/usr/bin/busybox insmod "$overlay" # static, because the layer's libraries do not suit the host
+    fi
+    mount -n -t overlay -o "lowerdir=$PAIRVOL_LOWER",upperdir=/mnt/upper,workdir=/mnt/work overlay /mnt/root || exit 1
     cd /mnt/root && mkdir -p old
+    mount -n -t devtmpfs devtmpfs dev
     pivot_root . old # not chroot: the kernel runs modprobe from its own root
     exec chroot . /bin/sh "/old$PAIRVOL_GUEST/init.sh" in-new-root <dev/null >dev/console 2>&1
 fi
 
+old_root=/old
 mount -n -t proc proc /proc
 mount -n -t sysfs sysfs /sys
-mount -n -t devtmpfs devtmpfs /dev
 exec </dev/null >/dev/console 2>&1
 mkdir -p /dev/pts /dev/shm
 mount -n -t devpts devpts /dev/pts
@@ -30,13 +44,16 @@ for folder in /dev/shm /run /tmp; do # sockets and locks do not work on the host
 done
 chmod 1777 /tmp /dev/shm
 mkdir -p /run/lock /share /lib/modules
-mount -n -t hostfs none /share -o "$PAIRVOL_SHARE"
-mount -n -t hostfs none /lib/modules -o "$PAIRVOL_MODULES"
+case $PAIRVOL_MACHINE in
+    uml) interface=vec0 && from_host "$PAIRVOL_SHARE" /share ;;
+    qemu) interface=eth0 && mount -n -t 9p -o trans=virtio share /share ;;
+esac
+from_host "$PAIRVOL_MODULES" /lib/modules
 # Make the project and its Python available at their host paths, even if a tmpfs now hides them.
 for folder in "$PAIRVOL_ROOT" "$PAIRVOL_VENV" "$PAIRVOL_PYTHON"; do
     [ ! -e "$folder" ] || continue
     mkdir -p "$folder"
-    mount -n -t hostfs none "$folder" -o "$folder"
+    from_host "$folder" "$folder"
 done
 ln -sfn /proc/self/fd /dev/fd
 ln -sfn /proc/mounts /etc/mtab
@@ -44,7 +61,7 @@ ldconfig
 
 hostname "$PAIRVOL_NAME"
 ip link set lo up
-ip address add "$PAIRVOL_ADDRESS" dev vec0 && ip link set vec0 up
+ip address add "$PAIRVOL_ADDRESS" dev $interface && ip link set $interface up
 for module in iscsi_tcp sd_mod sg dm-mod; do
     modprobe $module
 done
