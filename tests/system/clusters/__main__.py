@@ -6,17 +6,17 @@ import os
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from scripts.harness.processes import ProcessFailed
 from scripts.harness.waiting import WaitTimeout
-from tests.system.clusters.cluster import KINDS, PACKAGES, Cluster
+from tests.system.clusters.cluster import KINDS, Cluster, System
 from tests.system.clusters.faults import FAULTS, Outcome, can_suffer, suffer
 from tests.system.clusters.table import row, table
 from tests.system.linux.guest import StepFailed
-from tests.system.linux.guest_files import GuestFiles, guest_files
+from tests.system.linux.guest_files import GuestFiles, GuestFilesMissing
 
 Cell = tuple[str, str]
 """One test case: (cluster name, fault name)."""
@@ -25,7 +25,7 @@ Cell = tuple[str, str]
 class Runs:
     """Queue of test cases, shared by the workers, and the outcomes so far."""
 
-    def __init__(self, cells: list[Cell], files: GuestFiles, directory: Path) -> None:
+    def __init__(self, cells: list[Cell], files: Mapping[System, GuestFiles], directory: Path) -> None:
         self.outcomes: dict[Cell, list[Outcome]] = defaultdict(list)
         self.failures: list[str] = []
         self._cells = cells
@@ -65,14 +65,16 @@ class Runs:
         self._clusters += 1
         directory = self._directory / str(self._clusters)
         directory.mkdir()
-        return await Cluster.start(KINDS[name], self._files, directory)
+        return await Cluster.start(KINDS[name], self._files[KINDS[name].system], directory)
 
 
 async def _run(options: argparse.Namespace, directory: Path) -> int:
     clusters, faults = options.cluster or KINDS, options.fault or FAULTS
     cells = [(cluster, fault) for cluster in clusters for _ in range(options.runs) for fault in faults]
     cells = [(cluster, fault) for cluster, fault in cells if can_suffer(KINDS[cluster], fault)]
-    with guest_files(PACKAGES, "cluster-guest") as files:
+    with ExitStack() as stack:
+        systems = {KINDS[cluster].system for cluster, _ in cells}
+        files = {system: stack.enter_context(system.files()) for system in systems}
         runs = Runs(cells, files, directory)
         await asyncio.gather(*(runs.work() for _ in range(options.jobs)))
     print(table(runs.outcomes))
@@ -110,7 +112,11 @@ def main() -> int:
         print("scripts/clusters needs root: it makes network namespaces and TAP devices", file=sys.stderr)
         return 2
     with _directory(options.directory) as directory:
-        return asyncio.run(_run(options, directory))
+        try:
+            return asyncio.run(_run(options, directory))
+        except GuestFilesMissing as error:
+            print(f"scripts/clusters: cannot fetch the guests' packages: {error}", file=sys.stderr)
+            return 1
 
 
 if __name__ == "__main__":

@@ -3,20 +3,23 @@
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from pathlib import Path
 
 from scripts.harness.waiting import WaitTimeout, wait_until
 from tests.system.clusters.ceph_sites import CephSites
 from tests.system.clusters.records import Acknowledged, active, parse
 from tests.system.clusters.sites import SITES, Sites, portal
+from tests.system.linux.debian_testing import debian_testing
 from tests.system.linux.guest import Guest, Step, StepFailed
-from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles
+from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
 
-PACKAGES = (
-    *GUEST_PACKAGES,
-    *("corosync", "pacemaker", "pacemaker-cli-utils", "fence-agents", "resource-agents", "sbd", "psmisc"),
-    *("dlm-controld", "gfs2-utils", "sanlock", "lvm2-lockd"),
+_PACEMAKER = ("corosync", "pacemaker", "pacemaker-cli-utils", "resource-agents", "psmisc")
+_STABLE_PACKAGES = (
+    *(*GUEST_PACKAGES, *_PACEMAKER),
+    *("fence-agents", "sbd", "dlm-controld", "gfs2-utils", "sanlock", "lvm2-lockd"),
 )
 _SCRIPTS = "../../clusters/guest"
 """Directory of the cluster scripts, relative to the guest agent's script directory."""
@@ -25,6 +28,23 @@ _WHOLE_SECONDS = 300.0
 _ANSWER_SECONDS = 120.0
 _LOOK_SECONDS = 4.0
 """Interval between membership polls, which use much of a guest's CPU."""
+
+
+class System(Enum):
+    """The operating system of the hosts."""
+
+    STABLE = auto()
+    """This machine's Debian release, on User-Mode Linux."""
+    TESTING = auto()
+    """Debian testing, on User-Mode Linux."""
+    TESTING_IN_QEMU = auto()
+    """Debian testing with its regular kernel, which has the ALUA handler. Several times slower."""
+
+    def files(self) -> AbstractContextManager[GuestFiles]:
+        """Return a context with the guest's files, which are downloaded if needed."""
+        if self is System.STABLE:
+            return guest_files(_STABLE_PACKAGES, "cluster-guest")
+        return debian_testing((*_PACEMAKER, "fence-agents-mpath"), in_qemu=self is System.TESTING_IN_QEMU)
 
 
 @dataclass(frozen=True)
@@ -41,12 +61,17 @@ class Kind:
     files: list[set[int]] = field(default_factory=lambda: [{0, 1}])
     patience: float = 150.0
     sites: type[Sites] = Sites
+    system: System = System.STABLE
 
 
 _EACH = [{0}, {1}]
 KINDS = {
     "dm-multipath, defaults": Kind("multipath.sh", {"SETTINGS": "default"}, _EACH, _EACH),
     "dm-multipath, recommended": Kind("multipath.sh", {"SETTINGS": "recommended"}, _EACH, _EACH),
+    "dm-multipath, ALUA handler": Kind(
+        "multipath.sh", {"OTHER_PRIORITY": "10"}, _EACH, _EACH, system=System.TESTING_IN_QEMU
+    ),
+    "Pacemaker 3, fence_mpath": Kind("pacemaker.sh", {"FENCING": "fence_mpath"}, system=System.TESTING),
     "Pacemaker, fence_scsi": Kind("pacemaker.sh", {"FENCING": "fence_scsi"}),
     "Pacemaker, sbd": Kind("pacemaker.sh", {"FENCING": "fence_sbd", "SBD_TIMES": ""}),
     "Pacemaker, sbd 15 s": Kind("pacemaker.sh", {"FENCING": "fence_sbd", "SBD_TIMES": "-1 15 -4 30"}),
@@ -54,6 +79,9 @@ KINDS = {
     "lvmlockd, sanlock -w 0": Kind("lvmlockd.sh", {"WATCHDOG": "no"}, patience=300.0),
     "GFS2, DLM": Kind("gfs2.sh", services=_EACH),
     "Pacemaker, fence_scsi, Ceph": Kind("pacemaker.sh", {"FENCING": "fence_scsi"}, sites=CephSites),
+    "dm-multipath, ALUA handler, Ceph": Kind(
+        "multipath.sh", {"OTHER_PRIORITY": "1"}, _EACH, _EACH, sites=CephSites, system=System.TESTING_IN_QEMU
+    ),
 }
 
 

@@ -32,6 +32,10 @@ async def _parted(cluster: Cluster, p: int, s: int) -> None:
     await cluster.sites.part()
 
 
+async def _path_cut(cluster: Cluster, p: int, s: int) -> None:
+    await cluster.sites.cut_path(host=s, site=p)
+
+
 async def _p_array_killed(cluster: Cluster, p: int, s: int) -> None:
     await cluster.sites.kill_array(p)
 
@@ -104,7 +108,11 @@ _KEEP_RESERVATIONS: dict[str, Strike] = {
     "OSD killed": _osd_killed,
     "moved by hand": _moved,
 }
-_OF_GATEWAYS = _KEEP_RESERVATIONS | {"active gateway's site lost": _p_site_killed}
+_OF_GATEWAYS = _KEEP_RESERVATIONS | {
+    "active gateway's site lost": _p_site_killed,
+    "one path to the active gateway cut": _path_cut,
+    "gateways' sites parted": _parted,
+}
 _OF_PAIRS: dict[str, Strike] = {
     "link cut": _link_cut,
     "P-VOL's array killed": _p_array_killed,
@@ -117,6 +125,7 @@ _OF_PAIRS: dict[str, Strike] = {
     "P-VOL's site silent": _p_site_silent,
     "P-VOL's site cut off": _p_site_cut_off,
     "S-VOL's site lost": _s_site_killed,
+    "one path to the P-VOL cut": _path_cut,
     "sites parted": _parted,
     "witness lost": _witness_lost,
     "witness lost, then the S-VOL's site": _witness_then_s_site,
@@ -159,7 +168,8 @@ async def suffer(cluster: Cluster, fault: str) -> Outcome:
     before = cluster.active()
     p_vol = min(before)
     await cluster.move_p_vol(p_vol)
-    reservations = await cluster.hosts[p_vol].reservations() if fault in _KEEP_RESERVATIONS else None
+    must_keep = fault in _KEEP_RESERVATIONS and "FENCING" in cluster.kind.settings
+    reservations = await cluster.hosts[p_vol].reservations() if must_keep else None
     began = time.time()
     await FAULTS[fault](cluster, p_vol, 1 - p_vol)
     await _until_settled(cluster, began)

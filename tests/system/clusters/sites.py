@@ -20,7 +20,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import READY_SECONDS, ChildProcess, end_all
 from scripts.harness.sites import SiteArray
 from scripts.harness.waiting import wait_until
-from tests.system.linux.network import Namespace, tap
+from tests.system.linux.network import Namespace, guest_address, tap
 
 PAIR = "data0"
 SITES = (0, 1)
@@ -104,7 +104,13 @@ class Sites:
         for name, _ in (*_cables(site), (tap(site + 1), "")):
             await self.switches.run("ip", "link", "set", name, "nomaster")
 
+    async def cut_path(self, host: int, site: int) -> None:
+        """Silently drop the traffic from the array at ``site`` to one host."""
+        await self._machines[site].run("ip", "route", "add", "blackhole", guest_address(host + 1))
+
     async def mend_cables(self) -> None:
+        for machine in self._machines:
+            await machine.run("ip", "route", "flush", "type", "blackhole")
         cables = [("trunk-a", "san-a")]
         for site in SITES:
             cables += [*_cables(site), (tap(site + 1), f"san-{'ab'[site]}")]

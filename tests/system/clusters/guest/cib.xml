@@ -8,7 +8,11 @@
         <nvpair id="o3" name="priority-fencing-delay" value="5s"/>
       </cluster_property_set>
     </crm_config>
-    <nodes/>
+    <!-- Pacemaker 3.0.1 registers no fence device if it starts with an empty list of nodes. -->
+    <nodes>
+      <node id="1" uname="guest1"/>
+      <node id="2" uname="guest2"/>
+    </nodes>
     <resources>
       @FENCING@
       <group id="service">

@@ -27,11 +27,12 @@ done
 udevadm settle
 
 # SETTINGS=recommended follows target/docs/multipath.md. Otherwise use multipath's defaults, except for the name.
-cat >/etc/multipath.conf <<'END'
+cat >/etc/multipath.conf <<END
 defaults {
   find_multipaths no
   alias_prefix pairvol
   user_friendly_names yes
+  ${RESERVATION_KEY:+reservation_key $RESERVATION_KEY}
 }
 END
 [ "${SETTINGS:-recommended}" = default ] || sed -n '/^devices {/,/^}/p' "$PAIRVOL_ROOT/target/docs/multipath.md" >>/etc/multipath.conf

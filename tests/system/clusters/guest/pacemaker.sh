@@ -1,5 +1,6 @@
-# Pacemaker moves ext4 and a writer between the hosts. FENCING is fence_scsi or fence_sbd. With fence_sbd, sbd uses the
-# first 4 MiB of the disk, and SBD_TIMES holds options for `sbd create`.
+# Pacemaker moves ext4 and a writer between the hosts. FENCING is fence_mpath, fence_scsi or fence_sbd. With fence_sbd,
+# sbd uses the first 4 MiB of the disk, and SBD_TIMES holds options for `sbd create`.
+[ "$FENCING" != fence_mpath ] || RESERVATION_KEY=0xa${HOSTNAME#guest} # as in fence_mpath.xml
 . "$(dirname "$0")/host.sh"
 data=$disk
 fencing_disk=$disk
@@ -30,7 +31,7 @@ if [ "$FENCING" = fence_sbd ]; then
 fi
 
 mkdir -p /var/log/cluster /var/log/corosync /var/log/pacemaker /var/lib/pacemaker/{cib,pengine,blackbox,cores} \
-    /usr/lib/ocf/resource.d/pairvol /run/resource-agents /run/cluster
+    /usr/lib/ocf/resource.d/pairvol /run/resource-agents /run/cluster /var/lib/corosync
 chown -R hacluster:haclient /var/lib/pacemaker /var/log/pacemaker
 sed "s#@HERE@#$HERE#" "$HERE/records.ocf" >/usr/lib/ocf/resource.d/pairvol/records
 chmod +x /usr/lib/ocf/resource.d/pairvol/records
@@ -45,7 +46,12 @@ export PCMK_logfile=/share/pacemaker.log PCMK_syslog=none
 pacemakerd &
 
 # A running host that was fenced by reservation looks healthy to Pacemaker, but cannot write until it restarts.
-registered() { [ "$FENCING" != fence_scsi ] || fence_scsi --action=status --plug="$(hostname)" --devices="$disk"; }
+registered() {
+    case $FENCING in
+        fence_scsi) fence_scsi --action=status --plug="$(hostname)" --devices="$disk" ;;
+        fence_mpath) [ "$(mpathpersist --in --read-keys "$disk" | grep -cw "$RESERVATION_KEY")" = 2 ] ;; # one per path
+    esac
+}
 whole() {
     local status
     status=$(timeout 20 crm_mon -1 --inactive)
