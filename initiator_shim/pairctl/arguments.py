@@ -81,9 +81,10 @@ exit status:
   242  invalid arguments, no such pair, or the array is unreachable (EX_ENORMT)
 """
 _TAKEOVER_EPILOG = """\
-Run this on the array that should get the P-VOL. A pair in PAIR is split and swapped; a pair in PSUS is swapped. If the
-peer is unreachable, --force is required and prompts for the name. A forced takeover supersedes the peer's replica,
-which keeps its data until you choose the resync source: pairctl resync NAME --good p or --good s.
+Run this on the array that should get the P-VOL. A pair in PAIR is split and swapped; a pair in PSUS is swapped. A
+failover-ready stretched pair swaps without leaving PAIR, together with its consistency group. If the peer is
+unreachable, --force is required and prompts for the name. A forced takeover supersedes the peer's replica, which keeps
+its data until you choose the resync source: pairctl resync NAME --good p or --good s.
 
 exit status (for a group, the highest):
   0    nop: the volume is the P-VOL already

@@ -102,7 +102,9 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
                 f"{Refusal.OWNED.text}, {status.owner.initiator_port_name} at array {status.owner_serial}: its P-VOL"
                 " moves when a host of this site wins a RESERVE",
             )
-        return TakeoverPlan(TakeoverMethod.SPLIT_AND_SWAP, TakeoverResult.SWAP)
+        # A failover-ready pair swaps in PAIR. A split would leave it without an arbiter.
+        method = TakeoverMethod.SWAP if status.arbiter else TakeoverMethod.SPLIT_AND_SWAP
+        return TakeoverPlan(method, TakeoverResult.SWAP)
     refusal = Refusal.COPYING if status.state is PairState.COPY else Refusal.SUSPENDED_BY_ERROR
     raise _refusal_error(EX_VOLCUR, refusal, status)
 

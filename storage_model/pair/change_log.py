@@ -70,6 +70,8 @@ def _epoch_cause(before: PairRecord, new: PairEpoch) -> str:
         return f"{'forced ' if new.is_forced else ''}{kind} from the {new.source.label}"
     if new.state is PairState.PSUS:
         return "the pair was split"
+    if new.state is PairState.PAIR and new.p_serial != old.p_serial:
+        return f"planned takeover by array {new.p_serial}"
     if new.state is not PairState.PAIR or new.arbiter == old.arbiter:
         return "the arrays committed a new epoch"
     if is_p_vol_arbiter(new.arbiter):

@@ -116,6 +116,10 @@ def next_epoch(
         raise PairRefused(Refusal.NOT_QUORUM)
     if stretched and request.claim is not None and request.verb is not PairVerb.TAKEOVER:
         return _stretched_claim_epoch(record, request, alone)
+    if is_swap_in_pair(record, request):
+        return replace(
+            committed, epoch=committed.epoch + 1, state=record.state, p_serial=request.serial, group="", is_forced=False
+        )
     role = committed.role_at(request.serial)
     outcome = TRANSITIONS[(role, record.state), request.verb]
     if isinstance(outcome, Refusal):
@@ -152,6 +156,17 @@ def next_epoch(
     if new_role is not role and committed.owner is not None and request.claim is None and not stretched:
         raise PairRefused(Refusal.OWNED, str(committed.owner))
     return _resync_epoch(base, record, request, new_role, p_vol_written)
+
+
+def is_swap_in_pair(record: PairRecord, request: PairRequest) -> bool:
+    """Return True if ``request`` moves the P-VOL of a failover-ready pair to the requester without leaving PAIR.
+
+    The replicas are equal, so no copy is needed. The epoch keeps the arbiter, so a fault during the swap ends in an
+    ordinary tiebreak. Figure 4 does not apply, because it knows no active/active pairs.
+    """
+    is_swap = request.verb is PairVerb.SWAP_RESYNC and request.claim is None
+    is_ready = record.state is PairState.PAIR and bool(record.committed.arbiter)
+    return is_swap and is_ready and record.committed.p_serial != request.serial
 
 
 def _stretched_claim_epoch(record: PairRecord, request: PairRequest, alone: bool) -> PairEpoch:
@@ -312,7 +327,8 @@ def proposed_epochs(
                 continue
             pair_request = replace(request, claim=None, expected_epoch=0)
         if request.group or name != addressed:
-            if request.verb in SWAP_VERBS and pair_request.claim is None and record.state is PairState.PAIR:
+            needs_split = record.state is PairState.PAIR and not record.committed.arbiter  # see is_swap_in_pair
+            if request.verb in SWAP_VERBS and pair_request.claim is None and needs_split:
                 record = replace(record, state=PairState.PSUS)  # one epoch both splits and swaps
             if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
                 pair_request = replace(pair_request, good_side=record.committed.source)

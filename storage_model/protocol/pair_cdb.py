@@ -50,6 +50,7 @@ class PairOut(IntEnum):
     SPLIT = 0x01
     RESYNC = 0x02
     SWAP_RESYNC = 0x03
+    """At the S-VOL of a failover-ready pair, this swaps the roles of the pair's whole group without leaving PAIR."""
     DELETE = 0x04
     WITHDRAW = 0x05
     """Undo a host's attempt to reserve a quorum volume. The parameter list names the host's I_T nexus.

@@ -281,10 +281,6 @@ class Tiebreak:
                 ready[0].send_status()  # the peer has reconnected and does not know the new epoch
         cause = "it won the tiebreak at the witness" if registers else "it was the agreed arbiter (no witness)"
         self._result_text = f"this array is standalone: {cause}"
-        if any(replica.role is PairRole.S_VOL for replica in ready):
-            self._result_text = (
-                "the link was lost during a swap; host I/O is blocked until the peer reconnects or a takeover is forced"
-            )
         log.warning("pair %s: %s", ", ".join(names), self._result_text)
         return True
 

@@ -20,6 +20,7 @@ from storage_model.pair.request import (
     SWAP_VERBS,
     PairRequest,
     common_leader,
+    is_swap_in_pair,
     keeps_ownership,
     next_epoch,
     proposed_epochs,
@@ -114,10 +115,12 @@ class Requests:
     def _make_change(self, replica: Replica, request: PairRequest, written: Collection[str] = ()) -> _Change:
         """Determine the pairs that ``request`` affects: the pair of ``replica``, or its whole consistency group.
 
-        The whole group is affected by a group request, and by a swap that claims the group's only quorum volume.
+        The whole group is affected by a group request, and by a swap that claims the group's only quorum volume. So it
+        is by the swap of a failover-ready pair, because one arbiter decides for the group and its P-VOLs stay together.
         """
         quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
         follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
+        follow = follow or is_swap_in_pair(replica.record, request)
         names = list(self._replicas) if request.group or follow else [replica.identity.name]
         return _Change(replica, request, names, written)
 
@@ -357,6 +360,8 @@ class Requests:
         if change.request.serial != change.replica.identity.serial:
             self._check_connected(epochs)  # the peer assumes that requests from a closed connection are void
         for name, value in epochs.items():
+            if self._replicas.is_partitioned and is_swap_in_pair(self._replicas[name].record, change.request):
+                raise PairRefused(Refusal.BUSY, "a tiebreak is in progress, so the replicas may differ")
             if value.state in MIRRORED_STATES:
                 check_not_busy(self._replicas[name])
             if value.role_at(change.replica.identity.serial) is not PairRole.S_VOL:
@@ -450,7 +455,7 @@ def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
 def _check_transition(name: str, record: PairRecord, request: PairRequest) -> PairEpoch:
     """Raise PairRefused if the transition table (Figure 4) forbids the request; else return the current epoch."""
     outcome = TRANSITIONS[(record.committed.role_at(request.serial), record.state), request.verb]
-    if isinstance(outcome, Refusal):
+    if isinstance(outcome, Refusal) and not is_swap_in_pair(record, request):
         raise PairRefused(outcome)
     return record.committed
 

@@ -193,3 +193,11 @@ async def test_hand_over_does_not_yield_to_peer_that_lacks_part_of_group(group: 
     await group.a.crash()
     await group.a.start()
     await try_on(group, group.a.members["log"], 1, "new")
+
+
+async def test_swap_of_one_pair_moves_the_whole_group_in_pair(group: StretchedGroup) -> None:
+    await group.b.members["log"].do(PairVerb.SWAP_RESYNC)
+    assert all(member.replica.is_leader for member in group.b.members.values())
+    assert all(member.replica.is_failover_ready for member in group.members)
+    await group.write("new")
+    await group.check("new")

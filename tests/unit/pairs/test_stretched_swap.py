@@ -1,0 +1,49 @@
+"""A planned takeover of a stretched pair is one epoch in PAIR, so a fault at any point leaves one array serving."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from initiator_shim.pairctl.takeover import TakeoverMethod, plan_takeover
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
+from storage_model.protocol.link_frames import FrameType
+from tests.support.pair_in_memory import answers_proposal, is_type, refusal
+from tests.support.stretched_in_memory import Stretched, read, stretched_pair, try_on
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Stretched]:
+    async with stretched_pair() as pair:
+        await try_on(pair, pair.a, 1, "old")
+        yield pair
+
+
+async def test_swap_stays_in_pair_and_keeps_the_arbiter(pair: Stretched) -> None:
+    before, saves = pair.a.replica.record.committed, len(pair.a.disk.records)
+    assert plan_takeover(pair.b.control.status(), force=False).method is TakeoverMethod.SWAP
+    writes = asyncio.gather(try_on(pair, pair.a, 2, "at a"), try_on(pair, pair.b, 3, "at b"))
+    assert await pair.b.do(PairVerb.SWAP_RESYNC) == before.epoch + 1
+    await writes
+    assert (pair.a.replica.role, pair.b.replica.role) == (PairRole.S_VOL, PairRole.P_VOL)
+    assert {(each.state, each.committed.arbiter) for each in pair.a.disk.records[saves:]} == {
+        (PairState.PAIR, before.arbiter)
+    }
+    for site in (pair.a, pair.b):
+        assert [await read(site, lba) for lba in (1, 2, 3)] == ["old", "at a", "at b"]
+
+
+@pytest.mark.parametrize("winner", ["a", "b"])
+@pytest.mark.parametrize("lost", ["proposal", "vote"])
+async def test_link_loss_during_swap_leaves_the_winner_serving(pair: Stretched, lost: str, winner: str) -> None:
+    survivor, loser = (pair.a, pair.b) if winner == "a" else (pair.b, pair.a)
+    pair.wire.cut_at(is_type(FrameType.PROPOSE) if lost == "proposal" else answers_proposal(pair.wire), delivered=False)
+    pair.registers.reach(survivor)
+    assert await refusal(pair.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
+    await wait_until(lambda: survivor.replica.is_standalone, what="a takeover")
+    await try_on(pair, survivor, 1, "new")
+    pair.registers.reach(pair.a, pair.b)
+    await pair.connect()
+    await pair.armed()
+    assert await read(loser, 1) == "new"
