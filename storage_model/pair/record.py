@@ -205,6 +205,8 @@ class PairRecord:
     """
     suspended_at: int = 0
     """The Unix time, by this array's clock, at which a fault stopped mirroring. 0 if none did or if it is unknown."""
+    is_clean: bool = False
+    """True for a stretched replica in PAIR whose disk has no unflushed writes, so that a power loss loses none."""
 
     def is_stale(self, serial: str) -> bool:
         """Return True if the replica at the array ``serial`` is known to lack acknowledged writes."""
@@ -223,6 +225,7 @@ class PairRecord:
             "disk_failed": self.disk_failed,
             "ahead": self.ahead,
             "suspended_at": self.suspended_at,
+            "is_clean": self.is_clean,
         }
         return json.dumps({name: value for name, value in fields.items() if value})
 
@@ -314,6 +317,7 @@ _RECORD_FIELDS: dict[str, Callable[[Any], Any]] = {
     "disk_failed": _decode_strings,
     "ahead": _decode_strings,
     "suspended_at": int,
+    "is_clean": bool,
 }
 """The function that decodes each field of ``PairRecord`` from the stored JSON object."""
 
@@ -337,7 +341,7 @@ def transition_in_epoch(record: PairRecord, epoch: int, states: tuple[PairState,
 
 def suspend_record(record: PairRecord, now: int) -> PairRecord:
     """Return ``record`` in PSUE. ``now`` is the Unix time of the fault, or 0 if it is unknown."""
-    return replace(record, state=PairState.PSUE, suspended_at=now)
+    return replace(record, state=PairState.PSUE, suspended_at=now, is_clean=False)
 
 
 def with_disk_failed(record: PairRecord, serials: Collection[str]) -> PairRecord:
@@ -385,6 +389,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         disk_failed=_remaining_disk_failures(record, value),
         ahead=tuple(ahead),
         suspended_at=record.suspended_at if is_psue else 0,
+        is_clean=record.is_clean and value.state is PairState.PAIR,
     )
 
 

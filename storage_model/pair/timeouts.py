@@ -108,6 +108,9 @@ P_VOL_HEAD_START_SECONDS: Final = 0.9
 """Additional time that the S-VOL's array waits before the tiebreak, so that the P-VOL's array wins if both are up."""
 TIEBREAK_RETRY_SECONDS: Final = 0.1
 """Interval between attempts to finish the tiebreak, at the witness or with the reconnected peer."""
+IDLE_FLUSH_SECONDS: Final = 1.0
+"""Time without writes after which an array flushes a stretched volume, at the latest after twice this time. An array
+that loses power can take over afterwards only if it had no unflushed writes."""
 
 assert LINK_RECONNECT_BACKOFF_SECONDS[0] < LINK_FLAP_SECONDS, "a link flap must allow for one reconnection attempt"
 assert LINK_RECONNECT_BACKOFF_SECONDS[-1] < STARTUP_GRACE_SECONDS, (

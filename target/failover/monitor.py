@@ -31,6 +31,7 @@ heartbeat loop                 array      sends heartbeats; ticks the disk watch
 ``Tiebreak``                   group      steps 2 to 5; runs only during a partition
 ``ForcedTakeover.watch``       group      exchanges forced takeovers with the peer through the witness
 ``AutoResync.retry_forever``   group      retries the resync of suspended pairs
+``flush_when_idle``            group      records idle replicas as clean, so that they survive a power loss
 =============================  =========  ==================================================================
 
 A group's tasks end with ``PairGroup.stop``, because a reload can replace a group while the array runs.
@@ -44,6 +45,7 @@ from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
 from storage_model.protocol.link_frames import Frame, HeartbeatFlag, heartbeat_frame
 from target.failover.arbiter_selection import ArbiterSelection, WitnessHealth
 from target.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
+from target.failover.power_loss import fence_unless_clean, flush_when_idle
 from target.failover.self_fencing import DisableableLink, GenerationSaver, SelfFencing
 from target.failover.tiebreak import Tiebreak, Witness
 from target.link.heartbeat import Heartbeat
@@ -91,8 +93,7 @@ class FailoverMonitor:
         """Start the failover tasks of each stretched group in ``groups`` that does not have them yet.
 
         Call this after the pairs have been added to their groups and before they are started. If the machine crashed or
-        lost power, the groups also stop serving hosts (self-fence), because acknowledged writes that were in the page
-        cache now exist only at the peer.
+        lost power, groups that had unflushed writes also stop serving hosts (self-fence).
         """
         has_lost_power = False
         for group in groups:
@@ -104,7 +105,7 @@ class FailoverMonitor:
                     self._tasks = create_task(self._witness.poll_forever()), create_task(self._heartbeat_loop())
                     has_lost_power = self._record_startup()
                 if has_lost_power:
-                    await group.replicas.self_fence(peer_serial)
+                    await fence_unless_clean(group.replicas, peer_serial)
 
     def list_problems(self, peer_serial: str) -> Iterator[str]:
         """Yield a message for the operator if either array cannot use the witness."""
@@ -192,5 +193,6 @@ def enable_failover(
     tasks = group.requests.tasks
     tasks.add(create_task(ArbiterSelection(group.replicas, group.requests, witness, sleep).watch()))
     tasks.add(create_task(ForcedTakeover(group.replicas, witness, sleep).watch()))
+    tasks.add(create_task(flush_when_idle(group.replicas, sleep)))
     if group.auto_resync is not None:
         tasks.add(create_task(group.auto_resync.retry_forever()))

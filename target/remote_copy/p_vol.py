@@ -163,7 +163,10 @@ class PrimaryVolume:
         held = replica.range_lock.try_acquire_exclusive(
             offset_bytes, end
         ) or await replica.range_lock.acquire_exclusive(offset_bytes, end)
+        replica.saving.clean.begin_write()
         try:
+            if replica.saving.clean.may_be_set:
+                await replica.saving.clean.clear()
             if replica.role is not PairRole.P_VOL:
                 raise CheckCondition(
                     SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE
@@ -174,6 +177,7 @@ class PrimaryVolume:
             else:
                 await self._write_unmirrored(offset_bytes, length_bytes, data, fua)
         finally:
+            replica.saving.clean.end_write()
             replica.range_lock.release(held)
         if replica.dirty.needs_checkpoint or replica.dirty.needs_premark:
             await self.maintain_bitmap()

@@ -117,7 +117,7 @@ class Replica:
         self.owner = OwnerNexus(identity.name)
         self.copy = CopyControl(throttle or Throttle())
         self.peer = PeerState(self.copy.throttle.clock, grace_seconds)
-        self.saving = SaveState(record)
+        self.saving = SaveState(record, self._save)
         self.reservation_seq = 0
         """The sequence number of the committed reservation state at this array. The peer's can lag behind."""
         self.change_lock = Lock()
@@ -340,7 +340,7 @@ class Replica:
     async def flush(self) -> None:
         """Flush the local volume only. A VolumeError is passed to :meth:`handle_disk_error` and then raised."""
         try:
-            await self.watched_disk.flush()
+            await self.saving.clean.flush(self.record, self.watched_disk.flush)
         except VolumeError as error:
             await self.handle_disk_error(error)
             self.raise_if_failing_over(error)

@@ -62,6 +62,7 @@ class SecondaryVolume:
         if (
             direct is None
             or frame.flags
+            or replica.saving.clean.may_be_set
             or replica.watched_disk.is_stalled
             or not replica.is_mirror_target
             or replica.peer_gate.close_count
@@ -69,6 +70,7 @@ class SecondaryVolume:
         ):
             return False
         replica.peer_gate.enter_nowait()
+        replica.saving.clean.begin_write()
         try:
             for write in self._decode_writes(frame):
                 for piece in _split_write(*write):
@@ -80,6 +82,7 @@ class SecondaryVolume:
         except (VolumeError, RemoteProtocolError):
             return False  # the general path repeats the write and reports the error
         finally:
+            replica.saving.clean.end_write()
             self._leave_gate()
         return True
 
@@ -194,16 +197,39 @@ class SecondaryVolume:
             followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
             return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
         if frame.type is FrameType.FLUSH:
-            await replica.volume.flush()
+            await replica.saving.clean.flush(replica.record, replica.volume.flush)
             return Frame(FrameType.ANSWER)
+        if frame.type in (FrameType.DIGEST, FrameType.READ):
+            return await self._read(frame)
+        replica.saving.clean.begin_write()
+        try:
+            if replica.saving.clean.may_be_set:
+                await replica.saving.clean.clear()
+            await self._apply_write(frame)
+        finally:
+            replica.saving.clean.end_write()
+        return Frame(FrameType.ANSWER)
+
+    async def _apply_write(self, frame: Frame) -> None:
+        volume, fua = self._replica.volume, frame.flags & _FUA != 0
         if frame.type in (_WRITES, _FORWARDED) or (frame.type is FrameType.WRITE and not frame.flags & _ZEROS):
-            fua = frame.flags & _FUA != 0
             await gather_all(self._write(offset, data, fua=fua) for offset, data in self._decode_writes(frame))
             if frame.type is _FORWARDED:
                 self.forwarded_writes.complete_writes(frame)
-            return Frame(FrameType.ANSWER)
-        if frame.offset_bytes + frame.length_bytes > replica.volume.size_bytes:
+            return
+        self._check_range(frame)
+        await volume.unmap(frame.offset_bytes, frame.length_bytes)
+        if fua:
+            await volume.flush()
+
+    def _check_range(self, frame: Frame) -> None:
+        if frame.offset_bytes + frame.length_bytes > self._replica.volume.size_bytes:
             raise MediumFailure(f"{frame.type.name} beyond the end of the volume")
+
+    async def _read(self, frame: Frame) -> Frame:
+        """Answer a DIGEST or READ frame."""
+        replica = self._replica
+        self._check_range(frame)
         if frame.type is FrameType.DIGEST:
             if frame.length_bytes > CHUNK_REGIONS * REGION_BYTES:
                 raise MediumFailure(
@@ -211,22 +237,17 @@ class SecondaryVolume:
                 )
             data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
             return Frame(FrameType.ANSWER, payload=compute_digests(data))
-        if frame.type is FrameType.READ:
-            if frame.length_bytes > MAX_READ_LENGTH:
-                raise MediumFailure(f"READ of {frame.length_bytes} bytes exceeds the limit of {MAX_READ_LENGTH} bytes")
-            if frame.flags & _ZEROS:  # set for a fetch; other reads are of data that both replicas have
-                await self._flush_source_once(frame.epoch)
-            if frame.flags & _ZEROS and not any(
-                extent.is_mapped for extent in await replica.volume.block_status(frame.offset_bytes, frame.length_bytes)
-            ):
-                return Frame(FrameType.ANSWER)
-            data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
-            await replica.rewrite_if_lost(frame.offset_bytes, data)
-            return Frame(FrameType.ANSWER, payload=data)
-        await replica.volume.unmap(frame.offset_bytes, frame.length_bytes)
-        if frame.flags & _FUA:
-            await replica.volume.flush()
-        return Frame(FrameType.ANSWER)
+        if frame.length_bytes > MAX_READ_LENGTH:
+            raise MediumFailure(f"READ of {frame.length_bytes} bytes exceeds the limit of {MAX_READ_LENGTH} bytes")
+        if frame.flags & _ZEROS:  # set for a fetch; other reads are of data that both replicas have
+            await self._flush_source_once(frame.epoch)
+        if frame.flags & _ZEROS and not any(
+            extent.is_mapped for extent in await replica.volume.block_status(frame.offset_bytes, frame.length_bytes)
+        ):
+            return Frame(FrameType.ANSWER)
+        data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
+        await replica.rewrite_if_lost(frame.offset_bytes, data)
+        return Frame(FrameType.ANSWER, payload=data)
 
     async def _flush_source_once(self, epoch: int) -> None:
         """Flush the S-VOL once per ``epoch``, before the P-VOL first copies data from it in a resync from the S-VOL.

@@ -4,6 +4,7 @@ from asyncio import Lock
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairEpoch, PairRecord
+from target.remote_copy.clean_flag import CleanFlag, SaveRecord
 
 MAX_WITHDRAWN_CLAIMS = 256
 """The maximum number of nexuses with a withdrawn claim per pair. The oldest is dropped first."""
@@ -12,7 +13,7 @@ MAX_WITHDRAWN_CLAIMS = 256
 class SaveState:
     """The difference between a replica's record in memory and in the metadata store. ``ReplicaGroup`` does the I/O."""
 
-    def __init__(self, record: PairRecord) -> None:
+    def __init__(self, record: PairRecord, save: SaveRecord) -> None:
         self.lock = Lock()
         """The lock that serializes saves of this pair's record."""
         self.last_record: PairRecord | None = record
@@ -30,6 +31,7 @@ class SaveState:
         """
         self.is_retired = False
         """True once a reload has replaced the replica. All later saves fail."""
+        self.clean = CleanFlag(record, save)
 
     def on_save_started(self, record: PairRecord) -> None:
         """Record that ``record`` is being written to the store."""

@@ -109,12 +109,12 @@ class WriteBatch:
     ) -> Completion[T] | None:
         """Add a host write to the batch, and return a completion that yields ``result`` when it may be acknowledged.
 
-        Return None, without side effects, if the write would have to wait for a range lock, a bitmap save or the disk.
+        Return None, without side effects, if the write would have to wait for a range lock, a save or the disk.
         With ``alone``, the batch is sent at once, if possible before the local write so that both arrays write in
         parallel. ``part``, if given, is sent to the peer instead of ``data``; for a forwarded write it is the ID.
         """
         replica, held, regions, length = self._replica, self._locked_ranges, self._regions, len(data)
-        if not self._direct.can_write_now(offset_bytes, data):
+        if replica.saving.clean.may_be_set or not self._direct.can_write_now(offset_bytes, data):
             return None
         ranges, dirty, end = replica.range_lock, replica.dirty, offset_bytes + length
         last = held[-1] if held else None
@@ -136,6 +136,7 @@ class WriteBatch:
             regions.append(touched)
         if not self._completions:
             replica.host_gate.enter_nowait()
+            replica.saving.clean.begin_write()
         self._parts.append(data if part is None else part)
         self.length_bytes += length
         completion: Completion[T] = Completion()
@@ -247,6 +248,7 @@ class WriteBatch:
             self._early_reply = reply
             return
         replica, dirty = self._replica, self._replica.dirty
+        replica.saving.clean.end_write()
         if self._failure_reason or type(reply) is not Frame or reply.flags != _DONE:
             if isinstance(reply, Frame):
                 replica.peer.note_rejection(reply)

@@ -63,6 +63,8 @@ class Budget:
     """The witness becomes unreachable for one or both arrays, for an arbitrary time."""
     darks: int = 0
     """An array loses power and its unflushed writes while mirroring, and restarts immediately."""
+    flushes: int = 0
+    """An array flushes its disk, which may record its replica as clean."""
     unheard: int = 0
     """A request to the witness times out although the witness is reachable."""
     forgets: int = 0
@@ -305,6 +307,8 @@ _STRETCHED = (
                Budget(writes=1, crashes=1), commands=("write at A",)),
     _stretched("stretched-power", "a host at A writes, and an array loses its power",
                Budget(writes=1, darks=1), commands=("write at A",)),
+    _stretched("stretched-clean", "a host at A writes, an array flushes, and an array loses its power",
+               Budget(writes=1, flushes=1, darks=1), commands=("write at A",)),
     _stretched("stretched-owner", "a host at B reserves a stretched quorum volume, and the link breaks",
                Budget(reserves=1, cuts=1), commands=("reserve at B",)),
     _stretched("stretched-race", "hosts at both sites reserve concurrently",

@@ -17,9 +17,10 @@ from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
-from target.failover import arbiter_selection, tiebreak
+from target.failover import arbiter_selection, monitor, tiebreak
 from target.failover.forced_takeover import ForcedTakeover
 from target.failover.monitor import enable_failover
+from target.failover.power_loss import fence_unless_clean
 from target.link.heartbeat import Heartbeat
 from target.pairs import auto_resync
 from target.remote_copy.confirmed_reads import ConfirmedReads
@@ -52,8 +53,8 @@ class _Moment(float):
 _MOMENT = _Moment(1.0)
 
 
-async def _not_needed(watcher: object) -> None:
-    """Replace a background task that is not needed, because these scopes have no forced takeover or disk failure."""
+async def _not_needed(*arguments: object) -> None:
+    """Replace a background task that these scopes do not need, or whose work is an event of its own."""
 
 
 @contextmanager
@@ -68,6 +69,7 @@ def timeless() -> Iterator[None]:
         (arbiter_selection, "ARBITER_MAX_FAILED_POLLS", 0),
         (auto_resync, "range", lambda attempts: endless),
         (ForcedTakeover, "watch", _not_needed),
+        (monitor, "flush_when_idle", _not_needed),
         (auto_resync.AutoResync, "retry_forever", _not_needed),
     ]
     with ExitStack() as stack:
@@ -133,7 +135,7 @@ class StretchedArray(ArrayMachine):
             group.enable_auto_resync(self.pass_time)
             enable_failover(group, self, self.beats, self.pass_time)
             if self._lost_power:
-                await group.replicas.self_fence(SERIALS[1 - self.site])
+                await fence_unless_clean(group.replicas, SERIALS[1 - self.site])
         self._lost_power = False
         await super()._start()
 
@@ -183,6 +185,11 @@ class StretchedArray(ArrayMachine):
     def tick(self, number: int) -> None:
         """Wake one sleeping task."""
         self.sleeping[number][1].set_result(None)
+
+    def flush(self) -> None:
+        """Flush the first pair's local disk, as for a host or when idle, and record it as clean if that is allowed."""
+        self.replica.saving.clean.enable()
+        self.sessions.append(self._spawn(self.replica.flush()))
 
     def look(self, *marks: tuple[str, str]) -> None:
         """Detect that the witness has become reachable or unreachable."""

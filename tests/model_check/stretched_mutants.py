@@ -23,6 +23,7 @@ from target.pairs import reconnection, requests
 from target.pairs.control import PairControl
 from target.pairs.forwarded_commands import CommandForwarder
 from target.pairs.votes import Votes
+from target.remote_copy.clean_flag import CleanFlag
 from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.replica import Replica
@@ -147,6 +148,13 @@ def _power_loss_is_forgotten() -> Patches:
             await original(self, serial, register)
 
     return [(ReplicaGroup, "self_fence", step_back)]
+
+
+def _clean_flag_stays_set() -> Patches:
+    async def clear(self: CleanFlag) -> None:
+        self.may_be_set = False
+
+    return [(CleanFlag, "clear", clear)]
 
 
 def _marks_do_not_count() -> Patches:
@@ -300,6 +308,8 @@ STRETCHED = (
             _marks_are_not_merged),
     Mutant("power-loss-forgotten", "an array that lost power counts as up to date", SCOPES["stretched-power"],
             _power_loss_is_forgotten),
+    Mutant("clean-flag-stays-set", "a replica still counts as clean after a write", SCOPES["stretched-clean"],
+            _clean_flag_stays_set),
     Mutant("late-write-counts", "a forwarded write is applied regardless of its age", SCOPES["stretched-detour"],
             lambda: [(Heartbeat, "is_fresh", lambda *_: True)]),
     Mutant("younger-each-time", "a write rejected as too old counts as new when it is forwarded again",

@@ -160,7 +160,10 @@ class StretchedWorld(World):
             yield from (("ping", site) for site in (0, 1))
         if state.budget[BUDGET_INDEX["holds"]]:
             yield from (("wait", site) for site in (0, 1) if _forwarded(state.frames[site]) is not None)
-        if state.budget[BUDGET_INDEX["darks"]] and all(self.stretched_view(state, site).whole for site in (0, 1)):
+        is_whole = all(self.stretched_view(state, site).whole for site in (0, 1))
+        if state.budget[BUDGET_INDEX["flushes"]] and is_whole:
+            yield from (("flush", site) for site in (0, 1))
+        if state.budget[BUDGET_INDEX["darks"]] and is_whole:
             yield from (("dark", site, kept) for site in (0, 1) for kept in self._kept(state, site))
 
     def promised(self, state: State) -> bool:
@@ -311,6 +314,9 @@ class StretchedWorld(World):
         late = state.beyond.late
         state, _ = self._named(state, late[number])
         return self._beyond(state, late=(*late[:number], *late[number + 1 :]))
+
+    def _flush(self, state: State, site: int) -> State:
+        return self._array_step(self._spend(state, "flushes"), site, ("flush",))
 
     def _dark(self, state: State, site: int, kept: int) -> State:
         state = self._hang_up(self._spend(state, "darks"), site, kept)

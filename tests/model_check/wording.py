@@ -140,6 +140,7 @@ _PLAIN = {
     "leave": "the held command for array {site} is sent",
     "tick": "a timer fires at array {site}",
     "beat": "array {site} sends a heartbeat with its witness status",
+    "flush": "array {site} flushes its disk",
     "ping": "array {site} sends a heartbeat",
     "clocks": "the clocks of both arrays advance",
     "look": "array {site} polls the witness",

@@ -158,6 +158,7 @@ class Campaign:
         (array.state / "data0.vol").write_bytes(earlier)
         with closing(sqlite3.connect(array.state / "metadata.sqlite")) as state, state:
             state.execute("UPDATE running SET boot = 'the one before'")
+            state.execute("UPDATE pair SET record = json_remove(record, '$.is_clean')")  # as if never flushed
         await asyncio.sleep(seconds)
         await array.start()
 

@@ -10,6 +10,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from target.failover.monitor import enable_failover
+from target.failover.power_loss import fence_unless_clean
 from target.link.heartbeat import Heartbeat
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.group_in_memory import Group, GroupSite
@@ -201,3 +202,10 @@ async def test_swap_of_one_pair_moves_the_whole_group_in_pair(group: StretchedGr
     assert all(member.replica.is_failover_ready for member in group.members)
     await group.write("new")
     await group.check("new")
+
+
+async def test_one_unflushed_pair_fences_the_whole_group_after_a_power_loss(group: StretchedGroup) -> None:
+    for name, member in group.b.members.items():
+        member.replica.set_record(replace(member.replica.record, is_clean=name != "log"))
+    await fence_unless_clean(group.b.group.replicas, group.a.serial)
+    assert not any(member.replica.is_failover_ready for member in group.b.members.values())
