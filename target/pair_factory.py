@@ -180,7 +180,7 @@ class PairFactory:
             pair.uses_read_lease,
         )
         bitmap = DirtyBitmap(volume.size_bytes)
-        file = BitmapFile(self._state_dir / f"{pair.name}.bitmap")
+        file = BitmapFile(self._state_dir / f"{pair.name}.bitmap", self._store.watchdog)
         self._bitmaps[pair.name] = file
         record = reset_if_other_volume(self._store.load_pair(pair.name), array.serial, wwid)
         record, parameters = self._verify_backing_store(array, config, pair, volume, record)

@@ -12,6 +12,7 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.failover.monitor import FailoverMonitor
+from target.failover.self_fencing import SelfFencing
 from target.link.generation_exchange import GenerationExchange
 from target.link.heartbeat import Heartbeat
 from target.link.transport import LinkTransport
@@ -81,7 +82,7 @@ class Peer:
             self.link,
             registers,
             Heartbeat(time.monotonic),
-            self._generations,
+            SelfFencing(store.watchdog, store.probe, self.link, self.controls, asyncio.sleep),
             lambda: store.record_startup(read_boot_id()),
             asyncio.sleep,
         )
@@ -151,6 +152,7 @@ class Peer:
 
     async def start(self) -> None:
         """Start the replication link, by listening or by connecting in the background. Raises UserError."""
+        self._failover.start()
         await self.link.start(self._config.listen, self._config.peer)
 
     async def stop(self) -> None:

@@ -147,19 +147,34 @@ marked as failed, and the peer's replica serves the hosts."""
 DISK_FLUSH_TIMEOUT_TICKS: Final = 24
 """Time after which the disk watchdog treats a pending flush as stalled. A slow but healthy disk may flush for 10 s, and
 hosts wait longer for a flush than for other commands."""
-STATE_SAVE_TIMEOUT_TICKS: Final = 24
-"""Time that a write to the state directory may take before an array with failover-ready pairs self-fences: it drops the
-replication link so that the peer can take over."""
-STALLED_STATE_SAVE_TIMEOUT_TICKS: Final = 4
-"""Time that a write to the state directory may take before the array self-fences if a volume's disk is stalled too.
-Hosts have already waited for that disk."""
+STATE_SAVE_TIMEOUT_TICKS: Final = 22
+"""Time that a write to the state directory may take before the array isolates itself: it drops the replication link so
+that the peer can take over. A write that fails has the same effect at once."""
+
+SLOW_STATE_SAVE_TICKS: Final = 3
+"""Time after which a pending write to the state directory keeps the array out of tiebreaks. If a volume's disk is
+stalled too, the array isolates itself at this point, because hosts have already waited for that disk."""
+
+ISOLATION_MIN_SECONDS: Final = 2.0
+"""Minimum time for which an array stays isolated, and the interval at which it then tests its state directory."""
+
+ISOLATION_MAX_SECONDS: Final = 60.0
+"""Limit on that minimum time, which doubles whenever the state directory fails again within this time."""
+
+FAILED_DISK_DELAY_SECONDS: Final = 5.0
+"""Additional time that an array waits before the tiebreak if its disk has failed, so that a live peer wins."""
 
 assert PEER_REQUEST_STALL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, "a stalled disk must fail its pair, not the link"
 assert STRETCHED_PEER_REQUEST_STALL_SECONDS <= PEER_REQUEST_STALL_SECONDS, "the link checks the shorter limit first"
 assert STRETCHED_PEER_REQUEST_STALL_SECONDS < DISK_IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS, (
     "if both disks are slow, the S-VOL must fail first, so that the P-VOL stays where it is"
 )
-assert DISK_FLUSH_TIMEOUT_TICKS <= STATE_SAVE_TIMEOUT_TICKS, "a write to the state directory includes a flush"
+assert STATE_SAVE_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, (
+    "an array with a stalled state directory must isolate itself before the link times out and reconnects"
+)
+assert STRETCHED_PEER_TIMEOUT_SECONDS + LEASE_GRANT_SECONDS < FAILED_DISK_DELAY_SECONDS, (
+    "the peer must have time to detect the link loss and to win"
+)
 
 # Automatic resync
 

@@ -25,7 +25,8 @@ the delays above; only read leases and the age limit of forwarded commands depen
 =============================  =========  ==================================================================
 task                           one per    purpose
 =============================  =========  ==================================================================
-heartbeat loop                 array      sends heartbeats; ticks the disk watchdogs and ``SelfFencing``
+heartbeat loop                 array      sends heartbeats; ticks the disk watchdogs
+``SelfFencing``                array      isolates the array while it cannot write to its state directory
 ``WitnessRegisters`` polling   array      checks that the witness is reachable and has not been rolled back
 ``ArbiterSelection.watch``     group      step 0
 ``Tiebreak``                   group      steps 2 to 5; runs only during a partition
@@ -46,12 +47,13 @@ from storage_model.protocol.link_frames import Frame, HeartbeatFlag, heartbeat_f
 from target.failover.arbiter_selection import ArbiterSelection, WitnessHealth
 from target.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
 from target.failover.power_loss import fence_unless_clean, flush_when_idle
-from target.failover.self_fencing import DisableableLink, GenerationSaver, SelfFencing
+from target.failover.self_fencing import SelfFencing
 from target.failover.tiebreak import Tiebreak, Witness
 from target.link.heartbeat import Heartbeat
 from target.link.interface import ReplicationLink
 from target.pairs.control import PairControl
 from target.pairs.group import PairGroup
+from target.runtime.background_tasks import BackgroundTasks
 from target.witness.registers import WitnessRegisters
 
 
@@ -59,12 +61,8 @@ class StretchedWitness(Witness, WitnessHealth, TakeoverRegisters, Protocol):
     """All witness operations that the failover tasks of a group use."""
 
 
-class MonitoredLink(ReplicationLink, DisableableLink, Protocol):
-    """The replication link, as used for heartbeats and self-fencing."""
-
-
 class FailoverMonitor:
-    """The failover tasks of one array. Idle until :meth:`watch` finds a stretched pair.
+    """The failover tasks of one array. Only ``SelfFencing`` runs until :meth:`watch` finds a stretched pair.
 
     ``controls`` is the live mapping of all pairs, by name. ``record_startup`` is called once, for the first stretched
     pair, and returns True if the machine crashed or lost power during the previous run.
@@ -73,10 +71,10 @@ class FailoverMonitor:
     def __init__(
         self,
         controls: Mapping[str, PairControl],
-        link: MonitoredLink,
+        link: ReplicationLink,
         witness: WitnessRegisters,
         heartbeat: Heartbeat,
-        generations: GenerationSaver,
+        self_fencing: SelfFencing,
         record_startup: Callable[[], bool],
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
@@ -86,8 +84,14 @@ class FailoverMonitor:
         self._heartbeat = heartbeat
         self._record_startup = record_startup
         self._sleep = sleep
-        self._self_fencing = SelfFencing(generations, link, controls)
+        self._self_fencing = self_fencing
         self._tasks: tuple[Task[None], ...] = ()
+        self._self_fencing_tasks = BackgroundTasks("self-fencing")
+
+    def start(self) -> None:
+        """Start watching the state directory, which all pairs depend on, whether or not they are stretched."""
+        self._self_fencing_tasks.add(create_task(self._self_fencing.detect_faults()))
+        self._self_fencing_tasks.add(create_task(self._self_fencing.recover()))
 
     async def watch(self, groups: Iterable[PairGroup], peer_serial: str) -> None:
         """Start the failover tasks of each stretched group in ``groups`` that does not have them yet.
@@ -98,14 +102,16 @@ class FailoverMonitor:
         has_lost_power = False
         for group in groups:
             if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
-                enable_failover(
-                    group, self._witness, self._heartbeat, self._sleep, lambda: self._self_fencing.is_isolated
-                )
+                group.replicas.set_isolated(bool(self._self_fencing.reason))
+                enable_failover(group, self._witness, self._heartbeat, self._sleep, self._can_save)
                 if not self._tasks:
                     self._tasks = create_task(self._witness.poll_forever()), create_task(self._heartbeat_loop())
                     has_lost_power = self._record_startup()
                 if has_lost_power:
                     await fence_unless_clean(group.replicas, peer_serial)
+
+    def _can_save(self) -> bool:
+        return self._self_fencing.is_state_directory_usable
 
     def list_problems(self, peer_serial: str) -> Iterator[str]:
         """Yield a message for the operator if either array cannot use the witness."""
@@ -119,7 +125,6 @@ class FailoverMonitor:
             self.send_heartbeat()
             for control in list(self._controls.values()):
                 control.replica.watched_disk.tick()
-            self._self_fencing.tick()
             await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
 
     def send_heartbeat(self, flags: HeartbeatFlag = HeartbeatFlag.NONE) -> None:
@@ -161,6 +166,7 @@ class FailoverMonitor:
         await gather(*(group.hand_over() for group in groups), return_exceptions=True)
         if not any(control.replica.can_read_by_lease for control in self._controls.values()):
             self.send_heartbeat(HeartbeatFlag.SHUTTING_DOWN)
+        await self._self_fencing_tasks.stop()
 
 
 def enable_failover(
@@ -168,11 +174,11 @@ def enable_failover(
     witness: StretchedWitness,
     heartbeat: Heartbeat,
     sleep: Callable[[float], Awaitable[None]],
-    is_isolated: Callable[[], bool] = lambda: False,
+    can_save: Callable[[], bool] = lambda: True,
 ) -> None:
     """Give a stretched group its tiebreak and start its polling loops. Call after all its pairs have been added.
 
-    ``is_isolated`` returns True while this array has dropped the link to self-fence, and so must not take over.
+    ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
     """
     for replica in group.replicas.values():
         replica.peer.use_heartbeat(heartbeat)
@@ -181,7 +187,7 @@ def enable_failover(
     def must_wait() -> bool:
         return (
             (uses_leases and heartbeat.has_granted_lease)
-            or is_isolated()
+            or not can_save()
             or any(pair.s_vol.is_stalled for pair in group.pairs.values())
         )
 

@@ -12,7 +12,7 @@ Invariants:
 """
 
 import logging
-from asyncio import Event, Task, create_task, wait
+from asyncio import Event, Task, create_task
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -29,6 +29,7 @@ from storage_model.pair.timeouts import (
 )
 from storage_model.volume import InTransition, VolumeError
 from target.pairs.votes import Votes
+from target.remote_copy.host_access import check_read
 from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ReplicaGroup
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
@@ -75,7 +76,8 @@ class Tiebreak:
         self._on_reconnected = on_reconnected
         self._must_wait = must_wait
         self._task: Task[None] | None = None
-        self._resolved = Event()
+        self._resolved = Event()  # wakes the held commands that are inside the write gate
+        self._released = Event()  # wakes the other held commands
         self._is_stopping = False
         self._result_text = ""
         self._tasks = BackgroundTasks(", ".join(replicas))
@@ -132,9 +134,16 @@ class Tiebreak:
     def wake_waiters(self) -> None:
         """Fail the host commands that are waiting for the tiebreak result while they hold the write gate.
 
-        They get a retryable error, which lets a pair change close the gate.
+        They get a retryable error, which lets a pair change close the gate. If the array is isolated, all held commands
+        fail.
         """
         self._resolved.set()
+        if self._replicas.is_isolated:
+            self._release_waiters()
+
+    def _release_waiters(self) -> None:
+        self._released.set()
+        self._released = Event()
 
     async def wait_for_result(self, *, inside: bool) -> None:
         """Hold a host command until the running tiebreak ends, for at most ``MAX_IO_HOLD_SECONDS``.
@@ -145,13 +154,16 @@ class Tiebreak:
         """
         task = self._task
         in_handshake = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.values())
-        if task is not None and not (inside and in_handshake):
-            waiting = create_task(self._resolved.wait() if inside else wait([task]))
+        if task is not None and not (inside and in_handshake) and not self._replicas.is_isolated:
+            waiting = create_task((self._resolved if inside else self._released).wait())
             try:
                 await self._wait_for(waiting, MAX_IO_HOLD_SECONDS)
             except TimeoutError:
                 waiting.cancel()
-        if self._ready_replicas() and (inside or self._is_stopping or (task is not None and self._task is task)):
+        ready = self._ready_replicas()
+        if ready and self._replicas.is_isolated:
+            check_read(ready[0])  # a path failure, because the peer is taking over
+        if ready and (inside or self._is_stopping or (task is not None and self._task is task)):
             raise InTransition("the tiebreak between the arrays is not decided yet")
 
     async def _run(self, reason: str) -> None:
@@ -187,6 +199,7 @@ class Tiebreak:
         finally:
             self._task, self._replicas.is_partitioned = None, False
             self._resolved.set()
+            self._release_waiters()
 
     def _ready_replicas(self) -> list[Replica]:
         return [replica for replica in self._replicas.values() if replica.is_failover_ready]

@@ -70,8 +70,6 @@ class GenerationExchange:
         self._peer_latest = 0
         self._is_advance_queued = False
         self.generation = store.load_generation(self._peer_serial)
-        self.pending_save: Generation | None = None
-        """The numbers being saved right now, or None. A busy array saves them four times per second."""
 
     def detect_rollback(self, hello: Hello) -> frozenset[str]:
         """Return the serial numbers of the arrays (this one, the peer, both or none) that were rolled back.
@@ -133,13 +131,10 @@ class GenerationExchange:
             return saved
 
     async def _save(self, generation: Generation) -> bool:
-        self.pending_save = generation
         try:
             await self._store.save_generation(self._peer_serial, generation)
         except VolumeError as error:
-            log.debug("%s", error)  # the save is retried, and other users of the state directory report the failure
+            log.debug("%s", error)  # the save is retried, and SelfFencing reports the failure
             return False
-        finally:
-            self.pending_save = None
         self.generation = generation
         return True

@@ -188,6 +188,9 @@ class PairReservations:
                 is_partitioned = refused.refusal is Refusal.PEER_UNREACHABLE and replica.group.is_partitioned
                 if refused.refusal is not Refusal.BUSY and not is_partitioned:
                     raise
+            except VolumeError as error:
+                replica.raise_if_failing_over(error)
+                raise
             async with replica.change_lock:
                 pass  # wait for the swap that is moving the leader
         raise PairRefused(Refusal.BUSY)

@@ -35,6 +35,7 @@ class AccessCase(Enum):
     S_VOL_NOT_CURRENT = "S-VOL in COPY or PSUE"
     S_VOL_STRETCHED = "stretched S-VOL, while the peer is reachable"
     FENCED = "fenced P-VOL of a stretched pair, after the peer took over"
+    ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
     ROLLED_BACK = "rolled-back replica"
 
 
@@ -71,6 +72,7 @@ ACCESS_TABLE = {
     AccessCase.S_VOL_NOT_CURRENT: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.S_VOL_STRETCHED: AccessRule(Verdict.ALLOW, Verdict.ALLOW),
     AccessCase.FENCED: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
+    AccessCase.ISOLATED: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.ROLLED_BACK: AccessRule(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
 }
 
@@ -81,6 +83,8 @@ def classify_access(replica: Replica) -> AccessCase:
         return AccessCase.ROLLED_BACK
     if replica.is_fenced:
         return AccessCase.FENCED
+    if replica.is_isolated:
+        return AccessCase.ISOLATED
     if replica.role is PairRole.S_VOL:
         if replica.is_stretched_s_vol:
             reached = replica.is_failover_ready or replica.is_connected

@@ -20,7 +20,7 @@ from storage_model.protocol.link_frames import (
     encode_numbers,
 )
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import Buffer, DirectVolume, NotReady, VolumeError
+from storage_model.volume import Buffer, DirectVolume, MediumFailure, NotReady, VolumeError
 from target.link.interface import LinkDown
 from target.remote_copy.host_access import check_read, check_unmirrored_write, check_write
 from target.remote_copy.replica import Replica
@@ -176,6 +176,9 @@ class PrimaryVolume:
                 await self._mirror(offset_bytes, length_bytes, data, fua)
             else:
                 await self._write_unmirrored(offset_bytes, length_bytes, data, fua)
+        except MediumFailure as error:  # of the volume or of the state directory
+            replica.raise_if_failing_over(error)
+            raise
         finally:
             replica.saving.clean.end_write()
             replica.range_lock.release(held)

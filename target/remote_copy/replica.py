@@ -74,6 +74,8 @@ class ConsistencyGroup(Protocol):
     @property
     def is_partitioned(self) -> bool: ...
     @property
+    def is_isolated(self) -> bool: ...
+    @property
     def has_disk_fault(self) -> bool: ...
     @property
     def is_yielding(self) -> bool: ...
@@ -212,6 +214,11 @@ class Replica:
     def is_fenced(self) -> bool:
         """True for a P-VOL that must not serve hosts because the peer has taken over."""
         return self.current.write is _BLOCK and self.role is PairRole.P_VOL
+
+    @property
+    def is_isolated(self) -> bool:
+        """True if the array cannot write to its state directory, and the peer can take over the pair."""
+        return self.group.is_isolated and self.is_failover_ready
 
     @property
     def is_rolled_back(self) -> bool:
@@ -382,8 +389,12 @@ class Replica:
 
     def raise_if_failing_over(self, error: VolumeError) -> None:
         """Raise InTransition instead of ``error`` if the peer is about to take over from the failed local disk."""
-        if self.disk_health.has_fault and self.is_connected and (self.is_failover_ready or self.group.is_yielding):
+        if self.is_isolated or (self.disk_health.has_fault and (self.is_failover_ready or self.group.is_yielding)):
             raise InTransition(str(error)) from None
+
+    async def persist(self) -> None:
+        """Save the pair record if it has a change that applies in memory only. Raises VolumeError."""
+        await self._save(lambda record: record)
 
     async def save_copy_done(self, epoch: int) -> bool:
         """Durably change COPY to PAIR if the pair is still in ``epoch``. Return True if it is in PAIR in that epoch."""
@@ -437,10 +448,14 @@ class Replica:
         return bool(added)
 
     async def save_ahead(self, serial: str) -> None:
-        """Record that the replica at the array ``serial`` has writes that the other replica lacks."""
+        """Record that the replica at the array ``serial`` has writes that the other replica lacks.
+
+        For the local replica this must be durable before such a write is acknowledged, so it raises VolumeError.
+        """
         if serial not in self.record.ahead:
             ahead = tuple(sorted({*self.record.ahead, serial}))
-            await self._save(lambda record: replace(record, ahead=ahead), must_be_durable=False)
+            is_local = serial == self.identity.serial
+            await self._save(lambda record: replace(record, ahead=ahead), must_be_durable=is_local)
 
     async def save_repaired(self, serial: str) -> None:
         """Record that hosts have rewritten all blocks that the disk of the array ``serial`` had lost."""

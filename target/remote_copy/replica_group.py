@@ -85,6 +85,14 @@ class ReplicaGroup(dict[str, Replica]):
         """The tiebreak of a stretched group; None for other groups."""
         self.is_partitioned = False
         """True while a tiebreak is deciding which array continues. The tiebreak sets and clears it."""
+        self.is_isolated = False
+        """True while the array cannot write to its state directory (``target.failover.self_fencing``)."""
+
+    def set_isolated(self, is_isolated: bool) -> None:
+        """Start or end the isolation. Host commands that are waiting for a tiebreak fail when it starts."""
+        self.is_isolated = is_isolated
+        if is_isolated:
+            self.wake_waiters()
 
     def add(self, replica: Replica) -> None:
         """Add ``replica`` to the group, replacing any replica of the same pair."""
@@ -122,7 +130,8 @@ class ReplicaGroup(dict[str, Replica]):
         """Apply ``change`` to the records of ``pairs``, save them in one transaction, and return the saved records.
 
         If the save fails, VolumeError is raised. Without ``must_be_durable``, the change takes effect in memory
-        instead. If the change suspends pairs, ``faults`` gives the cause to log for each.
+        instead, and is saved before the array reconnects. If the change suspends pairs, ``faults`` gives the cause to
+        log for each.
         """
         async with AsyncExitStack() as stack:
             before = self.records(pairs)

@@ -275,6 +275,7 @@ class SecondaryVolume:
         replica = self._replica
         if state is PairState.PSUE:
             await replica.suspend("the peer has suspended the pair")
+            await replica.persist()  # the reply lets the peer continue alone, so a restart must not undo this
         elif state is PairState.COPY:
             await replica.dirty.reset(marked=False)  # the P-VOL has merged these bits and tracks the copy
         elif state is PairState.PAIR:

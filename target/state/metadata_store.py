@@ -25,6 +25,7 @@ from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
+from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.volumes.worker_threads import WorkerThreads
 
@@ -72,11 +73,18 @@ CREATE TABLE IF NOT EXISTS persistent_reservation (volume_id TEXT PRIMARY KEY, s
 CREATE TABLE IF NOT EXISTS retained_wwid (volume_id TEXT PRIMARY KEY, wwid TEXT NOT NULL) STRICT;
 -- Every volume file that the array has served. served is 1 if the last configuration had the file.
 CREATE TABLE IF NOT EXISTS volume_file (file TEXT PRIMARY KEY, served INTEGER NOT NULL) STRICT;
+-- Data that is never read: it tests the disk, and reserves space.
+CREATE TABLE IF NOT EXISTS scratch (id INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
 -- The size and mtime of a pair's file at a clean shutdown; detects changes made while the array was stopped.
 CREATE TABLE IF NOT EXISTS file_stat (
     pair TEXT PRIMARY KEY, size_bytes INTEGER NOT NULL, mtime_ns INTEGER NOT NULL
 ) STRICT;
 """
+
+RESERVED_BYTES = 1 << 20
+"""The space that is reserved in the database, and again in its write-ahead log. The records of 256 pairs need half."""
+_CHECKPOINT_PAGES = 64
+"""The size of the write-ahead log (256 KiB) at which SQLite starts to reuse it. The rest is for large transactions."""
 
 _RECREATE_HINT = "recreate the pairs from the peer (pairctl delete --force, then pairctl create)"
 _RECOVERY_HINT = (
@@ -95,6 +103,8 @@ class MetadataStore:
     """
 
     def __init__(self, path: Path | None, serial: str, *, given: bool = True) -> None:
+        self.watchdog = StateWatchdog()
+        """The watchdog of the state directory. Writers of other files in that directory share it."""
         self._thread = WorkerThreads(1, "metadata")
         self._transaction_lock = Lock()
         """Held for each transaction, because a reload uses the connection concurrently with the worker thread."""
@@ -170,9 +180,26 @@ class MetadataStore:
                 database.execute("INSERT INTO array (serial, identity) VALUES (?, ?)", known)
             elif known[0] != serial and given:
                 raise UserError(f"{path}: belongs to array {known[0]}, not to array {serial}")
+        if path is not None:
+            self._reserve_space()
         self.serial: str = known[0]
         self.identity: str = known[1]
         self._wwids.update(database.execute("SELECT volume_id, wwid FROM retained_wwid"))
+
+    def _reserve_space(self) -> None:
+        """Allocate space for later transactions, so that they succeed after a thin volume has filled the file system.
+
+        SQLite reuses the free pages of the database and the space of its log, and does not shrink the open files.
+        """
+        database = self._database
+        database.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
+        try:
+            with database:
+                database.execute("INSERT OR REPLACE INTO scratch VALUES (0, zeroblob(?))", (RESERVED_BYTES,))
+            with database:
+                database.execute("DELETE FROM scratch")
+        except sqlite3.OperationalError as error:
+            log.warning("%s: cannot reserve space: %s; free some space and restart the array", self._path, error)
 
     def _read_schema_version(self) -> int:
         """Return the schema version, or the latest for a new file. Raises UserError if the file is incompatible."""
@@ -413,13 +440,17 @@ class MetadataStore:
         row = (volume_id, reservation.encode())
         await self._execute(what, "INSERT OR REPLACE INTO persistent_reservation VALUES (?, ?)", row)
 
+    async def probe(self) -> None:
+        """Commit a transaction that changes no state, to test the disk. Raises MediumFailure."""
+        await self._execute("a test record", "INSERT OR REPLACE INTO scratch VALUES (1, randomblob(16))", ())
+
     async def _execute(self, what: str, statement: str, values: tuple[object, ...]) -> None:
         await self._execute_all(what, [(statement, values)])
 
     async def _execute_all(self, what: str, statements: Sequence[_Statement]) -> None:
         """Commit SQL statements in one transaction. Raises MediumFailure; ``what`` names the data in its message."""
         try:
-            await self._thread.run(partial(self._commit, statements))
+            await self.watchdog.run(lambda: self._thread.run(partial(self._commit, statements)))
         except (sqlite3.Error, OSError) as error:
             raise MediumFailure(f"{what} cannot be written to the metadata: {error}") from error
 

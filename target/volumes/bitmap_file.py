@@ -12,6 +12,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.volume import MediumFailure
+from target.runtime.state_watchdog import StateWatchdog
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.worker_threads import WorkerThreads
 
@@ -23,7 +24,8 @@ _RECOVERY_HINT = (
 class BitmapFile:
     """The file that persists one replica's dirty bitmap for ``DirtyRegions``."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, watchdog: StateWatchdog | None = None) -> None:
+        self._watchdog = watchdog or StateWatchdog()
         self._thread = WorkerThreads(1, "bitmap")
         self._path = path
         self._file = -1
@@ -75,7 +77,7 @@ class BitmapFile:
         if not pages:
             return
         try:
-            await self._thread.run(partial(self._save, pages))
+            await self._watchdog.run(lambda: self._thread.run(partial(self._save, pages)))
         except OSError as error:
             raise MediumFailure(f"{self._path}: {error.strerror}") from error
 

@@ -23,6 +23,7 @@ from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationRecord
 from storage_model.volume import Extent, MediumFailure, SpaceExhausted, VolumeError
 from target.configuration.pair_parameters import PairParameters, StoredPair
+from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.event_loop import PROCESS
@@ -377,7 +378,8 @@ class Place:
 class SimulatedBitmapFile:
     """A simulated ``target.volumes.bitmap_file.BitmapFile``."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: Place, watchdog: StateWatchdog) -> None:
+        self._watchdog = watchdog
         self._disk = place.disk
         self._name = "/".join(place.parts)
         self._writer = _Writer(place.disk, 0.001)
@@ -404,7 +406,7 @@ class SimulatedBitmapFile:
                     saved[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = pages[page]
 
         if pages:
-            await self._writer.save(apply, torn)
+            await self._watchdog.run(lambda: asyncio.create_task(self._writer.save(apply, torn)))
 
     def close(self) -> None:
         """Do nothing, because no file is open."""
@@ -417,6 +419,7 @@ class SimulatedMetadata:
         self._disk = disk
         self._writer = _Writer(disk, 0.003)
         self.identity = disk.identity
+        self.watchdog = StateWatchdog()
 
     def load_peer_identity(self, serial: str) -> str | None:
         return self._disk.peers.get(serial)
@@ -490,7 +493,10 @@ class SimulatedMetadata:
             if random.random() < 0.5:
                 apply()
 
-        await self._writer.save(apply, torn)
+        await self.watchdog.run(lambda: asyncio.create_task(self._writer.save(apply, torn)))
+
+    async def probe(self) -> None:
+        await self._commit(lambda: None)
 
     def load_reservation(self, medium: str) -> PersistentReservation:
         return PersistentReservation()

@@ -31,6 +31,7 @@ from target.pairs.reservations import PairReservations
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.paired_volume import PairedVolume
 from target.remote_copy.replica import Replica
+from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.active_nexuses import ActiveNexuses
@@ -86,6 +87,8 @@ class Disk:
         self.running = asyncio.Event()
         """Metadata saves stall while this event is clear."""
         self.running.set()
+        self.watchdog: StateWatchdog | None = None
+        """If set, metadata saves pass through this watchdog."""
 
     def put(self, record: PairRecord) -> None:
         """Persist ``record``. Deleting the pair (SMPL) also clears its reservation state."""
@@ -119,7 +122,11 @@ class _Stores:
         self._disk.pages.update(pages)
         await asyncio.sleep(0)
 
-    async def _turn(self) -> None:
+    def _turn(self) -> Awaitable[None]:
+        watchdog = self._disk.watchdog
+        return self._reach_disk() if watchdog is None else watchdog.run(lambda: asyncio.create_task(self._reach_disk()))
+
+    async def _reach_disk(self) -> None:
         await asyncio.sleep(0)
         await self._disk.running.wait()
         if not self.alive:

@@ -90,8 +90,12 @@ class Stretched(Pair):
         site.control.group.enable_auto_resync(sleep)
         heartbeat = Heartbeat(asyncio.get_running_loop().time)
         heartbeat.last_received = heartbeat.next_sequence()  # same number at both arrays; stays fresh
-        enable_failover(site.control.group, self.registers.seen_by(site), heartbeat, sleep)
+        enable_failover(site.control.group, self.registers.seen_by(site), heartbeat, sleep, lambda: self.can_save(site))
         await site.control.start()
+
+    def can_save(self, site: Site) -> bool:
+        """Return whether ``site`` may win a tiebreak. A subclass that runs ``SelfFencing`` overrides this."""
+        return True
 
     async def mirror(self) -> None:
         await super().mirror()

@@ -123,7 +123,10 @@ def test_file_that_is_not_a_database_is_rejected_and_left_unchanged(path: Path, 
     assert path.read_bytes() == content
 
 
-async def test_damaged_page_gives_a_one_line_error_and_is_not_overwritten(path: Path) -> None:
+async def test_damaged_page_gives_a_one_line_error_and_is_not_overwritten(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metadata_store, "RESERVED_BYTES", 0)  # reserved pages are unused
     with MetadataStore(path, "30095") as store:
         for number in range(40):
             store.save_pair_parameters(f"data{number}", PARAMETERS, ())
