@@ -1,6 +1,6 @@
 """The log text for a change of a pair record: each changed property as ``old -> new``, then the cause."""
 
-from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.record import PairEpoch, PairRecord, is_handover
 from storage_model.pair.replica_state import DataState, PairIdentity, compute_replica_state
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
@@ -68,6 +68,8 @@ def _epoch_cause(before: PairRecord, new: PairEpoch) -> str:
     if new.state is PairState.COPY:
         kind = "resync" if new.p_serial == old.p_serial else "swap resync"
         return f"{'forced ' if new.is_forced else ''}{kind} from the {new.source.label}"
+    if new.state is PairState.PSUE and (before.state is PairState.PAIR or is_handover(old, new)):
+        return f"handover to array {new.p_serial}, because its peer is stopping or has a failed disk"
     if new.state is PairState.PSUS:
         return "the pair was split"
     if new.state is PairState.PAIR and new.p_serial != old.p_serial:

@@ -212,6 +212,11 @@ class PairRecord:
         """Return True if the replica at the array ``serial`` is known to lack acknowledged writes."""
         return any(other != serial for other in self.ahead)
 
+    def can_hand_over(self, serial: str) -> bool:
+        """Return True if the peer of the array ``serial`` is known to have all acknowledged writes."""
+        is_consistent = self.was_in_sync and not self.rolled_back and not self.committed.superseded
+        return is_consistent and serial not in self.ahead and all(each == serial for each in self.disk_failed)
+
     def encode(self) -> str:
         """Return the record as one line of JSON for the metadata store. Empty, false and zero fields are omitted."""
         fields = {
@@ -387,10 +392,15 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         was_in_sync=_starts_in_sync(record, value),
         rolled_back=rolled_back,
         disk_failed=_remaining_disk_failures(record, value),
-        ahead=tuple(ahead),
+        ahead=() if is_handover(record.committed, value) else tuple(ahead),  # no write precedes a handover
         suspended_at=record.suspended_at if is_psue else 0,
         is_clean=record.is_clean and value.state is PairState.PAIR,
     )
+
+
+def is_handover(old: PairEpoch, new: PairEpoch) -> bool:
+    """Return True if the epoch ``new`` suspends the pair and moves the P-VOL, with the consent of the old P-VOL."""
+    return new.state is PairState.PSUE and not new.superseded and old.p_serial not in ("", new.p_serial)
 
 
 def _remaining_disk_failures(record: PairRecord, value: PairEpoch) -> tuple[str, ...]:

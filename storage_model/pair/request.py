@@ -138,6 +138,10 @@ def next_epoch(
     )
     if request.verb is PairVerb.SELECT_ARBITER:
         return base
+    if request.verb is PairVerb.HAND_OVER:
+        if not record.can_hand_over(request.serial):
+            raise PairRefused(Refusal.SUSPENDED_BY_ERROR, "the peer may lack acknowledged writes")
+        return replace(base, p_serial=other_serial, source=Side.P_VOL)
     if request.verb is PairVerb.CREATE:
         return _create_epoch(base, committed, request, other_serial, volume_ids)
     if request.verb is PairVerb.DELETE:
@@ -364,6 +368,8 @@ def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
             return refusal in (Refusal.COPYING, Refusal.MIRRORING)
         case PairVerb.DELETE | PairVerb.SELECT_ARBITER:
             return False
+        case PairVerb.HAND_OVER:  # P-VOLs move together or not at all
+            return role is PairRole.S_VOL and state is not PairState.PAIR
         case PairVerb.TAKEOVER:  # a P-VOL that already accepts writes needs no takeover
             return role is PairRole.P_VOL and (
                 state is PairState.PSUS or record.committed.effective_fence is FenceLevel.NEVER

@@ -82,6 +82,7 @@ class PairVerb(Enum):
     RELEASE = "release by the owner"
     TAKEOVER = "forced takeover"
     SELECT_ARBITER = "arbiter selection"
+    HAND_OVER = "handover to the peer"
 
 
 class Refusal(Enum):
@@ -223,6 +224,16 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.SELECT_ARBITER): Refusal.IS_S_VOL,
     ((_S, _PSUS), PairVerb.SELECT_ARBITER): Refusal.IS_S_VOL,
     ((_S, _PSUE), PairVerb.SELECT_ARBITER): Refusal.IS_S_VOL,
+    # An array that is stopping, or whose disk has failed, leaves the P-VOL to its peer and ends mirroring in one step.
+    (_SMPL, PairVerb.HAND_OVER): Refusal.NOT_PAIRED,
+    ((_P, _COPY), PairVerb.HAND_OVER): Refusal.COPYING,
+    ((_P, _PAIR), PairVerb.HAND_OVER): (_S, _PSUE),
+    ((_P, _PSUS), PairVerb.HAND_OVER): Refusal.ALREADY_SUSPENDED,
+    ((_P, _PSUE), PairVerb.HAND_OVER): (_S, _PSUE),
+    ((_S, _COPY), PairVerb.HAND_OVER): Refusal.COPYING,
+    ((_S, _PAIR), PairVerb.HAND_OVER): (_S, _PSUE),
+    ((_S, _PSUS), PairVerb.HAND_OVER): Refusal.ALREADY_SUSPENDED,
+    ((_S, _PSUE), PairVerb.HAND_OVER): Refusal.SUSPENDED_BY_ERROR,
     # A forced takeover replaces the peer's vote, and is allowed only while the pair is suspended. At a P-VOL, it
     # unblocks the writes that the fence level rejects.
     (_SMPL, PairVerb.TAKEOVER): Refusal.NOT_PAIRED,

@@ -151,8 +151,6 @@ class HeartbeatFlag(IntFlag):
     NONE = 0
     WITNESS_REACHABLE = 1
     """The sender can reach the witness."""
-    SHUTTING_DOWN = 2
-    """The sender is shutting down and no longer serves reads."""
 
 
 class WriteFlag(IntFlag):

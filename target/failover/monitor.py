@@ -127,7 +127,7 @@ class FailoverMonitor:
                 control.replica.watched_disk.tick()
             await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
 
-    def send_heartbeat(self, flags: HeartbeatFlag = HeartbeatFlag.NONE) -> None:
+    def send_heartbeat(self) -> None:
         """Send a heartbeat to the peer.
 
         It acknowledges the peer's latest heartbeat, which grants the peer a read lease.
@@ -137,8 +137,7 @@ class FailoverMonitor:
         """
         if self._tasks and self._link.is_up:
             sequence, acknowledged = self._heartbeat.next_sequence(), self._heartbeat.last_received
-            if self._witness.is_usable:
-                flags |= HeartbeatFlag.WITNESS_REACHABLE
+            flags = HeartbeatFlag.WITNESS_REACHABLE if self._witness.is_usable else HeartbeatFlag.NONE
             self._link.send(heartbeat_frame(sequence, acknowledged, self._witness.generation, flags))
 
     def on_heartbeat(self, frame: Frame) -> None:
@@ -148,8 +147,6 @@ class FailoverMonitor:
         )
         self._heartbeat.last_received = frame.epoch
         self._heartbeat.on_ack(frame.heartbeat_ack)
-        if frame.flags & HeartbeatFlag.SHUTTING_DOWN:
-            self._heartbeat.release_grant()
 
     def on_link_down(self) -> None:
         """End this array's read lease. A lease granted to the peer stays valid until it expires."""
@@ -158,15 +155,20 @@ class FailoverMonitor:
     async def stop(self, groups: Iterable[PairGroup]) -> None:
         """Stop the failover tasks for a planned shutdown, and let the peer take over ``groups``.
 
-        Call this while the link is still up. A last heartbeat reports that this array no longer uses its read lease, so
-        that the peer need not wait for the lease to expire. It is omitted if a replica can still serve reads by lease.
+        Call this while the link is still up. If a handover fails, the peer runs the tiebreak, as after a crash.
         """
+        await gather(*map(_leave, groups))
         for task in self._tasks:
             task.cancel()
-        await gather(*(group.hand_over() for group in groups), return_exceptions=True)
-        if not any(control.replica.can_read_by_lease for control in self._controls.values()):
-            self.send_heartbeat(HeartbeatFlag.SHUTTING_DOWN)
         await self._self_fencing_tasks.stop()
+
+
+async def _leave(group: PairGroup) -> None:
+    if group.tiebreak is not None:
+        was_partitioned = group.replicas.is_partitioned
+        await group.tiebreak.stop()
+        if not was_partitioned:  # otherwise the peer may no longer be in sync
+            await group.hand_over()
 
 
 def enable_failover(
@@ -193,7 +195,14 @@ def enable_failover(
 
     group.attach_tiebreak(
         Tiebreak(
-            group.replicas, group.votes, witness, sleep, group.wait_for, group.start_auto_resync, must_wait=must_wait
+            group.replicas,
+            group.votes,
+            witness,
+            sleep,
+            group.wait_for,
+            group.start_auto_resync,
+            group.hand_over,
+            must_wait=must_wait,
         )
     )
     tasks = group.requests.tasks

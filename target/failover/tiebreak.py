@@ -16,10 +16,11 @@ from asyncio import Event, Task, create_task
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
-from storage_model.pair.record import PairEpoch, PairRefused
+from storage_model.pair.record import PairEpoch, PairRefused, is_handover
 from storage_model.pair.states import PairRole
-from storage_model.pair.tiebreak import is_p_vol_arbiter, make_standalone_epoch, possible_arbiters, registers_to_win
+from storage_model.pair.tiebreak import make_standalone_epoch, registers_to_win
 from storage_model.pair.timeouts import (
+    FAILED_DISK_DELAY_SECONDS,
     HANDSHAKE_TIMEOUT_SECONDS,
     LINK_FLAP_SECONDS,
     MAX_IO_HOLD_SECONDS,
@@ -53,8 +54,9 @@ class Tiebreak:
     """Decides which array keeps serving a stretched group after the two lose contact. One tiebreak runs at a time.
 
     If the arrays reconnect before either has taken over, the P-VOL's array suspends the pairs and calls
-    ``on_reconnected`` to resync the writes that were in flight. ``must_wait`` returns True while this array must not
-    take over, for example while the peer may still hold a read lease. It is consulted only while the link is down.
+    ``on_reconnected`` to resync the writes that were in flight. If its disk has failed, it calls ``hand_over``
+    instead. ``must_wait`` returns True while this array must not take over, for example while the peer may still hold
+    a read lease. It is consulted only while the link is down.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class Tiebreak:
         sleep: Callable[[float], Awaitable[None]],
         wait_for: WaitWithTimeout[Any],
         on_reconnected: Callable[[], None],
+        hand_over: Callable[[], Awaitable[bool]],
         *,
         must_wait: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -74,6 +77,7 @@ class Tiebreak:
         self._sleep = sleep
         self._wait_for = wait_for
         self._on_reconnected = on_reconnected
+        self._hand_over = hand_over
         self._must_wait = must_wait
         self._task: Task[None] | None = None
         self._resolved = Event()  # wakes the held commands that are inside the write gate
@@ -107,24 +111,6 @@ class Tiebreak:
             self._resolved, self._replicas.is_partitioned = Event(), True
             self._task = create_task(self._run(reason))
             self._tasks.add(self._task)
-
-    async def hand_over(self) -> None:
-        """Let the peer take over before a planned shutdown: record it as the winner at the witness, and self-fence.
-
-        The peer finds that result when it runs its own tiebreak. Nothing is handed over if the peer is disconnected, if
-        the arbiter is the P-VOL's array, or if the witness does not confirm. No new tiebreak starts after this call.
-        """
-        self._is_stopping = True
-        ready = self._ready_replicas()
-        if not ready or not all(replica.is_connected for replica in ready):
-            return
-        if len(ready) < len(self._replicas) and any(replica.is_leader for replica in ready):
-            return  # the peer would not take over the S-VOLs of only part of a group
-        peer = ready[0].identity.peer_serial
-        for register in {register: None for replica in ready for register in possible_arbiters(replica.record)}:
-            if is_p_vol_arbiter(register) or await self._witness.set_if_absent(register, peer) != peer:
-                return
-        await self._replicas.self_fence(peer)
 
     async def stop(self) -> None:
         """Cancel a running tiebreak and start no new one."""
@@ -188,7 +174,8 @@ class Tiebreak:
                 try:
                     if connected and await self._resolve_with_peer(ready, reason):
                         return
-                    if not (connected or is_waiting) and await self._try_to_win(ready, reason):
+                    is_overdue = disconnected_seconds >= delay + FAILED_DISK_DELAY_SECONDS
+                    if not (connected or is_waiting) and await self._try_to_win(ready, reason, is_overdue=is_overdue):
                         return
                 except VolumeError as error:  # the result could not be saved, so retry
                     log.warning(
@@ -204,8 +191,12 @@ class Tiebreak:
     def _ready_replicas(self) -> list[Replica]:
         return [replica for replica in self._replicas.values() if replica.is_failover_ready]
 
-    async def _try_to_win(self, ready: Sequence[Replica], reason: str) -> bool:
-        """Make one attempt at the tiebreak. Return True if this array has taken over or self-fenced, False to retry."""
+    async def _try_to_win(self, ready: Sequence[Replica], reason: str, *, is_overdue: bool) -> bool:
+        """Make one attempt at the tiebreak. Return True if this array has taken over or self-fenced, False to retry.
+
+        An array with a bad disk only reads the register, so that the peer wins. It competes once a stalled disk has
+        recovered or, if the disk returns errors, once the peer's claim ``is_overdue``.
+        """
         registers = _required_registers(ready)
         serial, p_vols = ready[0].identity.serial, any(replica.role is PairRole.P_VOL for replica in ready)
         if not self._can_take_over(ready) or (registers is None and not p_vols):
@@ -213,10 +204,11 @@ class Tiebreak:
             return True
         if registers is None:
             return False
-        # With a stalled disk, only read the register: let the peer win, or wait for the disk to recover.
-        is_stalled = any(replica.watched_disk.is_stalled for replica in ready)
+        is_passive = any(replica.watched_disk.is_stalled for replica in ready) or (
+            self._replicas.has_disk_fault and bool(registers) and not is_overdue
+        )
         for register in registers:
-            request = self._witness.read(register) if is_stalled else self._witness.set_if_absent(register, serial)
+            request = self._witness.read(register) if is_passive else self._witness.set_if_absent(register, serial)
             winner = await request
             if winner is None or not self._is_unchanged(ready, registers):
                 return False
@@ -226,7 +218,7 @@ class Tiebreak:
                 if any(replica.is_connected for replica in ready):
                     ready[0].send_status()  # the peer reconnected during the tiebreak
                 return True
-        return not is_stalled and await self._take_over(ready, registers, reason)
+        return not is_passive and await self._take_over(ready, registers, reason)
 
     def _is_unchanged(self, ready: Sequence[Replica], registers: Collection[str]) -> bool:
         """Return True if the witness's reply still applies after the wait for it.
@@ -242,12 +234,13 @@ class Tiebreak:
     def _can_take_over(self, ready: Sequence[Replica]) -> bool:
         """Return True if this array has the data to take over the failover-ready replicas ``ready``.
 
-        It does not if a replica was rolled back or its disk has lost writes. Nor may it take over an S-VOL if only part
-        of the group is failover-ready. It must then concede the tiebreak, because winning would only block the peer.
+        It does not if a replica was rolled back, has lost writes or is being handed over. Nor may it take over an S-VOL
+        if only part of the group is failover-ready. It must then concede, because winning would only block the peer.
         """
         is_complete = len(ready) == len(self._replicas) or all(replica.role is PairRole.P_VOL for replica in ready)
         return is_complete and not any(
-            replica.is_rolled_back or replica.identity.serial in replica.record.disk_failed for replica in ready
+            replica.is_rolled_back or replica.identity.serial in replica.record.disk_failed or _is_handing_over(replica)
+            for replica in ready
         )
 
     async def _resolve_with_peer(self, ready: Sequence[Replica], reason: str) -> bool:
@@ -258,6 +251,8 @@ class Tiebreak:
         late, or if the resync has already finished.
         """
         p_vols = [replica for replica in ready if replica.role is PairRole.P_VOL]
+        if self._replicas.has_disk_fault and await self._can_peer_take_over():
+            return await self._hand_over()
         for replica in p_vols or ready:
             if not await (replica.send_suspended() if p_vols else replica.confirm_epoch()):
                 return False
@@ -265,6 +260,14 @@ class Tiebreak:
             await self._replicas.stop_mirroring(p_vols[0], reason)
             self._on_reconnected()
         return len(p_vols) in (0, len(ready))  # with P-VOLs at both arrays, each array suspends its own
+
+    async def _can_peer_take_over(self) -> bool:
+        """Return True if this array has the P-VOLs of the whole group, and the peer confirms that all are in PAIR."""
+        for replica in list(self._replicas.values()):
+            is_eligible = replica.is_mirror_source and replica.record.can_hand_over(replica.identity.serial)
+            if not (is_eligible and await replica.confirm_epoch()):
+                return False
+        return True
 
     async def _take_over(self, ready: Sequence[Replica], registers: Collection[str], reason: str) -> bool:
         """Start serving the replicas ``ready`` without the peer, after winning the tiebreak. Return False to retry.
@@ -304,6 +307,11 @@ class Tiebreak:
             )
             for replica in ready
         }
+
+
+def _is_handing_over(replica: Replica) -> bool:
+    prepared = replica.record.prepared
+    return prepared is not None and is_handover(replica.record.committed, prepared)
 
 
 def _required_registers(ready: Sequence[Replica]) -> list[str] | None:

@@ -57,10 +57,6 @@ class Heartbeat:
             if sent == number:
                 self._lease_start = max(self._lease_start, at)
 
-    def release_grant(self) -> None:
-        """End the lease granted to the peer, because the peer is shutting down."""
-        self._granted_at, self.last_received = -inf, 0
-
     def on_disconnected(self) -> None:
         """Drop the local lease and treat all sent heartbeats as stale. A lease granted to the peer stays valid."""
         self._sent.clear()

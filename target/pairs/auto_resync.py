@@ -113,14 +113,14 @@ class AutoResync:
 def _make_request(replica: Replica, group: bool) -> PairRequest:
     """Build the request for an automatic resync of the pair or, with ``group``, of its whole consistency group.
 
-    If a local disk has failed and the peer has all data, the request is a swap that moves the P-VOL to the peer.
+    If a local disk has failed and the peer has all data, the request hands the P-VOL over to the peer instead.
     """
+    serial, epoch = replica.identity.serial, replica.record.committed.epoch
+    if replica.group.is_yielding:
+        return PairRequest(PairVerb.HAND_OVER, serial, epoch, group=group)
     # In a group request, a pair with an interrupted copy uses its complete side, whichever side is named.
     source = Side.P_VOL if group and not replica.is_fenced else _resync_source(replica)
-    verb, serial = PairVerb.RECOVER, replica.identity.serial
-    if replica.group.is_yielding:
-        verb, serial, source = PairVerb.SWAP_RECOVER, replica.identity.peer_serial, Side.S_VOL
-    return PairRequest(verb, serial, replica.record.committed.epoch, good_side=source, group=group)
+    return PairRequest(PairVerb.RECOVER, serial, epoch, good_side=source, group=group)
 
 
 def _resync_source(replica: Replica) -> Side:

@@ -7,9 +7,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.pair.states import PairState
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.volume import VolumeError
 from target.pairs.auto_resync import AutoResync
 from target.pairs.messages import PeerStatus
 from target.pairs.pair import Pair
@@ -30,10 +33,6 @@ class GroupTiebreak(Tiebreaker, Protocol):
 
     def on_connected(self) -> None:
         """Clear the last tiebreak's status message, because the arrays have completed a handshake."""
-        ...
-
-    async def hand_over(self) -> None:
-        """Concede the tiebreak to the peer before a planned shutdown."""
         ...
 
     async def stop(self) -> None:
@@ -119,7 +118,8 @@ class PairGroup:
         if frame.type is FrameType.PROPOSE:
             vote = await self.votes.handle_proposal(frame)
             if self.tiebreak and any(
-                replica.is_leader and replica.state is PairState.PSUE for replica in self.replicas.values()
+                replica.is_leader and replica.state is PairState.PSUE is not replica.record.committed.state
+                for replica in self.replicas.values()
             ):
                 self.start_auto_resync()  # a swap that was prepared before the fault has moved the P-VOL here
             return vote
@@ -127,10 +127,22 @@ class PairGroup:
             return await self.requests.receive(name, frame)
         raise RemoteProtocolError(f"{frame.type.name} is not a valid frame type for a consistency group", 0)
 
-    async def hand_over(self) -> None:
-        """Concede the tiebreak to the peer before a planned shutdown. Does nothing unless the group is stretched."""
-        if self.tiebreak is not None:
-            await self.tiebreak.hand_over()
+    async def hand_over(self) -> bool:
+        """Let the peer continue alone with the P-VOLs of this stretched group, without the witness.
+
+        One two-phase commit both moves the P-VOLs and ends mirroring, so the peer stays failover-ready until it has
+        taken over. Returns False if no pair is in PAIR or the commit fails.
+        """
+        replica = next((each for each in self.replicas.values() if each.is_active_active), None)
+        if replica is None or not replica.is_connected:
+            return False
+        request = PairRequest(PairVerb.HAND_OVER, replica.identity.serial, group=True)
+        self.replicas.wake_waiters()  # the commit must drain the write gates
+        try:
+            await self.requests.request(replica.identity.name, request)
+        except (PairRefused, VolumeError):
+            return False  # Requests has logged the cause
+        return True
 
     async def stop(self) -> None:
         """Cancel the tiebreak, the requests in flight and the group's polling loops."""

@@ -256,7 +256,7 @@ class Requests:
             raise PairRefused(Refusal.BUSY)
         self._check_not_reserved(change, epochs)
         if not all(self._replicas[name].is_connected for name in epochs):
-            if change.replica.is_standalone:
+            if change.replica.is_standalone and change.request.verb is not PairVerb.HAND_OVER:
                 alone = {name: _with_forced_flag(self._replicas[name], value) for name, value in epochs.items()}
                 with self._votes.make_irrevocable():
                     await self._votes.apply(alone, {})

@@ -67,7 +67,8 @@ class Votes:
         mirroring = [
             pair for pair in pairs if pair.replica.state is PairState.PAIR and pair.replica.role is PairRole.P_VOL
         ]
-        await gather_all(pair.p_vol.checkpoint() for pair in mirroring)
+        if not self._replicas.has_disk_fault:  # a handover must not wait for the failed disk
+            await gather_all(pair.p_vol.checkpoint() for pair in mirroring)
         if [pair.replica.state for pair in pairs] != states:
             raise PairRefused(Refusal.BUSY, "a fault changed the pair state before the prepare")
         check_wanted()

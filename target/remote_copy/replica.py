@@ -106,7 +106,7 @@ class Replica:
         self.watched_disk = DiskWatchdog(
             identity.name,
             volume,
-            lambda: self.is_failover_ready,
+            lambda: self.is_failover_ready or self.is_stretched_s_vol,
             self.handle_disk_error,
             lambda: group.on_disk_recovered(self),
             watched=identity.is_stretched,

@@ -64,14 +64,9 @@ class Tiebreaker(Protocol):
 
 
 def _can_yield(replica: Replica) -> bool:
-    """Return True if this suspended P-VOL could hand its role to the S-VOL without losing data.
-
-    The S-VOL must be connected and consistent, and must have every acknowledged write.
-    """
-    record, identity = replica.record, replica.identity
-    is_consistent = record.was_in_sync and not record.rolled_back and identity.peer_serial not in record.disk_failed
-    suspended = replica.role is PairRole.P_VOL and replica.state is PairState.PSUE and replica.is_connected
-    return suspended and is_consistent and identity.serial not in record.ahead
+    """Return True for a suspended P-VOL whose S-VOL is connected and has every acknowledged write."""
+    is_suspended = replica.role is PairRole.P_VOL and replica.state is PairState.PSUE and replica.is_connected
+    return is_suspended and replica.record.can_hand_over(replica.identity.serial)
 
 
 class ReplicaGroup(dict[str, Replica]):

@@ -192,7 +192,7 @@ def _promises_are_forgotten() -> Patches:
 
     def start(self: Heartbeat, clock: Callable[[], float]) -> None:
         original(self, clock)
-        self.release_grant()
+        self._granted_at = float("-inf")
 
     return [(Heartbeat, "__init__", start)]
 

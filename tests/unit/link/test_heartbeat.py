@@ -94,11 +94,3 @@ def test_repeated_ack_renews_the_grant_only_on_a_new_connection(
 
 def test_starting_array_assumes_an_outstanding_grant(clock: Clock) -> None:
     assert Heartbeat(clock).has_granted_lease
-
-
-def test_released_grant_is_not_renewed_without_a_new_heartbeat(heartbeat: Heartbeat) -> None:
-    heartbeat.last_received = 1
-    heartbeat.next_sequence()
-    heartbeat.release_grant()
-    heartbeat.next_sequence()
-    assert not heartbeat.has_granted_lease

@@ -133,14 +133,6 @@ async def test_write_during_hand_over_survives_at_peer() -> None:
         assert await read(pair.a, 1) == "b"
 
 
-async def test_hand_over_records_peer_as_winner_at_witness() -> None:
-    async with stretched_pair() as pair:
-        await pair.a.control.group.hand_over()
-        assert list(pair.registers.names.values()) == [pair.b.serial]
-        await pair.a.crash()
-        assert await write(pair.b, 1, "b")
-
-
 async def test_array_takes_over_if_link_is_up_but_peer_lacks_pair() -> None:
     async with stretched_pair() as pair:
         pair.wire.cut()

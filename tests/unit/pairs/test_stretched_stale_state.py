@@ -145,7 +145,8 @@ async def test_forced_takeover_reaches_witness_despite_later_claim(quorum: Stret
 
 async def test_disk_that_recovers_before_failover_keeps_later_writes(pair: Stretched) -> None:
     replica = pair.a.replica
-    async with replica.change_lock:  # delays the swap
+    await pair.b.replica.suspend("a fault")  # so that A suspends the pair before it hands over
+    async with replica.change_lock:  # delays the handover
         pair.a.disk.volume.broken = True
         await write(pair.a, 1, "in vain")
         await wait_until(lambda: replica.group.is_yielding, what="the P-VOL yields")

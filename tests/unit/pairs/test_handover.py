@@ -1,0 +1,131 @@
+"""An array that stops, or whose disk fails, leaves a stretched pair to its peer in one commit."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS
+from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import MediumFailure
+from tests.support.pair_in_memory import Site, refusal
+from tests.support.stretched_in_memory import execute, read, stretched_pair, try_on, write
+
+
+def _is_proposal(frame: Frame) -> bool:
+    return frame.type is FrameType.PROPOSE
+
+
+async def _register(site: Site) -> bool:
+    outcome = await execute(site, "5f060000000000001800", bytes(8) + (7).to_bytes(8) + bytes(8))
+    return outcome.status is ScsiStatus.GOOD
+
+
+@pytest.mark.parametrize("arbiter", ["witness", "p-vol"])
+@pytest.mark.parametrize("stopping", ["a", "b"])
+async def test_peer_continues_after_planned_stop_without_the_witness(stopping: str, arbiter: str) -> None:
+    async with stretched_pair() as pair:
+        leaving, staying = (pair.a, pair.b) if stopping == "a" else (pair.b, pair.a)
+        assert await write(leaving, 1, "old")
+        pair.registers.reach()
+        if arbiter == "p-vol":
+            await pair.without_witness()
+        assert await leaving.control.group.hand_over()
+        await leaving.crash()
+        assert await read(staying, 1) == "old" and await write(staying, 1, "new")
+        pair.registers.reach(pair.a, pair.b)
+        await pair.start_one(leaving)
+        assert await read(leaving, 1) is None
+        await pair.connect()
+        await pair.armed()
+        assert await leaving.medium(1) == "new"
+
+
+@pytest.mark.parametrize("delivered", [False, True])
+async def test_peer_continues_if_link_is_lost_during_handover(delivered: bool) -> None:
+    async with stretched_pair() as pair:
+        pair.wire.cut_at(_is_proposal, delivered=delivered)
+        pair.a.disk.volume.broken = True
+        assert not await write(pair.a, 1, "failed")
+        await wait_until(partial(write, pair.b, 1, "new"), what="a write at B")
+        assert await read(pair.a, 1) is None
+        pair.a.disk.volume.broken = False
+        await pair.connect()
+        await pair.armed()
+        assert await pair.a.medium(1) == "new"
+
+
+async def test_handover_that_was_lost_completes_after_reconnection_without_the_witness() -> None:
+    """Both arrays have self-fenced meanwhile, although neither has acknowledged a write alone."""
+    async with stretched_pair() as pair:
+        await pair.lose_witness()
+        pair.wire.cut_at(_is_proposal, delivered=False)
+        assert not await pair.a.control.group.hand_over()
+        await wait_until(lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="self-fencing")
+        await pair.connect()
+        await wait_until(partial(write, pair.b, 1, "new"), what="a write at B")
+        assert pair.b.replica.role is PairRole.P_VOL and not pair.b.replica.is_fetching
+
+
+async def test_s_vol_stays_failover_ready_while_failed_peer_cannot_save() -> None:
+    """If A suspended B first, and then could not commit the swap, neither array could serve hosts."""
+    async with stretched_pair() as pair:
+        assert await write(pair.a, 1, "old")
+        pair.a.disk.volume.broken, pair.a.disk.fails = True, MediumFailure("EIO")
+        assert not await write(pair.a, 1, "failed")
+        await pair.quiet()
+        await pair.a.crash()
+        await try_on(pair, pair.b, 1, "new")
+
+
+@pytest.mark.parametrize("is_peer_alive", [True, False])
+async def test_array_with_failed_disk_wins_tiebreak_only_if_peer_is_dead(is_peer_alive: bool) -> None:
+    async with stretched_pair() as pair:
+        pair.a.disk.volume.broken = True
+        if is_peer_alive:
+            pair.wire.cut()
+        else:
+            await pair.b.crash()
+        assert not await write(pair.a, 1, "failed")
+        winner = pair.b if is_peer_alive else pair.a
+        await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
+
+
+async def test_handover_is_refused_without_the_peer_or_after_unmirrored_writes() -> None:
+    async with stretched_pair() as pair:
+        pair.wire.cut()
+        await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
+        assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.PEER_UNREACHABLE
+        await try_on(pair, pair.a, 1, "only at A")
+        assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.SUSPENDED_BY_ERROR
+
+
+async def test_reservations_change_while_a_resync_is_in_doubt() -> None:
+    """The cluster must be able to fence, whenever its hosts can write."""
+    async with stretched_pair() as pair:
+        pair.wire.cut()
+        await try_on(pair, pair.a, 1, "new")
+        await pair.wire.connect()
+        pair.wire.cut_at(_is_proposal, delivered=False)
+        await wait_until(lambda: not pair.wire.up and pair.a.replica.is_in_doubt, what="a lost proposal")
+        assert await _register(pair.a)
+        await pair.connect()
+        await pair.armed()
+        assert pair.b.reservations.record == pair.a.reservations.record
+
+
+async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended() -> None:
+    """The flush holds the write gate, so it would block every later commit at that array."""
+    async with stretched_pair() as pair:
+        thawed = asyncio.Event()
+        pair.b.disk.volume.flush = thawed.wait  # type: ignore[method-assign, assignment]
+        flushing = asyncio.create_task(execute(pair.b, "35000000000000000000"))
+        await pair.quiet()
+        await pair.b.replica.suspend("a fault")
+        for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):
+            pair.b.replica.watched_disk.tick()
+        await flushing
+        thawed.set()
