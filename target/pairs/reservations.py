@@ -251,8 +251,8 @@ class PairReservations:
         async with replica.change_lock:
             if not replica.is_leader or replica.role is PairRole.SMPL:
                 raise PairRefused(Refusal.BUSY)
-            if replica.is_in_doubt:
-                raise PairRefused(Refusal.IN_DOUBT)  # the in-doubt epoch may set an owner or move the P-VOL
+            if replica.record.is_owner_in_doubt:  # like writes, updates continue during any other in-doubt change
+                raise PairRefused(Refusal.IN_DOUBT)
             if replica.is_mirror_source and not replica.is_connected:
                 await replica.suspend("the peer is unreachable")  # imminent anyway; allows a commit alone
             await self.resolve_in_doubt()
@@ -429,13 +429,11 @@ class PairReservations:
     async def _handle_abort_wait(self) -> Frame:
         """For a PREEMPT AND ABORT that the peer commits, reply once the preempted commands have ended at this array.
 
-        The reply also waits for the replicated writes that the local disk has not completed yet, even those from an
-        earlier connection.
+        Replicated writes need no wait here, because the leader has waited for their acknowledgement. If one timed out
+        on a stalled disk instead, the S-VOL is suspended, and is resynced only after that write has ended.
         """
         for aborts_done in self._pending_aborts:
             await aborts_done.wait()
-        await self._replica.peer_gate.close()
-        self._replica.peer_gate.open()
         return Frame(FrameType.ANSWER)
 
     async def _forward(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:

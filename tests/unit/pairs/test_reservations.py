@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal
+from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import Answer as LinkAnswer
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
@@ -185,8 +185,8 @@ async def test_preempt_and_abort_waits_for_the_victims_writes_at_the_other_array
     equal_tables(at.pair)
 
 
-async def test_preempt_and_abort_waits_for_writes_that_came_before_the_link_was_lost(at: Setting) -> None:
-    """I6: the victim's write has completed standalone at A, but is still in flight on B's disk."""
+async def test_preempt_and_abort_does_not_wait_for_the_disk_of_a_suspended_s_vol(at: Setting) -> None:
+    """The victim's write has completed standalone at A. B's disk may finish it, but not after a resync has started."""
     await at.holds(at.a)
     at.pair.b.disk.volume.hold.clear()
     write = asyncio.create_task(at.a.answer(WRITE, b"v" * 512))
@@ -194,11 +194,12 @@ async def test_preempt_and_abort_waits_for_writes_that_came_before_the_link_was_
     at.pair.wire.cut()
     assert await write is GOOD
     await at.pair.connect()
-    preempting = asyncio.create_task(at.b.preempt(at.a, action=PREEMPT_AND_ABORT))
+    assert await at.b.preempt(at.a, action=PREEMPT_AND_ABORT) is GOOD and not at.a.let_in
+    resync = asyncio.create_task(at.pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL))
     await at.pair.quiet()
-    assert not at.a.let_in and not preempting.done()
+    assert at.pair.b.replica.state is PairState.PSUE
     at.pair.b.disk.volume.hold.set()
-    assert await preempting is GOOD
+    await resync
 
 
 async def test_preempt_and_abort_at_the_p_vol_waits_for_commands_at_the_s_vol(at: Setting) -> None:
