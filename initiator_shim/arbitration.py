@@ -36,8 +36,9 @@ class Decision:
     """The outcome of arbitrating one host's RESERVE across the sites, and its reason.
 
     If the host won, ``epoch`` is the pair epoch in which it became the owner, now or earlier. If it lost, ``epoch`` is
-    the latest epoch seen, or 0. ``is_arbitrated`` is False if the volume is not a quorum volume. ``is_withdrawn`` is
-    False if the host lost and the array did not confirm the WITHDRAW command, which releases the host's reservation.
+    the latest epoch seen, or 0. ``is_arbitrated`` is False if the volume is stretched or not a quorum volume.
+    ``is_withdrawn`` is False if the host lost and the array did not confirm the WITHDRAW command, which releases the
+    host's reservation.
     """
 
     has_won: bool
@@ -93,6 +94,8 @@ async def _decide(
             epoch = status.epoch
             if not status.flags & StatusFlag.QUORUM:
                 return Decision(True, 0, "not a quorum volume", is_arbitrated=False)  # Figure 6
+            if status.is_stretched:
+                return Decision(True, 0, "the arrays replicate the RESERVE of a stretched pair", is_arbitrated=False)
             if not is_wanted():
                 return Decision(False, epoch, _ABORTED_REASON)
             if status.role is PairRole.SMPL:

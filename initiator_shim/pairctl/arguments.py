@@ -326,7 +326,7 @@ def _add_takeover(takeover: argparse.ArgumentParser) -> None:
         "--owner",
         metavar="IQN[,i,0xISID[,t,0xTAG]]",
         help="with --force, for a quorum pair: the initiator that becomes the owner; if it has several sessions, add"
-        " the session's ISID and its portal group tag on this array (default 0x1)",
+        " the session's ISID and its portal group tag on this array (default 0x1); ignored for a stretched pair",
     )
     takeover.add_argument("--json", action="store_true", help="print a JSON list with one object per pair")
 

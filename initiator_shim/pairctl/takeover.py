@@ -96,7 +96,7 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
     if status.state is PairState.PSUS:
         return TakeoverPlan(TakeoverMethod.SWAP, TakeoverResult.SWAP)
     if status.state is PairState.PAIR:
-        if status.owner is not None:  # the split would succeed, but the swap would be rejected
+        if status.owner is not None and not status.is_stretched:  # the split would succeed, but not the swap
             raise TakeoverImpossible(
                 EX_INVSTP,
                 f"{Refusal.OWNED.text}, {status.owner.initiator_port_name} at array {status.owner_serial}: its P-VOL"

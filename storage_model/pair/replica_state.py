@@ -34,6 +34,14 @@ class PairIdentity:
     uses_leases: bool = False
     """True if an array of a stretched pair may serve reads under a lease, without a round trip to the peer."""
 
+    @property
+    def is_won_by_claim(self) -> bool:
+        """True for a quorum volume whose owner is set by a shim's claim, and is stored in the epoch.
+
+        The owner of a stretched quorum volume is the holder of its replicated SCSI-2 reservation instead.
+        """
+        return self.is_quorum and not self.is_stretched
+
 
 class DataState(Enum):
     """The condition of the replica's data. If several apply, the first one listed is used."""

@@ -98,14 +98,11 @@ def next_epoch(
     quorum: bool,
     p_vol_written: bool,
     volume_ids: Mapping[str, str] = MappingProxyType({}),
-    stretched: bool = False,
-    alone: bool = False,
 ) -> PairEpoch:
     """Return the pair's next epoch: the state, roles and quorum owner that result from ``request``.
 
     ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
-    the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number. ``alone`` is True if the
-    P-VOL of a stretched pair is standalone. Raises PairRefused.
+    the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number. Raises PairRefused.
     """
     committed = record.committed
     if request.expected_epoch and request.expected_epoch != committed.epoch:
@@ -114,8 +111,6 @@ def next_epoch(
         )
     if request.claim is not None and not quorum:
         raise PairRefused(Refusal.NOT_QUORUM)
-    if stretched and request.claim is not None and request.verb is not PairVerb.TAKEOVER:
-        return _stretched_claim_epoch(record, request, alone)
     if is_swap_in_pair(record, request):
         return replace(
             committed, epoch=committed.epoch + 1, state=record.state, p_serial=request.serial, group="", is_forced=False
@@ -157,7 +152,7 @@ def next_epoch(
     if request.verb is PairVerb.RELEASE:
         return _release_epoch(base, record, request)
     assert request.verb in _RESYNC_VERBS, f"unhandled verb {request.verb}"
-    if new_role is not role and committed.owner is not None and request.claim is None and not stretched:
+    if new_role is not role and committed.owner is not None and request.claim is None:
         raise PairRefused(Refusal.OWNED, str(committed.owner))
     return _resync_epoch(base, record, request, new_role, p_vol_written)
 
@@ -171,30 +166,6 @@ def is_swap_in_pair(record: PairRecord, request: PairRequest) -> bool:
     is_swap = request.verb is PairVerb.SWAP_RESYNC and request.claim is None
     is_ready = record.state is PairState.PAIR and bool(record.committed.arbiter)
     return is_swap and is_ready and record.committed.p_serial != request.serial
-
-
-def _stretched_claim_epoch(record: PairRecord, request: PairRequest, alone: bool) -> PairEpoch:
-    """Return the epoch in which a host gains or releases the ownership of a stretched quorum volume.
-
-    The P-VOL moves to the new owner's array, which needs no copy. A claim raises PairRefused if the volume already has
-    an owner, unless that owner's array is out of service: it was superseded by a takeover, or the requesting array is
-    standalone (``alone``). The owner can be at the S-VOL's array if the disk there has failed.
-    """
-    committed, claim = record.committed, request.claim
-    assert claim is not None
-    base = replace(committed, epoch=committed.epoch + 1, state=record.state, group="", is_forced=False)
-    if request.verb is PairVerb.RELEASE:
-        if not committed.is_owned_by(request.serial, claim):
-            raise PairRefused(Refusal.EPOCH_CHANGED, "the nexus is not the owner")
-        return replace(base, owner=None)
-    owner = committed.owner
-    if owner is not None and owner.serial != committed.superseded and not (alone and owner.serial != request.serial):
-        raise PairRefused(Refusal.OWNED, str(committed.owner))
-    role = committed.role_at(request.serial)
-    if record.state is not PairState.PAIR and (role, record.state) != (PairRole.P_VOL, PairState.PSUE):
-        refusal = TRANSITIONS[(role, record.state), PairVerb.SELECT_ARBITER]
-        raise PairRefused(refusal if isinstance(refusal, Refusal) else Refusal.BUSY)
-    return replace(base, p_serial=request.serial, owner=Owner(request.serial, claim))
 
 
 def make_delete_epoch(committed: PairEpoch, number: int) -> PairEpoch:

@@ -49,6 +49,9 @@ COMMIT_TIMEOUT_SECONDS: Final = 2.0
 after the command has failed. It allows for a slow fsync; keep the shim's ``--deadline`` above it."""
 FORWARD_MARGIN_SECONDS: Final = 0.3
 """Additional time that a pair operation waits if it was forwarded to the peer, so that the peer times out first."""
+QUORUM_DEFENCE_SECONDS: Final = 4.0
+"""Time after a reset in which the owner of a stretched quorum disk must repeat its RESERVE to keep the disk. Microsoft
+Cluster Server repeats it every 3 s, and its challenger waits at least 7 s after the reset."""
 
 # Heartbeats and read leases (stretched pairs)
 
@@ -105,7 +108,8 @@ HANDSHAKE_TIMEOUT_SECONDS: Final = 5.0
 """Time that an array waits before it starts the tiebreak if the link is up but the pair does not connect, for example
 because the peer's configuration lacks the pair."""
 P_VOL_HEAD_START_SECONDS: Final = 0.9
-"""Additional time that the S-VOL's array waits before the tiebreak, so that the P-VOL's array wins if both are up."""
+"""Additional time that the S-VOL's array waits before the tiebreak, so that the P-VOL's array wins if both are up.
+If a stretched quorum disk has an owner, the owner's array gets this head start."""
 TIEBREAK_RETRY_SECONDS: Final = 0.1
 """Interval between attempts to finish the tiebreak, at the witness or with the reconnected peer."""
 IDLE_FLUSH_SECONDS: Final = 1.0

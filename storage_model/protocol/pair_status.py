@@ -88,6 +88,7 @@ _STATUS = c.Struct(
     "verify_differing_bytes" / c.Int64ub,
     "verify_busy_bytes" / c.Int64ub,
     "suspended_at" / c.Int64ub,
+    "is_stretched" / c.Flag,
 )
 
 
@@ -131,6 +132,7 @@ class PairStatus:
     suspended_at: int = 0
     stale_lun_sessions: int = 0
     arbiter: Arbiter = Arbiter.NONE
+    is_stretched: bool = False
 
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""

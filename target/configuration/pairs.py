@@ -68,18 +68,6 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
             raise UserError(f"{table.key_location('reads')} = 'lease' requires stretched = true")
         if stretched and fence != "never":
             raise UserError(f"{table.key_location('stretched')} = true is not possible with fence = {fence!r}")
-        if (
-            stretched
-            and any(pair.group == group for pair in pairs.values())
-            and any(
-                volumes[each].quorum
-                for each in (volume, *(pair.volume for pair in pairs.values() if pair.group == group))
-            )
-        ):
-            raise UserError(
-                f"{table.key_location('stretched')} = true requires a separate group for the quorum volume, but group"
-                f" {group} would hold it together with another pair; move the quorum volume's pair to its own group"
-            )
         if any(pair.group == group and pair.is_stretched is not stretched for pair in pairs.values()):
             raise UserError(f"{table.key_location('stretched')} must be the same for all pairs of group {group}")
         paired.add(volume)

@@ -10,6 +10,7 @@ A failover, from the missed heartbeat to the first write (the constants are in `
 2. The group is now *partitioned*. Host commands that need the peer are held for up to ``MAX_IO_HOLD_SECONDS``.
 3. The tiebreak waits for ``LINK_FLAP_SECONDS``, at the S-VOL's array also for ``P_VOL_HEAD_START_SECONDS``, and until
    any read lease granted to the peer has expired. If the arrays reconnect first, they resync and there is no failover.
+   If a stretched quorum volume has an owner, the owner's array gets the head start instead.
 4. The array writes its serial number to the register by compare-and-set. The first value written wins.
 5. The loser, if it is alive, self-fences: it records durably that it is stale and rejects host I/O. If the winner has
    the P-VOL, it suspends the pair (PAIR -> PSUE). If it has the S-VOL, it commits a takeover epoch on its own, which
@@ -40,6 +41,7 @@ A group's tasks end with ``PairGroup.stop``, because a reload can replace a grou
 
 from asyncio import Task, create_task, gather
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from types import MappingProxyType
 from typing import Protocol
 
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
@@ -53,6 +55,7 @@ from target.link.heartbeat import Heartbeat
 from target.link.interface import ReplicationLink
 from target.pairs.control import PairControl
 from target.pairs.group import PairGroup
+from target.remote_copy.replica import Replica
 from target.runtime.background_tasks import BackgroundTasks
 from target.witness.registers import WitnessRegisters
 
@@ -103,7 +106,7 @@ class FailoverMonitor:
         for group in groups:
             if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
                 group.replicas.set_isolated(bool(self._self_fencing.reason))
-                enable_failover(group, self._witness, self._heartbeat, self._sleep, self._can_save)
+                enable_failover(group, self._witness, self._heartbeat, self._sleep, self._can_save, self._controls)
                 if not self._tasks:
                     self._tasks = create_task(self._witness.poll_forever()), create_task(self._heartbeat_loop())
                     has_lost_power = self._record_startup()
@@ -177,13 +180,17 @@ def enable_failover(
     heartbeat: Heartbeat,
     sleep: Callable[[float], Awaitable[None]],
     can_save: Callable[[], bool] = lambda: True,
+    controls: Mapping[str, PairControl] = MappingProxyType({}),
 ) -> None:
     """Give a stretched group its tiebreak and start its polling loops. Call after all its pairs have been added.
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
+    ``controls`` is the live mapping of the array's pairs. A group without a quorum owner follows those of the others.
     """
-    for replica in group.replicas.values():
-        replica.peer.use_heartbeat(heartbeat)
+    for pair in group.pairs.values():
+        pair.replica.peer.use_heartbeat(heartbeat)
+        if pair.replica.identity.is_quorum and pair.reserve_holder is not None:
+            pair.reserve_holder.allow_defence(sleep)
     uses_leases = any(replica.identity.uses_leases for replica in group.replicas.values())
 
     def must_wait() -> bool:
@@ -192,6 +199,9 @@ def enable_failover(
             or not can_save()
             or any(pair.s_vol.is_stalled for pair in group.pairs.values())
         )
+
+    def preferred_serial() -> str:
+        return _quorum_site(group.replicas.values()) or _quorum_site(each.replica for each in controls.values())
 
     group.attach_tiebreak(
         Tiebreak(
@@ -203,6 +213,7 @@ def enable_failover(
             group.start_auto_resync,
             group.hand_over,
             must_wait=must_wait,
+            preferred_serial=preferred_serial,
         )
     )
     tasks = group.requests.tasks
@@ -211,3 +222,9 @@ def enable_failover(
     tasks.add(create_task(flush_when_idle(group.replicas, sleep)))
     if group.auto_resync is not None:
         tasks.add(create_task(group.auto_resync.retry_forever()))
+
+
+def _quorum_site(replicas: Iterable[Replica]) -> str:
+    """Return the serial number of the array that has the owners of all owned stretched quorum volumes; else ""."""
+    sites = {each.quorum_owner.serial for each in replicas if each.identity.is_stretched and each.quorum_owner}
+    return sites.pop() if len(sites) == 1 else ""

@@ -1,8 +1,9 @@
 """The tiebreak: decides which array of a stretched group continues when the two lose contact. [C]
 
 Each array tries to write its serial number to the group's write-once register at the witness (compare-and-set). The
-array named in the register takes over; the other self-fences. The P-VOL's array has a head start, so it normally wins
-if both are alive. If the agreed arbiter is the P-VOL's array, that array wins without the witness.
+array named in the register takes over; the other self-fences. The array of a quorum volume's owner, or else the P-VOL's
+array, has a head start, so it normally wins if both are alive. If the agreed arbiter is the P-VOL's array, that array
+wins without the witness.
 
 Invariants:
 
@@ -56,7 +57,8 @@ class Tiebreak:
     If the arrays reconnect before either has taken over, the P-VOL's array suspends the pairs and calls
     ``on_reconnected`` to resync the writes that were in flight. If its disk has failed, it calls ``hand_over``
     instead. ``must_wait`` returns True while this array must not take over, for example while the peer may still hold
-    a read lease. It is consulted only while the link is down.
+    a read lease. It is consulted only while the link is down. ``preferred_serial`` returns the array that gets the head
+    start, or "" for the P-VOL's array.
     """
 
     def __init__(
@@ -70,6 +72,7 @@ class Tiebreak:
         hand_over: Callable[[], Awaitable[bool]],
         *,
         must_wait: Callable[[], bool] = lambda: False,
+        preferred_serial: Callable[[], str] = lambda: "",
     ) -> None:
         self._replicas = replicas
         self._votes = votes
@@ -79,6 +82,7 @@ class Tiebreak:
         self._on_reconnected = on_reconnected
         self._hand_over = hand_over
         self._must_wait = must_wait
+        self._preferred_serial = preferred_serial
         self._task: Task[None] | None = None
         self._resolved = Event()  # wakes the held commands that are inside the write gate
         self._released = Event()  # wakes the other held commands
@@ -158,11 +162,7 @@ class Tiebreak:
             "pair %s: tiebreak started: %s; host I/O is held until it is decided", ", ".join(self._replicas), reason
         )
         grace_seconds, self._grace_seconds = self._grace_seconds, LINK_FLAP_SECONDS
-        head_start = (
-            P_VOL_HEAD_START_SECONDS
-            if any(replica.role is PairRole.S_VOL for replica in self._ready_replicas())
-            else 0.0
-        )
+        head_start = 0.0 if self._is_preferred() else P_VOL_HEAD_START_SECONDS
         disconnected_seconds = 0.0
         try:
             while ready := self._ready_replicas():
@@ -187,6 +187,13 @@ class Tiebreak:
             self._task, self._replicas.is_partitioned = None, False
             self._resolved.set()
             self._release_waiters()
+
+    def _is_preferred(self) -> bool:
+        """Return True if this array should win the tiebreak if both arrays are alive."""
+        preferred = self._preferred_serial()
+        return all(
+            (preferred or each.record.committed.p_serial) == each.identity.serial for each in self._ready_replicas()
+        )
 
     def _ready_replicas(self) -> list[Replica]:
         return [replica for replica in self._replicas.values() if replica.is_failover_ready]

@@ -3,6 +3,7 @@
 import logging
 from asyncio import create_task
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol
 
 from storage_model.nexus import ITNexus
@@ -16,6 +17,7 @@ from storage_model.protocol.unit_frames import UnitChange
 from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import InTransition
 from target.pairs.forwarded_commands import ForwardingUnit
 from target.pairs.group import PairGroup
 from target.pairs.lu_sync import SharedUnit
@@ -79,11 +81,8 @@ class PairControl:
 
     @property
     def replicates_reserve(self) -> bool:
-        """True if a SCSI-2 RESERVE is replicated to the peer, as it is for stretched pairs.
-
-        Quorum volumes are the exception: their holder is recorded as the owner in the pair's epoch instead.
-        """
-        return self.replica.identity.is_stretched and not self.replica.identity.is_quorum
+        """True if a SCSI-2 RESERVE is replicated to the peer, as it is for stretched pairs."""
+        return self.replica.identity.is_stretched
 
     @property
     def allows_all_access(self) -> bool:
@@ -183,12 +182,12 @@ class PairControl:
     async def replicate_unit_change(self, change: UnitChange) -> None:
         """Replicate a parameter change or a reset to the peer.
 
-        A reset also releases a replicated SCSI-2 reservation.
+        A reset also releases a replicated SCSI-2 reservation, or challenges the owner of a stretched quorum volume.
         """
         reserve_update = None if self.reservations is None else self.reservations.record.scsi2_reserve_update
         await self.lu_sync.replicate(change)
         if change.reset is not None and reserve_update is not None and self.pair.reserve_holder is not None:
-            await self.pair.reserve_holder.release(reserve_update)
+            await self.pair.reserve_holder.on_reset(reserve_update)
 
     async def request(self, request: PairRequest) -> int:
         """Execute a pair-control command and return the resulting epoch. Raises PairRefused, also on timeout."""
@@ -227,6 +226,14 @@ class PairControl:
         self.pair.handshake.on_link_down()
         self.forwarding.on_link_down()
         await self.replica.handle_link_loss(reason)
+        if self.replicates_reserve and self.replica.quorum_owner is not None:
+            self.pair.tasks.add(create_task(self._release_lost_owner()))
+
+    async def _release_lost_owner(self) -> None:
+        """Release the quorum volume if its owner's array loses the tiebreak, so that the next RESERVE gets no BUSY."""
+        with suppress(InTransition):
+            await self.replica.group.wait_for_tiebreak()
+            self.is_releasing_reserve()
 
     async def receive(self, frame: Frame) -> None:
         """Dispatch a frame from the peer and send the reply, if any.

@@ -1,4 +1,4 @@
-"""Ownership of a quorum volume: claims by hosts, their withdrawal, and release. [C]
+"""Ownership of an active/passive quorum volume: claims by hosts, their withdrawal, and release. [C]
 
 A claim can commit after its host has been refused or has released the volume. Withdrawn claims are therefore persisted,
 and the volume is released as soon as a nexus with a withdrawn claim turns out to be the owner.
@@ -6,17 +6,14 @@ and the volume is released as soon as a nexus with a withdrawn claim turns out t
 
 import logging
 from asyncio import create_task
-from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairVerb, Refusal
-from storage_model.volume import InTransition
 from target.pairs.pair import Pair
 from target.pairs.requests import Requests
-from target.remote_copy.confirmed_reads import check_up_to_date
 
 log = logging.getLogger("pairvol.pair")
 
@@ -44,42 +41,9 @@ class QuorumOwner:
             if name is None:
                 raise PairRefused(Refusal.OWNED, "the owner's host now uses another I_T nexus")
             request = replace(request, claim=name)
-        before = replica.record.committed.epoch
-        epoch = await self._claim_with_retry(request)
-        if epoch == before and replica.identity.is_stretched:
-            await self._check_still_owner(name)
+        epoch = await self._request(request)
         await replica.save_withdrawn()  # a stale withdrawal on disk would revoke the ownership after a restart
         return epoch
-
-    async def _claim_with_retry(self, request: PairRequest) -> int:
-        """Submit a host's request to own the quorum volume, and return the resulting epoch number.
-
-        If the request fails because the link is lost, wait for the tiebreak and retry once.
-        """
-        replica = self._replica
-        try:
-            return await self._request(request)
-        except PairRefused as error:
-            if error.refusal is not Refusal.PEER_UNREACHABLE or not replica.group.is_partitioned:
-                raise
-            with suppress(InTransition):
-                await replica.group.wait_for_tiebreak()
-            if request.claim in replica.saving.withdrawn_claims:
-                raise
-        return await self._request(request)
-
-    async def _check_still_owner(self, nexus: ITNexus) -> None:
-        """Check that ``nexus`` still owns the stretched quorum volume, after a repeated RESERVE that needed no commit.
-
-        Raises PairRefused if it no longer does, or if the peer may have taken over.
-        """
-        replica = self._replica
-        try:
-            await check_up_to_date(replica)
-        except InTransition as error:
-            raise PairRefused(Refusal.PEER_UNREACHABLE, str(error)) from None
-        if nexus in replica.saving.withdrawn_claims or not self._is_owner(nexus):
-            raise PairRefused(Refusal.EPOCH_CHANGED, "this I_T nexus is no longer the owner")
 
     async def on_released(self, nexus: ITNexus) -> None:
         """Handle a successful SCSI RELEASE from ``nexus`` by ending its ownership of the quorum volume.

@@ -101,10 +101,7 @@ class Requests:
             return replica.record.committed.epoch
         change = replace(self._make_change(replica, request), precondition=precondition)
         # Refuse locally what the transition table (Figure 4) forbids; that needs no round trip.
-        if replica.identity.is_stretched and request.claim is not None:
-            asked: EpochsByPair = self._next_epochs(change)
-        else:
-            asked = proposed_epochs(self._name, self._effective_records(change), addressed, request, _check_transition)
+        asked = proposed_epochs(self._name, self._effective_records(change), addressed, request, _check_transition)
         if claim is not None:
             replica.saving.renew_claim(claim)
         if self._is_forced(change) or self._find_leader(asked) == replica.identity.serial:
@@ -277,11 +274,9 @@ class Requests:
                 record,
                 replace(_with_fence_level(replica, asked), s_vol_written=name in change.written_s_vols),
                 other_serial=identity.peer_serial if asked.serial == identity.serial else identity.serial,
-                quorum=identity.is_quorum,
+                quorum=identity.is_won_by_claim,
                 p_vol_written=replica.has_unsynced_data,
                 volume_ids=replica.volume_ids,
-                stretched=identity.is_stretched,
-                alone=replica.is_standalone,
             )
 
         return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)

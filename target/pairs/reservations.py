@@ -19,7 +19,7 @@ from typing import Protocol, TypeVar
 
 from storage_model.errors import CheckCondition, RemoteProtocolError
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import PairRefused
+from storage_model.pair.record import Owner, PairRefused
 from storage_model.pair.states import PairRole, Refusal
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, decode_json
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
@@ -186,7 +186,9 @@ class PairReservations:
                 return await (self._lead(request, aborted) if leads else self._forward(request, aborted))
             except PairRefused as refused:
                 is_partitioned = refused.refusal is Refusal.PEER_UNREACHABLE and replica.group.is_partitioned
-                if refused.refusal is not Refusal.BUSY and not is_partitioned:
+                # RESERVE is idempotent, and cluster software stops its node if a renewal fails.
+                can_repeat = refused.refusal is Refusal.NO_VOTE and request.service_action is Scsi2Action.RESERVE
+                if refused.refusal is not Refusal.BUSY and not (is_partitioned or can_repeat):
                     raise
             except VolumeError as error:
                 replica.raise_if_failing_over(error)
@@ -532,9 +534,19 @@ class PairReservations:
 
     def _update_unit(self) -> None:
         self._replica.reservation_seq = self.record.committed.number
+        self._replica.set_reserve_holder(self._find_reserve_holder())
         prepared = self.record.prepared
         in_doubt = None if prepared is None else translate_ports(prepared.update.state, self._first_port)
         self.unit.set_state(translate_ports(self.record.committed.state, self._first_port), in_doubt)
+
+    def _find_reserve_holder(self) -> Owner | None:
+        """Return the holder of the committed SCSI-2 reservation, with the port number that it has at its own array."""
+        holder, identity = self.record.committed.state.scsi2_holder, self._replica.identity
+        if holder is None:
+            return None
+        offset = holder.target_port & SECOND_ARRAY_PORT_OFFSET
+        serial = identity.serial if offset == self._first_port else identity.peer_serial
+        return Owner(serial, translate_nexus(holder, offset))
 
     def _establish_attentions(self, attentions: Iterable[tuple[ITNexus, AscAscq]]) -> None:
         self.unit.establish_attentions(

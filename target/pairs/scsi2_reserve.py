@@ -3,16 +3,21 @@
 The holder is part of the replicated reservation state, without a key. The array that had the holder's session releases
 the reservation when the session ends. If that array is lost, the survivor releases it when the first host conflicts
 with it.
+
+The holder of a quorum volume is its owner, and can defend it (the challenge/defence protocol of Microsoft Cluster
+Server): a reset releases the reservation only if the owner does not renew it within ``QUORUM_DEFENCE_SECONDS``. Each
+renewal is a new reservation update, and a release names the update that it ends, so the clock affects no safety rule.
 """
 
 import logging
 from asyncio import Task, create_task
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
-from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
+from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, QUORUM_DEFENCE_SECONDS
 from storage_model.reservations.replicated import ReservationUpdate
 from storage_model.reservations.request import PrOutRequest, Scsi2Action
 from storage_model.volume import VolumeError
@@ -35,6 +40,12 @@ class ReserveHolder:
         self._tasks = tasks
         self._wait_for = wait_for
         self._release_task: Task[None] | None = None
+        self._sleep: Callable[[float], Awaitable[None]] | None = None
+        self._challenge: tuple[ReservationUpdate, Task[None]] | None = None
+
+    def allow_defence(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Delay the release after a reset, so that the owner of a quorum volume can renew its reservation first."""
+        self._sleep = sleep
 
     def release_if_orphaned(self) -> bool:
         """If the holder's session has ended, start the release in the background and return True."""
@@ -56,6 +67,27 @@ class ReserveHolder:
         If the reservation state has changed since ``update``, it is left alone, so a newer reservation survives.
         """
         await self._wait(self._start_release(update))
+
+    async def on_reset(self, update: ReservationUpdate) -> None:
+        """Release the reservation that ``update`` created because of a reset, or challenge it if it can be defended.
+
+        Repeated resets do not extend the time that the owner has.
+        """
+        if self._sleep is None:
+            await self.release(update)
+            return
+        if self._challenge is not None:
+            challenged, task = self._challenge
+            if challenged == update:
+                return
+            task.cancel()
+        self._challenge = update, create_task(self._expire(update, self._sleep))
+        self._tasks.add(self._challenge[1])
+
+    async def _expire(self, update: ReservationUpdate, sleep: Callable[[float], Awaitable[None]]) -> None:
+        await sleep(QUORUM_DEFENCE_SECONDS)
+        self._challenge = None
+        await self._release(update)
 
     def _start_release(self, update: ReservationUpdate) -> Task[None]:
         task = create_task(self._release(update))

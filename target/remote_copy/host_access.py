@@ -117,7 +117,7 @@ def access_status(replica: Replica, nexus: ITNexus, *, writes: bool) -> ScsiStat
     restrictions due to an in-doubt pair change are checked later, inside the write gate, because the change is usually
     resolved while the command waits to enter.
     """
-    if writes and replica.identity.is_quorum and not replica.is_rolled_back:
+    if writes and replica.identity.is_won_by_claim and not replica.is_rolled_back:
         status = _quorum_write_status(replica, nexus)
         if status is not _GOOD:
             return status

@@ -14,6 +14,7 @@ from storage_model.pair.agreement import RecordsByPair
 from storage_model.pair.change_log import describe_change
 from storage_model.pair.record import (
     MIRRORED_STATES,
+    Owner,
     PairRecord,
     next_unused_epoch,
     transition_in_epoch,
@@ -122,6 +123,7 @@ class Replica:
         self.saving = SaveState(record, self._save)
         self.reservation_seq = 0
         """The sequence number of the committed reservation state at this array. The peer's can lag behind."""
+        self._reserve_holder: Owner | None = None
         self.change_lock = Lock()
         """Held for the duration of a change of the pair, so that changes run one at a time."""
         self.host_gate = WriteGate()
@@ -168,7 +170,7 @@ class Replica:
         Fast-path writes need it.
         """
         is_writable = self.forwards_writes if now.role is PairRole.S_VOL else now.write is not WriteMode.BLOCK
-        self.allows_all_access = is_writable and not (self.is_rolled_back or self.identity.is_quorum)
+        self.allows_all_access = is_writable and not (self.is_rolled_back or self.identity.is_won_by_claim)
         """True if the pair's state lets every host read and write, so that commands skip the access check."""
 
     def apply_record(self, record: PairRecord, fault: str = "") -> None:
@@ -189,6 +191,20 @@ class Replica:
                 self.hooks.on_access_changed()
         if self.wwid != wwid:
             self.hooks.on_wwid_changed()
+
+    @property
+    def quorum_owner(self) -> Owner | None:
+        """The host that owns the quorum volume: by a committed claim or, if stretched, by its SCSI-2 reservation."""
+        return self.record.committed.owner or self._reserve_holder
+
+    def set_reserve_holder(self, holder: Owner | None) -> None:
+        """Note the holder of the replicated SCSI-2 reservation, and report a quorum volume's change of owner."""
+        before = self._reserve_holder
+        if self.identity.is_quorum and holder != before:
+            self._reserve_holder = holder
+            cause = "a host won the quorum volume" if holder else "the reservation was released or has expired"
+            log.info("pair %s: owner %s -> %s: %s", self.identity.name, before or "none", holder or "none", cause)
+            self.hooks.on_changed(self)
 
     @property
     def wwid(self) -> str:

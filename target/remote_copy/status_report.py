@@ -20,7 +20,7 @@ class _ProgressFields(TypedDict, total=False):
 
 def build_pair_status(replica: Replica) -> PairStatus:
     """Return the data that REPORT PAIR STATUS reports for ``replica``."""
-    identity, committed = replica.identity, replica.record.committed
+    identity, committed, owner = replica.identity, replica.record.committed, replica.quorum_owner
     flags = StatusFlag.CONFIGURED
     broken = replica.state is PairState.PSUE and not committed.superseded
     for flag, holds in (
@@ -60,14 +60,15 @@ def build_pair_status(replica: Replica) -> PairStatus:
         size_bytes=replica.volume.size_bytes,
         serial=identity.serial,
         peer_serial=identity.peer_serial,
-        owner_serial=committed.owner.serial if committed.owner else "",
-        owner=committed.owner.nexus if committed.owner else None,
+        owner_serial=owner.serial if owner else "",
+        owner=owner.nexus if owner else None,
         pair_name=identity.name,
         group_name=identity.group,
         volume_name=identity.volume_name,
         suspended_at=replica.record.suspended_at,
         copy_rate=replica.copy.throttle.bytes_per_second,
         arbiter=replica.current.arbiter,
+        is_stretched=identity.is_stretched,
         **_progress_fields(replica),
     )
 

@@ -24,6 +24,7 @@ from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.pairs.control import PairControl
 from target.pairs.group import PairGroup
+from target.pairs.reservations import PairReservations
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.paired_volume import PairedVolume
 from target.remote_copy.replica import Replica
@@ -69,6 +70,8 @@ class DiskImage:
     lost_power: bool = False
     witness_mark: int = 0
     """The persisted witness generation."""
+    reservations: tuple[str, ...] = ()
+    """The encoded reservation record of a stretched quorum volume: the committed update, then any prepared one."""
 
     @property
     def pairs(self) -> "tuple[DiskImage, ...]":
@@ -178,15 +181,15 @@ class _Member:
     """One pair at this array, exported as logical unit ``lun``. Also serves as the pair's bitmap store."""
 
     def __init__(
-        self, lun: int, identity: PairIdentity, image: DiskImage, group: PairGroup, link: LinkEnd, volume: NumberVolume
+        self, lun: int, identity: PairIdentity, image: DiskImage, group: PairGroup, array: "ArrayMachine"
     ) -> None:
-        self.volume = volume
+        self.volume, link = array.volume(image), array.link
         self.pages = {0: bytes([1]) + bytes(PAGE_BYTES - 1)} if image.marked else {}
         bitmap = DirtyBitmap(BLOCK)
         if image.marked:
             bitmap.load(self.pages[0])
         self.replica = Replica(identity, self.volume, image.record, DirtyRegions(bitmap, self), group.replicas, link)
-        self.control = PairControl(self.replica, group)
+        self.control = PairControl(self.replica, group, array.reservations(self.replica, image))
         paired = PairedVolume(self.replica, self.control.pair.p_vol, self.control.pair.s_vol)
         self.unit = LogicalUnit(lun, paired, UnitIdentity(str(lun + 1)), self.control)
 
@@ -266,9 +269,11 @@ class ArrayMachine:
             group = together if lun < grouped else PairGroup("", self, self._wait_within)
             if group is not together:
                 self.groups.append(group)
-            self.members[name] = _Member(
-                lun, self.identity(name, lun, fence), each, group, self.link, self.volume(each)
-            )
+            self.members[name] = _Member(lun, self.identity(name, lun, fence), each, group, self)
+
+    def reservations(self, replica: Replica, image: DiskImage) -> PairReservations | None:
+        """Create the replicated reservation state of a pair, if the scope needs one."""
+        return None
 
     def volume(self, image: DiskImage) -> NumberVolume:
         """Create the backing store of a replica."""
@@ -542,7 +547,7 @@ class ArrayMachine:
             owner=replica.owner.current if valid and replica.role is PairRole.P_VOL else None,
             role=replica.role,
             fetches=replica.is_fetching and replica.dirty.is_out_of_sync(0),
-            holder=self.unit.reservation.holder,
+            holder=self.unit.reservation.scsi2_holder,
             link_up=self.link.is_up,
             losing=self.losing is not None and not self.losing.done(),
             busy=tuple(sorted({self._names.get(task.nexus, LINK) for task in sessions})),

@@ -25,7 +25,7 @@ CHECKED = {
     "S2": "reads and writes of a stretched pair are linearizable",
     "S3": "after a single fault, one array of a stretched pair takes over",
     "S4": "once faults stop, mirroring resumes, the replicas are equal and no command is left waiting",
-    "S5": "a host that got GOOD remains the owner, unless the array at the other site had to take over",
+    "S5": "a host that got GOOD remains the only owner, unless its array fails or it does not renew after a reset",
     "S6": "no array is standalone while its peer would serve a read under a lease",
     "rest": "when connected and quiescent, the arrays agree and nothing is in doubt or waiting; no internal errors",
 }

@@ -7,7 +7,7 @@ under one fair schedule. These runs soon reach states whose outcome is already k
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from tests.model_check.array_machine import SERIALS
+from tests.model_check.array_machine import is_host
 from tests.model_check.state import State
 from tests.model_check.wording import describe_record
 from tests.model_check.world import InvariantViolated
@@ -19,8 +19,8 @@ _ROUNDS = 40
 """Maximum number of rounds in which sleeping tasks are woken."""
 _EVENTS = 2_000
 """Maximum number of events in a run. The longest correct run has about 200."""
-_TASKS = 3
-"""Maximum number of sleeping tasks per array: tiebreak, arbiter selection and automatic resync."""
+_TASKS = 4
+"""Maximum number of sleeping tasks per array: tiebreak, arbiter selection, automatic resync and a quorum challenge."""
 
 
 class LastingFaults(NamedTuple):
@@ -54,12 +54,13 @@ class LivenessChecker:
         self._check_owner(end)
 
     def _check_owner(self, end: State) -> None:
-        """Check S5. Ownership may be lost only if the P-VOL has moved away from the owner's site."""
-        decided = self._world.view(end, 0).records[0].committed
-        for _, number in end.good[-1:]:
-            at_home = decided.p_serial == SERIALS[self._world.scope.sites[number]]
-            if at_home and decided.owner is None and not self._world.scope.budget.releases:
-                raise InvariantViolated(f"S5: host {number + 1} got GOOD but no longer owns the pair")
+        """Check S5: both arrays enforce the reservation of a host that is entitled to keep the quorum volume."""
+        holders = [self._world.view(end, site).holder for site in (0, 1)]
+        for number in end.beyond.ownership.secure:
+            if not all(is_host(holder, number, self._world.scope.sites[number]) for holder in holders):
+                raise InvariantViolated(f"S5: host {number + 1} got GOOD but no longer owns the volume")
+        if len({holder and holder.initiator_name for holder in holders}) > 1:
+            raise InvariantViolated("S5: the arrays mirror, but disagree on the owner")
 
     def check_takeover(self, state: State, lasting: LastingFaults) -> None:
         """Raise ``InvariantViolated`` unless an array takes over."""

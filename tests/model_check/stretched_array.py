@@ -6,7 +6,7 @@ clock, which separate events advance.
 """
 
 import itertools
-from asyncio import Future
+from asyncio import Future, shield
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -17,14 +17,18 @@ from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
+from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
 from target.failover import arbiter_selection, monitor, tiebreak
 from target.failover.forced_takeover import ForcedTakeover
 from target.failover.monitor import enable_failover
 from target.failover.power_loss import fence_unless_clean
 from target.link.heartbeat import Heartbeat
 from target.pairs import auto_resync
+from target.pairs.reservations import PairReservations
 from target.remote_copy.confirmed_reads import ConfirmedReads
+from target.remote_copy.replica import Replica
 from target.scsi.peer_commands import PeerCommands
+from target.scsi.unit.reservation_effects import LocalReservations
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.witness.registers import GuardedResult
 from tests.model_check.array_machine import SERIALS, ArrayMachine, DiskImage, Output, StretchedView, View
@@ -103,6 +107,7 @@ class StretchedArray(ArrayMachine):
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
         self.kind = kind
         self._lost_power = image.lost_power
+        self._reservations = self._saving_reservations = image.reservations
         self.asked: Future[GuardedResult | None] | None = None
         self.sleeping: list[tuple[float, Future[None]]] = []
         self.is_usable = self.is_usable_by_peer = not kind.marked
@@ -127,10 +132,20 @@ class StretchedArray(ArrayMachine):
         kind = CachedNumber if self.kind.cached else PlainNumber if self.kind.plain else NumberVolume
         return kind(image.content)
 
+    def reservations(self, replica: Replica, image: DiskImage) -> PairReservations | None:
+        """Load the replicated reservation state if the replica is a quorum volume."""
+        if not replica.identity.is_quorum:
+            return None
+        committed, *prepared = image.reservations or [ReservationUpdate().encode()]
+        record = ReservationRecord(ReservationUpdate.decode(committed), *map(ReservationProposal.decode, prepared))
+        return PairReservations(replica, record, self)
+
     async def _start(self) -> None:
         """Enable resync and failover, and self-fence after a power loss, as the real array and ``Peer`` do."""
         for member in self.members.values():
             member.control.attach(PeerCommands(self.server, member.unit))
+            if member.control.reservations is not None:
+                member.control.reservations.attach(LocalReservations(self.server, member.unit))
         for group in self.groups:
             group.enable_auto_resync(self.pass_time)
             enable_failover(group, self, self.beats, self.pass_time)
@@ -150,6 +165,11 @@ class StretchedArray(ArrayMachine):
         """Handle the loss of the connection at this end."""
         self.beats.on_disconnected()
         super().link_lost()
+
+    def saved(self) -> None:
+        """Complete the pending metadata write."""
+        self._reservations = self._saving_reservations
+        super().saved()
 
     def beat(self) -> None:
         """Send a heartbeat that reports whether this array can use the witness."""
@@ -224,6 +244,13 @@ class StretchedArray(ArrayMachine):
 
     # ------------------------------------------------------------------------------ interfaces used by the product code
 
+    async def save_pair_reservation(self, name: str, record: ReservationRecord) -> None:
+        """Implement ``ReservationRecordStore``, in the same queue as the writes of pair records."""
+        while self.pending_save is not None:
+            await shield(self.pending_save[1])
+        self._saving_reservations = tuple(each.encode() for each in (record.committed, record.prepared) if each)
+        await self.save_pairs({})
+
     def new_register(self) -> str:
         """Return an unused register name. It contains the next epoch number, which increases with each vote."""
         return f"{self.replica.next_standalone_epoch}{'ab'[self.site]}"
@@ -246,10 +273,15 @@ class StretchedArray(ArrayMachine):
         """The witness generation sent with each heartbeat; 0 if generations are not used."""
         return 0
 
+    def image(self, *, with_pending: bool) -> DiskImage:
+        reservations = self._saving_reservations if with_pending else self._reservations
+        return replace(super().image(with_pending=with_pending), reservations=reservations)
+
     def roots(self) -> tuple[Any, ...]:
         """Return the objects from which all state that affects the array's behaviour is reachable."""
         return (
             *super().roots(),
+            self._saving_reservations,
             self.sleeping,
             self.asked,
             self.is_usable,

@@ -31,8 +31,6 @@ class StretchedChecker(Checker):
             raise InvariantViolated("S1: both arrays are standalone")
         if (a.alone and b.leased) or (b.alone and a.leased):
             raise InvariantViolated("S6: one array is standalone while its peer still serves reads under a lease")
-        if not after.beyond.faults and len({host for _, host in after.good}) > 1:
-            raise InvariantViolated("S5: two hosts got GOOD although no fault occurred")
         if after.beyond.faults != 1 or not self._looks_out:
             return
         if any(before.budget[place] != after.budget[place] for place in _DEATHS):

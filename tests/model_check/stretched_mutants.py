@@ -6,22 +6,24 @@ from dataclasses import replace
 from math import inf
 from typing import Any
 
-from storage_model.pair import agreement
+from storage_model.nexus import ITNexus
 from storage_model.pair import request as pair_request
 from storage_model.pair import tiebreak as agreed
-from storage_model.pair.agreement import CatchUp, EpochsByPair, RecordsByPair
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.reservations.persistent import PersistentReservation, ReservationChange
+from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_task import ScsiStatus
 from target.failover import tiebreak
 from target.failover.tiebreak import Tiebreak
 from target.link.heartbeat import Heartbeat
-from target.pairs import reconnection, requests
+from target.pairs import requests
 from target.pairs.control import PairControl
 from target.pairs.forwarded_commands import CommandForwarder
+from target.pairs.reservations import PairReservations
 from target.pairs.votes import Votes
 from target.remote_copy.clean_flag import CleanFlag
 from target.remote_copy.confirmed_reads import ConfirmedReads
@@ -70,24 +72,20 @@ def _only_what_is_decided() -> Patches:
     return [(agreed, "possible_arbiters", arbiters)]
 
 
-def _owner_is_forgotten() -> Patches:
-    original = pair_request.next_epoch
+def _renewal_is_ignored() -> Patches:
+    original = PairReservations._evaluate
 
-    def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
-        value = original(record, request, **others)
-        return replace(value, owner=None) if request.verb is PairVerb.RECOVER else value
+    def evaluate(self: PairReservations, request: PrOutRequest) -> ReservationChange | None:
+        return original(self, replace(request, tag=self.record.committed.number))
 
-    return [(requests, "next_epoch", next_epoch)]
+    return [(PairReservations, "_evaluate", evaluate)]
 
 
 def _owner_is_passed_over() -> Patches:
-    original = pair_request.next_epoch
+    def reserve(self: PersistentReservation, nexus: ITNexus) -> ReservationChange:
+        return ReservationChange(replace(self, holder=nexus))
 
-    def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
-        unowned = replace(record, committed=replace(record.committed, owner=None))
-        return original(unowned if request.claim is not None else record, request, **others)
-
-    return [(requests, "next_epoch", next_epoch)]
+    return [(PersistentReservation, "scsi2_reserve", reserve)]
 
 
 def _reads_unconfirmed() -> Patches:
@@ -269,15 +267,10 @@ def _builds_on_what_is_decided() -> Patches:
 
 
 def _loser_keeps_its_owner() -> Patches:
-    def news_of(records: RecordsByPair, reported: EpochsByPair) -> CatchUp:
-        retained = {
-            name: replace(value, owner=records[name].committed.owner)
-            for name, value in reported.items()
-            if value.superseded
-        }
-        return agreement.plan_catch_up(records, {**reported, **retained})
+    async def adopt(self: PairReservations, encoded: bytes, epoch: int) -> None:
+        pass
 
-    return [(reconnection, "plan_catch_up", news_of)]
+    return [(PairReservations, "adopt", adopt)]
 
 
 STRETCHED = (
@@ -293,8 +286,10 @@ STRETCHED = (
             lambda: [(StretchedArray, "new_register", lambda self: "register")]),
     Mutant("old-answer-counts", "a witness reply is used although the arrays have reconnected since the request",
             SCOPES["stretched-link"], lambda: [(Tiebreak, "_is_unchanged", lambda *_: True)]),
-    Mutant("owner-forgotten", "the resync after a fault drops the owner",
-            SCOPES["stretched-owner"], _owner_is_forgotten),
+    Mutant("reserve-is-local", "RESERVE of a stretched quorum volume holds at one array only", SCOPES["stretched-race"],
+            lambda: [(PairControl, "replicates_reserve", False)]),
+    Mutant("renewal-ignored", "a reset releases the quorum volume although its owner has renewed since",
+            SCOPES["stretched-challenge"], _renewal_is_ignored),
     Mutant("owner-passed-over", "the later RESERVE wins as well", SCOPES["stretched-race"], _owner_is_passed_over),
     Mutant("reads-unconfirmed", "a read is served without confirmation from the peer", SCOPES["stretched-write"],
             _reads_unconfirmed),
@@ -341,7 +336,7 @@ STRETCHED = (
             SCOPES["stretched-twice"], _name_is_not_buried),
     Mutant("asks-in-doubt", "an array runs the tiebreak although its prepared epoch forbids a takeover",
             SCOPES["stretched-swap-blind"], _asks_in_doubt),
-    Mutant("builds-on-what-is-decided", "a takeover ignores the prepared epoch", SCOPES["stretched-owner"],
+    Mutant("builds-on-what-is-decided", "a takeover ignores the prepared epoch", SCOPES["stretched-sight"],
             _builds_on_what_is_decided),
     Mutant("loser-keeps-its-owner", "the loser adopts the winner's epoch but keeps its own owner",
             SCOPES["stretched-owner"], _loser_keeps_its_owner),

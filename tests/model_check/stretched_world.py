@@ -18,6 +18,7 @@ from tests.model_check.automaton import Automaton
 from tests.model_check.history import COMPARE, GOOD, MISCOMPARE, READ, WRITE, Histories, Operation
 from tests.model_check.marked_array import MARK, MarkedArray
 from tests.model_check.outlook import LastingFaults, LivenessChecker
+from tests.model_check.ownership import Ownership
 from tests.model_check.scope import BUDGET_INDEX
 from tests.model_check.state import Host, Messages, State
 from tests.model_check.stretched_array import WITNESS, Kind, StretchedArray
@@ -58,12 +59,13 @@ class StretchedState(NamedTuple):
     """Faults since the system was last healthy: 0, 1, or 2 for more than one."""
     detours: tuple[tuple[int, int], ...] = ()
     """(timed-out write, its retry) by write number. The retry is 0 until it has been sent."""
+    ownership: Ownership = Ownership()
 
 
 _IN_TURN = frozenset("deliver rest saved command answer timer arrive hear unheard beat look".split())
 _FAULTS = frozenset("cuts crashes restores darks pauses blinds forgets".split())
-_COMMANDS = frozenset("reserve write".split())
-_OF_HOSTS = frozenset("command answer timer reserve write read compare".split())
+_COMMANDS = frozenset("reserve write reset".split())
+_OF_HOSTS = frozenset("command answer timer reserve reset write read compare".split())
 _FROM_OUTSIDE = frozenset("crash restore dark arrive stray".split())
 """Events that can occur even while the array is paused."""
 _FORWARDED = FrameType.FORWARD, FrameType.FORWARD_WRITES
@@ -325,9 +327,35 @@ class StretchedWorld(World):
 
     def _start_again(self, state: State, site: int, image: DiskImage) -> State:
         state = self._put_in_line(self._wake(self._given_up(state, site), site), 1 - site, ())
-        return super()._start_again(state, site, image)
+        return super()._start_again(self._expose(state, site), site, image)
+
+    def _array_step(self, state: State, site: int, step: Event) -> State:
+        state = super()._array_step(state, site, step)
+        for each in (0, 1) if self.scope.budget.reserves else ():
+            if self.stretched_view(state, each).alone:
+                state = self._expose(state, 1 - each)
+        return state
+
+    def _expose(self, state: State, *sites: int) -> State:
+        """Record that the hosts at ``sites`` may lose the quorum volume."""
+        hosts = [host for host in self.scope.hosts if self.scope.sites[host] in sites]
+        return self._beyond(state, ownership=state.beyond.ownership.expose(hosts))
 
     # ----------------------------------------------------------------------------------------------------- host actions
+
+    def _reserve(self, state: State, number: int) -> State:
+        return super()._reserve(self._beyond(state, ownership=state.beyond.ownership.on_sent(number)), number)
+
+    def _reset(self, state: State, number: int) -> State:
+        return super()._reset(self._expose(state, 0, 1), number)
+
+    def _reserved(self, state: State, number: int, status: int) -> State:
+        """Check the result of a RESERVE. The hosts use no shim, because it would only pass the result through."""
+        ownership, is_good = state.beyond.ownership, status == ScsiStatus.GOOD
+        if is_good and (rivals := ownership.rivals(number)):
+            raise InvariantViolated(f"S5: host {number + 1} got GOOD while host {min(rivals) + 1} owns the volume")
+        state = self._beyond(state, ownership=ownership.on_answered(number, is_good=is_good))
+        return self._host(state, number, does="", heard="GOOD" if is_good else "CONFLICT")
 
     def _read(self, state: State, number: int) -> State:
         cdb = bytes([0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0])
@@ -373,6 +401,10 @@ class StretchedWorld(World):
             request = Request(output.what, serial, guard, expected)
             return self._requests(state, SERIALS.index(request.serial), request)
         host, status = state.hosts[output.to], output.data[1]
+        if output.what == "RESERVE":
+            return self._reserved(state, output.to, status)
+        if output.what == "LUN RESET":
+            state = self._expose(state, 0, 1)
         if output.what not in (READ, WRITE, COMPARE) or host.does != output.what or "gone" in host.commands:
             return super()._heard(state, output)
         result: int | None = None

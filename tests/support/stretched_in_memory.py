@@ -161,6 +161,17 @@ async def read(site: Site, lba: int) -> str | None:
     return bytes(outcome.data_in).rstrip(b"\0").decode() if outcome.status is ScsiStatus.GOOD else None
 
 
+async def reserve(site: Site) -> bool:
+    """Send RESERVE(6) from the site's host, which logs in first if necessary. Return True for GOOD."""
+    if not site.server.is_logged_in(site.nexus()):
+        site.server.nexus_established(site.nexus())
+    return (await execute(site, "160000000000")).status is ScsiStatus.GOOD
+
+
+async def release(site: Site) -> None:
+    assert (await execute(site, "170000000000")).status is ScsiStatus.GOOD
+
+
 async def try_on(pair: Pair | Group, site: Site, lba: int, text: str) -> None:
     """Write one block, retrying on NOT READY, ALUA transition (2/04/0A) as Linux does."""
     while (outcome := await execute(site, f"2a00{lba:08x}00000100", block(text))).status is not ScsiStatus.GOOD:

@@ -71,6 +71,10 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
     if lu.pair is None:
         raise _map_refusal(Refusal.NOT_CONFIGURED)
     request = _build_request(command, claim, lu.pair.serial)
+    if lu.pair.replicates_reserve and claim is not None:
+        if request.verb is not PairVerb.TAKEOVER:
+            raise _map_refusal(Refusal.NOT_QUORUM)
+        request, claim = replace(request, claim=None), None  # a stretched volume goes to the next RESERVE
     if request.group:
         _check_group_visible(context, lu.pair)
     hold = _ClaimReservation.UNCHANGED if claim is None else await _reserve_for_claim(lu, claim)

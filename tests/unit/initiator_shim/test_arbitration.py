@@ -103,6 +103,12 @@ async def decide(
     return await arbitrate(array, HOST, LUN, deadline or Countdown(), is_wanted)
 
 
+async def test_reserve_of_a_stretched_quorum_volume_passes_through() -> None:
+    array = ScriptedArray([replace(status(state=PairState.PAIR), is_stretched=True)])
+    decision = await decide(array)
+    assert decision.has_won and not decision.is_arbitrated and array.log == [("REPORT", 0)]
+
+
 @pytest.mark.parametrize(
     ("role", "verb"), [(PairRole.P_VOL, "RESYNC"), (PairRole.S_VOL, "SWAP_RESYNC")], ids=["114", "115"]
 )

@@ -7,7 +7,7 @@ import pytest
 
 from storage_model.pair.states import PairState, PairVerb
 from tests.support.pair_in_memory import Pair
-from tests.support.stretched_in_memory import stretched_pair, write
+from tests.support.stretched_in_memory import reserve, stretched_pair, write
 
 
 @pytest.fixture(autouse=True)
@@ -19,7 +19,7 @@ def logged_changes(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Return the logged changes without the pair's name, and check that each has a cause and a real change."""
     changes = [message.partition(": ")[2] for message in caplog.messages if " -> " in message]
     for change in changes:
-        assert re.fullmatch(r".+ -> \S+: \w.+", change)
+        assert re.fullmatch(r".+ -> \S+( at array \S+)?: \w.+", change)
         assert not re.search(r"(?:^| )(\S+) -> \1[,:]", change)
     return changes
 
@@ -49,12 +49,12 @@ async def test_operations_and_faults_are_logged_with_their_causes(caplog: pytest
 
 async def test_new_arbiter_and_owner_are_logged_without_a_pair_state(caplog: pytest.LogCaptureFixture) -> None:
     async with stretched_pair(quorum=True) as pair:
-        await pair.a.claim()
+        assert await reserve(pair.a)
         await pair.lose_witness()
     text = "\n".join(logged_changes(caplog))
     assert re.search(r"(?m)^arbiter none -> witness, epoch 1 -> 2: the arrays agreed on a new witness register", text)
-    assert re.search(r"(?m)^owner none -> \S+ at array \S+, epoch 2 -> 3: a host won the quorum volume", text)
-    assert re.search(r"(?m)^arbiter witness -> P-VOL, epoch 3 -> 4: the witness is not usable", text)
+    assert re.search(r"(?m)^owner none -> \S+ at array \S+: a host won the quorum volume", text)
+    assert re.search(r"(?m)^arbiter witness -> P-VOL, epoch 2 -> 3: the witness is not usable", text)
 
 
 async def test_failover_is_logged_as_automatic_takeover(caplog: pytest.LogCaptureFixture) -> None:

@@ -8,8 +8,8 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_in_memory import block, refusal
-from tests.support.stretched_in_memory import Stretched, execute, read, stretched_pair, write
+from tests.support.pair_in_memory import block
+from tests.support.stretched_in_memory import Stretched, execute, read, reserve, stretched_pair, write
 
 _REGISTER = "5f000000000000001800"
 _RESERVE = "5f010500000000001800"
@@ -110,12 +110,12 @@ async def test_preempt_and_abort_stops_forwarded_command_after_takeover(monkeypa
         old.cancel()
 
 
-async def test_claim_waits_for_tiebreak() -> None:
+async def test_reserve_waits_for_tiebreak() -> None:
     async with stretched_pair(quorum=True) as pair:
         pair.registers.reach(pair.a)
         pair.wire.cut()
         await asyncio.sleep(0)
-        assert await refusal(pair.a.claim()) is None
+        assert await reserve(pair.a)
 
 
 async def test_get_lba_status_fails_at_stale_replica() -> None:

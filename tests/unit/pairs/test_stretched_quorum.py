@@ -1,98 +1,167 @@
-"""A stretched quorum volume has one owner at either array, and needs no split between owners."""
+"""A stretched quorum volume has one owner at either array, who must defend it after a reset."""
 
 import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
-import pytest_asyncio
 
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, Refusal
-from tests.support.pair_in_memory import Pair, Site, refusal
-from tests.support.stretched_in_memory import Stretched, read, stretched_pair, try_on, write
+from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
+from storage_model.protocol.link_frames import FrameType
+from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_claim
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from tests.support import stretched_in_memory
+from tests.support.pair_in_memory import Site, is_type
+from tests.support.stretched_in_memory import Stretched, execute, read, release, reserve, stretched_pair, try_on, write
+
+SITES = pytest.mark.parametrize("names", ["ab", "ba"], ids=["owner at the P-VOL", "owner at the S-VOL"])
 
 
-@pytest_asyncio.fixture
-async def pair() -> AsyncIterator[Stretched]:
+@pytest.fixture
+def timers(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.Event]:
+    """Return the list of defence periods that have begun. Each lasts until the test sets its event."""
+    started: list[asyncio.Event] = []
+    original = stretched_in_memory.sleep
+
+    async def sleep(seconds: float) -> None:
+        if seconds is not QUORUM_DEFENCE_SECONDS:
+            return await original(seconds)
+        started.append(asyncio.Event())
+        await started[-1].wait()
+
+    monkeypatch.setattr(stretched_in_memory, "sleep", sleep)
+    return started
+
+
+@pytest.fixture
+async def pair(timers: list[asyncio.Event]) -> AsyncIterator[Stretched]:
     async with stretched_pair(quorum=True) as pair:
         yield pair
 
 
-def owners(pair: Stretched) -> list[tuple[object, object]]:
-    """Return the owner and the pair state as recorded at A and at B."""
-    return [(site.replica.record.committed.owner, site.replica.state) for site in (pair.a, pair.b)]
+def sites(pair: Stretched, names: str) -> list[Site]:
+    return [getattr(pair, name) for name in names]
 
 
-async def wins(site: Site) -> bool:
-    return await refusal(site.claim()) is None
+def owners(pair: Stretched) -> set[tuple[object, str]]:
+    """Return the owners that the two arrays report, each with the serial number of its array."""
+    return {(site.control.status().owner, site.control.status().owner_serial) for site in (pair.a, pair.b)}
 
 
-async def test_exactly_one_of_two_concurrent_claims_wins(pair: Stretched) -> None:
-    won = await asyncio.gather(wins(pair.a), wins(pair.b))
+async def reset(pair: Stretched, site: Site, function: TaskFunction = TaskFunction.LOGICAL_UNIT_RESET) -> None:
+    await site.server.manage_tasks(site.nexus(), function, 0, 0)
+    await pair.quiet()
+
+
+async def test_exactly_one_of_two_concurrent_reserves_wins(pair: Stretched) -> None:
+    won = await asyncio.gather(reserve(pair.a), reserve(pair.b))
     assert sorted(won) == [False, True]
     winner, loser = (pair.a, pair.b) if won[0] else (pair.b, pair.a)
-    assert winner.replica.role is PairRole.P_VOL and winner.replica.state is PairState.PAIR
     assert await write(winner, 1, "owner") and not await write(loser, 1, "other")
-    assert await read(loser, 1) == "owner"
+    assert owners(pair) == {(winner.nexus(), winner.serial)}
 
 
-async def test_other_host_can_claim_after_release(pair: Stretched) -> None:
-    assert await wins(pair.a)
-    assert await wins(pair.a)  # the owner repeats its RESERVE
-    assert await refusal(pair.b.claim()) is Refusal.OWNED
-    await pair.a.control.on_release(pair.a.nexus())
-    assert await wins(pair.b)
-    assert owners(pair)[0] == owners(pair)[1]
-    assert pair.b.replica.role is PairRole.P_VOL and pair.a.replica.state is PairState.PAIR
+@SITES
+async def test_other_host_wins_after_release(pair: Stretched, names: str) -> None:
+    owner, other = sites(pair, names)
+    assert await reserve(owner) and await reserve(owner) and not await reserve(other)
+    await release(owner)
+    assert owners(pair) == {(None, "")}
+    assert await reserve(other)
+    assert owners(pair) == {(other.nexus(), other.serial)} and pair.a.replica.state is PairState.PAIR
 
 
-async def test_host_at_surviving_site_can_claim(pair: Stretched) -> None:
-    assert await wins(pair.a) and await write(pair.a, 1, "a")
-    await pair.a.crash()
-    await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="B takes over")
-    assert await wins(pair.b) and await write(pair.b, 1, "b")
-    await pair.start_one(pair.a)
+@SITES
+async def test_owner_whose_session_has_ended_loses_the_volume(pair: Stretched, names: str) -> None:
+    owner, other = sites(pair, names)
+    assert await reserve(owner)
+    await owner.server.nexus_lost(owner.nexus())
+    assert await reserve(other)
+
+
+@SITES
+@pytest.mark.parametrize("reset_at", "ab")
+@pytest.mark.parametrize("function", [TaskFunction.LOGICAL_UNIT_RESET, TaskFunction.TARGET_WARM_RESET])
+async def test_owner_keeps_the_volume_only_if_it_renews_after_a_reset(
+    pair: Stretched, timers: list[asyncio.Event], names: str, reset_at: str, function: TaskFunction
+) -> None:
+    owner, other = sites(pair, names)
+    assert await reserve(owner)
+    await reset(pair, getattr(pair, reset_at), function)
+    assert not await reserve(other) and await reserve(owner)
+    timers.pop().set()
+    await pair.quiet()
+    assert not await reserve(other)
+
+    await reset(pair, getattr(pair, reset_at), function)
+    timers.pop().set()
+    await pair.quiet()
+    assert await reserve(other)
+    assert not await reserve(owner) and not await write(owner, 1, "late")
+
+
+async def test_repeated_resets_do_not_extend_the_defence_period(pair: Stretched, timers: list[asyncio.Event]) -> None:
+    assert await reserve(pair.a)
+    await reset(pair, pair.b)
+    await reset(pair, pair.b)
+    timers[0].set()
+    await pair.quiet()
+    assert await reserve(pair.b)
+
+
+@SITES
+async def test_owners_array_wins_a_partition(pair: Stretched, names: str) -> None:
+    owner, other = sites(pair, names)
+    assert await reserve(owner)
+    pair.wire.cut()
+    assert await reserve(owner) and await write(owner, 1, "owner")
+    assert not await reserve(other)
+
+
+@SITES
+async def test_renewal_survives_a_link_loss_during_its_commit(pair: Stretched, names: str) -> None:
+    owner, _ = sites(pair, names)
+    assert await reserve(owner)
+    pair.wire.cut_at(is_type(FrameType.RESERVATION), delivered=True)
+    assert await reserve(owner)
+
+
+@SITES
+async def test_host_at_surviving_site_wins_at_its_first_attempt(pair: Stretched, names: str) -> None:
+    owner, other = sites(pair, names)
+    assert await reserve(owner) and await write(owner, 1, "first")
+    await owner.crash()
+    await wait_until(lambda: other.replica.quorum_owner is None, what="the release of the lost owner's reservation")
+    assert await reserve(other) and await write(other, 1, "second")
+    await pair.start_one(owner)
     await pair.connect()
     await pair.armed()
-    assert not await wins(pair.a) and not await write(pair.a, 1, "a")
-    assert await read(pair.a, 1) == "b"
-
-
-async def test_owner_keeps_volume_if_its_array_takes_over(pair: Stretched) -> None:
-    assert await wins(pair.a)
-    pair.wire.cut()
-    assert await write(pair.a, 1, "a")
-    assert await wins(pair.a) and not await wins(pair.b)
-    await pair.a.control.on_release(pair.a.nexus())
-    assert await wins(pair.a)
+    assert not await reserve(owner) and not await write(owner, 1, "first")
+    assert await read(other, 1) == "second"
 
 
 @pytest.mark.parametrize("lost", ["array", "link"])
 async def test_owner_keeps_volume_after_its_disk_fails(pair: Stretched, lost: str) -> None:
     """The P-VOL moves to the peer, and the ownership ends only when the owner's array is lost too."""
-    assert await wins(pair.a) and await write(pair.a, 1, "before")
+    assert await reserve(pair.a) and await write(pair.a, 1, "before")
     pair.a.disk.volume.broken = True
     await try_on(pair, pair.a, 1, "after")
     assert pair.b.replica.role is PairRole.P_VOL
-    assert await wins(pair.a) and not await wins(pair.b)
-    assert not await write(pair.b, 1, "other") and await read(pair.b, 1) == "after"
+    assert await reserve(pair.a) and not await reserve(pair.b)
+    assert not await write(pair.b, 1, "other") and await read(pair.a, 1) == "after"
     if lost == "array":
         await pair.a.crash()
     else:
         pair.wire.cut()
-    assert await read(pair.b, 1) == "after"
-    assert await wins(pair.b) and await write(pair.b, 1, "b")
+    await wait_until(lambda: reserve(pair.b), what="the other host wins")
+    assert await read(pair.b, 1) == "after" and await write(pair.b, 1, "b")
 
 
-async def test_p_vol_with_role_in_doubt_is_not_read_before_arbiter_selection() -> None:
-    async with stretched_pair(mirror=False, quorum=True) as pair:
-        pair.registers.reach()
-        await Pair.mirror(pair)
-        with pair.wire.slow_from(pair.b, once=lambda: pair.a.replica.record.is_role_in_doubt):
-            claim = asyncio.create_task(refusal(pair.b.claim()))
-            await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at array B")
-            reading = asyncio.create_task(read(pair.a, 0))
-            await pair.quiet()
-            pair.wire.cut()
-        assert await reading is None
-        await claim
+async def test_claim_is_rejected_and_reserves_nothing(pair: Stretched) -> None:
+    claim = encode_claim(pair.b.nexus())
+    command = PairControlOut(PairOut.SWAP_RESYNC, parameter_list_length=len(claim))
+    outcome = await execute(pair.b, command.encode().hex(), claim)
+    assert outcome.status is ScsiStatus.CHECK_CONDITION
+    assert int.from_bytes(outcome.sense[12:14]) == Refusal.NOT_QUORUM.asc_ascq
+    assert not pair.b.lu.reservation.is_in_use

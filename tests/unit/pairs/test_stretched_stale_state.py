@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 from scripts.harness.waiting import wait_until
-from storage_model.pair.states import PairState, PairVerb, Refusal
+from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_in_memory import Site, block, refusal
+from tests.support.pair_in_memory import Site, block
 from tests.support.reserving_hosts import CONFLICT, GOOD, PREEMPT_AND_ABORT, UNREACHABLE, WRITE, Host, host
-from tests.support.stretched_in_memory import Stretched, read, stretched_pair, write
+from tests.support.stretched_in_memory import Stretched, read, reserve, stretched_pair, write
 
 
 @pytest.fixture
@@ -44,32 +44,21 @@ async def rivals(pair: Stretched, winner: Site, loser: Site) -> tuple[Host, Host
     return hosts
 
 
-async def test_former_owner_at_fenced_array_cannot_claim_again(quorum: Stretched) -> None:
-    await quorum.a.claim()
+async def test_former_owner_at_fenced_array_cannot_reserve_again(quorum: Stretched) -> None:
+    assert await reserve(quorum.a)
     await take_over(quorum, quorum.b)
-    await quorum.b.claim()
-    assert await refusal(quorum.a.claim()) is Refusal.PEER_UNREACHABLE
+    assert await reserve(quorum.b) and not await reserve(quorum.a)
 
 
 @pytest.mark.parametrize("winner", "ab")
-async def test_repeated_claim_waits_for_peer_or_tiebreak(quorum: Stretched, winner: str) -> None:
-    await quorum.a.claim()
+async def test_repeated_reserve_waits_for_peer_or_tiebreak(quorum: Stretched, winner: str) -> None:
+    assert await reserve(quorum.a)
     with quorum.wire.slow_from(quorum.b):
-        again = asyncio.create_task(refusal(quorum.a.claim()))
+        again = asyncio.create_task(reserve(quorum.a))
         await quorum.quiet()
         assert not again.done()
         await take_over(quorum, getattr(quorum, winner))
-    assert await again is (None if winner == "a" else Refusal.PEER_UNREACHABLE)
-
-
-async def test_claim_withdrawn_during_tiebreak_leaves_no_owner(quorum: Stretched) -> None:
-    quorum.registers.reach()
-    quorum.wire.cut()
-    claim = asyncio.create_task(refusal(quorum.a.claim()))
-    await quorum.quiet()
-    await quorum.a.control.withdraw(quorum.a.nexus())
-    await take_over(quorum, quorum.a)
-    assert await claim is not None and quorum.a.replica.record.committed.owner is None
+    assert await again is (winner == "a")
 
 
 @pytest.mark.parametrize("sites", ["ab", "ba"])
@@ -100,8 +89,7 @@ async def test_host_cannot_write_before_its_array_learns_of_new_owner(quorum: St
     await take_over(quorum, quorum.a)
     with quorum.wire.slow_from(quorum.b):
         await quorum.connect()
-        await quorum.a.claim()
-        assert await write(quorum.a, 0, "owner")
+        assert await reserve(quorum.a) and await write(quorum.a, 0, "owner")
         late = asyncio.create_task(write(quorum.b, 0, "other"))
         await quorum.quiet()
     assert not await late and await read(quorum.a, 0) == "owner"
@@ -125,20 +113,19 @@ async def test_owner_changes_at_peer_do_not_undo_forced_takeover(quorum: Stretch
     quorum.both_alone = True
     await take_over(quorum, quorum.a)
     quorum.registers.reach()
-    await quorum.a.claim()
-    await quorum.a.control.on_release(quorum.a.nexus())
+    assert await reserve(quorum.a)
     await quorum.b.do(PairVerb.TAKEOVER, force=True)
     assert await write(quorum.b, 0, "b")
     await quorum.connect()
-    assert quorum.a.replica.is_split_brain and quorum.b.replica.is_split_brain
+    assert quorum.b.replica.is_leader and quorum.a.replica.quorum_owner is quorum.b.replica.quorum_owner is None
     assert await read(quorum.b, 0) == "b"
 
 
-async def test_forced_takeover_reaches_witness_despite_later_claim(quorum: Stretched) -> None:
+async def test_forced_takeover_reaches_witness_despite_later_reserve(quorum: Stretched) -> None:
     await take_over(quorum, quorum.a)
     quorum.registers.reach()
     await quorum.b.do(PairVerb.TAKEOVER, force=True)
-    await quorum.b.claim()
+    assert await reserve(quorum.b)
     quorum.registers.reach(quorum.a, quorum.b)
     await wait_until(lambda: quorum.a.replica.is_fenced, what="array A yields")
 

@@ -291,7 +291,7 @@ def test_status_matches_its_golden_bytes() -> None:
     data = STATUS.encode()
     assert data[:44] == golden(
         """
-        000000A5          ; length of what follows
+        000000A6          ; length of what follows
         01                ; version
         01 02 02          ; P-VOL, PAIR, fence level data
         0013              ; CONFIGURED, LINK_UP, QUORUM
@@ -315,6 +315,7 @@ def test_status_matches_its_golden_bytes() -> None:
         0000000000010000  ; one region differs
         0000000000040000  ; four regions were busy
         0000000000000000  ; when a fault stopped the mirror
+        00                ; not stretched
         """
     )
 
