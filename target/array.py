@@ -62,6 +62,7 @@ from target.state.state_directory import StateDirectory
 from target.state.wwid_store import check_unique_wwids, retain_wwid
 from target.volumes.file_volume import FileVolume
 from target.volumes.shutdown import close_volumes, flush_all
+from target.witness.registers import NoWitness, WitnessClient
 
 if TYPE_CHECKING:
     from target.event_bus import EventBus
@@ -105,6 +106,7 @@ class Array:
         self._store: MetadataStore | None = None
         self._lun_identity_store: LunIdentityStore | None = None
         self.peer: Peer | None = None
+        self.witness: WitnessClient = NoWitness()
         self._events: EventBus | None = None
         self._server = DeviceServer(self.units)
         groups = all_portal_groups(config.portals, config.portal_groups)
@@ -141,8 +143,9 @@ class Array:
             pairs = {pair.volume: pair for pair in config.pairs}
             if config.remote_copy is not None and security is not None:
                 ports = self._server.port_groups, self._server.peer_port_groups
-                witness = None if config.witness is None else load_witness(config.witness, config.remote_copy.peer.host)
-                self.peer = Peer(config.serial, config.remote_copy, self._store, security, *ports, witness)
+                if config.witness is not None:
+                    self.witness = load_witness(config.witness, config.remote_copy.peer.host)
+                self.peer = Peer(config.serial, config.remote_copy, self._store, security, *ports, self.witness)
             self._offline_changes = OfflineChangeDetector(self._store)
             changed_offline = await self._offline_changes.find_changed(self._paired_files())
             self._pair_factory = PairFactory(
@@ -302,7 +305,8 @@ class Array:
     def report(self, nexus: ITNexus) -> ArrayReport:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         assert self.portal is not None
-        config, problems = self._config, () if self.peer is None else self.peer.list_problems()
+        config = self._config
+        problems = () if self.peer is None else (*self.peer.list_problems(), *self.witness.list_problems())
         return build_array_report(
             config, base_directory(config), self._started_at, self._server, self.portal, problems, nexus
         )
@@ -442,6 +446,7 @@ class Array:
                 await asyncio.wait([stopping], timeout=STOP_FLUSH_TIMEOUT_SECONDS)
             if stopping.done():  # otherwise it is blocked on stalled disk I/O
                 stopping.result()
+        await self.witness.close()
         if self._events is not None:
             await self._events.stop()
         closed = await close_volumes(self._volumes)

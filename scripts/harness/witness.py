@@ -63,6 +63,11 @@ class WitnessProcess:
         one, other = (f"http://127.0.0.1:{path.address[1]}" for path in self.paths)
         return one, other
 
+    @property
+    def log(self) -> str:
+        """The output of the running process."""
+        return "" if self._process is None else self._process.log.read_text(errors="replace")
+
     async def start(self) -> None:
         """Start the process and wait until it accepts connections. After :meth:`kill` it still has its keys."""
         self._process = await ChildProcess.start("witness", self._command, self._directory)
@@ -76,7 +81,8 @@ class WitnessProcess:
         """Wait until a read succeeds. etcd accepts connections before it has elected a leader."""
 
         async def is_serving() -> bool:
-            return await Etcd([Endpoint("127.0.0.1", self.port)]).read("probe") is None
+            async with Etcd([Endpoint("127.0.0.1", self.port)]) as store:
+                return await store.read("probe") is None
 
         await wait_until(is_serving, what="a response from the witness", retry_on=(StoreUnreachable,))
 

@@ -74,8 +74,18 @@ assert MAX_FORWARD_AGE_SECONDS < HOST_PATH_TIMEOUT_SECONDS, "a forwarded write m
 
 # Witness (stretched pairs)
 
-WITNESS_REQUEST_TIMEOUT_SECONDS: Final = 1.0
-"""Time limit for one request to the witness, including the login."""
+WITNESS_RESOLVE_TIMEOUT_SECONDS: Final = 6.0
+"""Time that the first connection to a witness endpoint waits for its host name to be resolved. A later result is still
+used. All further connections use the last known addresses without waiting."""
+WITNESS_CONNECT_TIMEOUT_SECONDS: Final = 3.0
+"""Time limit for connecting to a witness endpoint, including the TLS handshake. The connection is kept open."""
+WITNESS_LOGIN_TIMEOUT_SECONDS: Final = 5.0
+"""Time limit for the login at the witness, for which etcd hashes the password. The token is kept."""
+WITNESS_REQUEST_TIMEOUT_SECONDS: Final = 2.0
+"""Time limit for the response to one request, after which another endpoint is tried. A tiebreak of many pairs gets this
+time once more for about every 150 pairs."""
+WITNESS_ENDPOINT_CHECK_SECONDS: Final = 2.0
+"""Interval at which an array with several witness endpoints checks that each responds and that all are one cluster."""
 WITNESS_POLL_INTERVAL_SECONDS: Final = 1.0
 """Interval at which an array checks that the witness is reachable and has not been restored from a backup."""
 WITNESS_MAX_FAILED_POLLS: Final = 2

@@ -23,8 +23,7 @@ from target.link.authentication import MIN_KEY_BYTES
 from target.link.tls import LinkTls
 from target.runtime.machine_identity import is_this_machine
 from target.scsi.unit.lun_mask import LunMask
-from target.witness.etcd import Etcd
-from target.witness.registers import KeyValueStore, NoWitness
+from target.witness.registers import NoWitness, WitnessClient
 
 
 def load_access_rules(
@@ -102,7 +101,7 @@ _SAME_MACHINE_REASON = "the witness runs on this array's machine and would fail 
 _MIN_PASSWORD_BYTES = 1
 
 
-def load_witness(config: WitnessConfig, peer_host: str) -> KeyValueStore:
+def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
     """Read the witness credentials and return an etcd client. ``peer_host`` is the peer's host. Raises UserError.
 
     Returns ``NoWitness`` if all endpoints are non-loopback addresses of this machine and the peer runs elsewhere,
@@ -116,7 +115,10 @@ def load_witness(config: WitnessConfig, peer_host: str) -> KeyValueStore:
         log.warning("witness: all endpoints are local; unless they are tunnels, %s", _SAME_MACHINE_REASON)
     password = None if config.password is None else read_secret(config.password, "etcd password", _MIN_PASSWORD_BYTES)
     tls = _load_tls_context(config) if any(endpoint.tls for endpoint in config.endpoints) else None
-    return Etcd(config.endpoints, tls, config.user, password)
+    from target.witness.etcd import Etcd  # imported lazily, because aiohttp is slow to import
+    from target.witness.member import Credentials
+
+    return Etcd(config.endpoints, Credentials(tls, config.user, password))
 
 
 def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:

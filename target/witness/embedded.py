@@ -22,8 +22,9 @@ from storage_model.process.standard_streams import print_checked
 from target.witness.transactions import Code, Document, RequestError, execute
 
 MAX_CONNECTIONS = 64
-MAX_REQUEST_BYTES = 64 << 10
-"""Limit for the HTTP header, and for the body."""
+MAX_HEADER_BYTES = 64 << 10
+MAX_BODY_BYTES = 1536 << 10
+"""The default limit of etcd."""
 CONNECTION_TIMEOUT_SECONDS = 10.0
 """The time limit for receiving one HTTP request, and for sending its response."""
 
@@ -97,7 +98,7 @@ class EmbeddedWitness:
         """Load the keys and listen. Raises UserError."""
         self._file = await asyncio.to_thread(_KeyFile, self._directory)
         try:
-            self._server = await asyncio.start_server(self._accept, *self.address, limit=MAX_REQUEST_BYTES)
+            self._server = await asyncio.start_server(self._accept, *self.address, limit=MAX_HEADER_BYTES)
         except OSError as error:
             await asyncio.to_thread(self._file.close)
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
@@ -124,20 +125,25 @@ class EmbeddedWitness:
         task.add_done_callback(self._connections.pop)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Handle one request and close the connection."""
+        """Handle requests until one fails, or the client disconnects or times out."""
         try:
-            writer.write(await self._respond(reader))
+            status = HTTPStatus.OK
+            while status is HTTPStatus.OK:
+                status, document = await self._respond(reader)
+                writer.write(_http_response(status, document))
+                async with asyncio.timeout(CONNECTION_TIMEOUT_SECONDS):
+                    await writer.drain()
             writer.write_eof()
             async with asyncio.timeout(CONNECTION_TIMEOUT_SECONDS):
                 # Closing with unread input would reset the connection, and the client could lose the response.
-                while await reader.read(MAX_REQUEST_BYTES):
+                while await reader.read(MAX_HEADER_BYTES):
                     pass
                 writer.close()
                 await writer.wait_closed()
         except (OSError, EOFError):  # the client disconnected or timed out
             writer.transport.abort()
 
-    async def _respond(self, reader: asyncio.StreamReader) -> bytes:
+    async def _respond(self, reader: asyncio.StreamReader) -> tuple[HTTPStatus, Document]:
         try:
             async with asyncio.timeout(CONNECTION_TIMEOUT_SECONDS):
                 call, request = await _read_request(reader)
@@ -147,8 +153,8 @@ class EmbeddedWitness:
                     await asyncio.to_thread(self._file.save, changes)
         except RequestError as error:
             message = f"embedded witness: {error}"
-            return _http_response(_HTTP_STATUS[error.code], {"error": message, "message": message, "code": error.code})
-        return _http_response(HTTPStatus.OK, response)
+            return _HTTP_STATUS[error.code], {"error": message, "message": message, "code": error.code}
+        return HTTPStatus.OK, response
 
 
 async def _read_request(reader: asyncio.StreamReader) -> tuple[str, object]:
@@ -159,7 +165,7 @@ async def _read_request(reader: asyncio.StreamReader) -> tuple[str, object]:
     try:
         header = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
     except asyncio.LimitOverrunError:
-        raise RequestError(f"request is too large: the limit is {MAX_REQUEST_BYTES} bytes") from None
+        raise RequestError(f"request is too large: the header limit is {MAX_HEADER_BYTES} bytes") from None
     request_line, length = _REQUEST_LINE.match(header), _CONTENT_LENGTH.search(header)
     if request_line is None:
         raise RequestError("not an HTTP/1 request")
@@ -170,8 +176,8 @@ async def _read_request(reader: asyncio.StreamReader) -> tuple[str, object]:
         raise RequestError(f"not found: only POST to {', '.join(_CALLS)} is implemented", Code.NOT_FOUND)
     if length is None or not re.fullmatch("[0-9]{1,9}", length[1]):
         raise RequestError("Content-Length is missing or invalid")
-    if int(length[1]) > MAX_REQUEST_BYTES:
-        raise RequestError(f"request is too large: the limit is {MAX_REQUEST_BYTES} bytes")
+    if int(length[1]) > MAX_BODY_BYTES:
+        raise RequestError(f"request is too large: the limit is {MAX_BODY_BYTES} bytes")
     body = await reader.readexactly(int(length[1]))
     try:
         return _CALLS[path], json.loads(body or b"{}")
@@ -181,8 +187,9 @@ async def _read_request(reader: asyncio.StreamReader) -> tuple[str, object]:
 
 def _http_response(status: HTTPStatus, document: Document) -> bytes:
     body = json.dumps(document).encode()
-    header = f"HTTP/1.0 {status.value} {status.phrase}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
-    return f"{header}\r\n\r\n".encode() + body
+    header = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+    connection = "keep-alive" if status is HTTPStatus.OK else "close"
+    return f"{header}\r\nConnection: {connection}\r\n\r\n".encode() + body
 
 
 async def _serve_until_signal(witness: EmbeddedWitness) -> None:

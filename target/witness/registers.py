@@ -35,6 +35,7 @@ class GuardedResult(NamedTuple):
     """The result of a conditional create at the witness: the values of two keys afterwards, each None if absent.
 
     ``guard`` is the value of the key that the condition tested, and ``value`` that of the key to be created.
+    ``value`` is meaningful only if the condition held.
     """
 
     guard: str | None
@@ -55,16 +56,40 @@ class KeyValueStore(Protocol):
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
         """Set ``key`` to ``value`` if it is absent and the key ``guard`` has the value ``expected``, atomically.
 
-        Return the values that both keys have afterwards.
+        Calls with the same guard that start in the same event-loop iteration take effect in one transaction.
         """
         ...
 
 
+class WitnessClient(KeyValueStore, Protocol):
+    """A ``KeyValueStore`` together with the state of its connections."""
+
+    @property
+    def endpoint_states(self) -> dict[str, bool]:
+        """Whether the last request succeeded, by the URL of each endpoint that has been tried."""
+        ...
+
+    def list_problems(self) -> list[str]:
+        """Return a message for each endpoint that fails while others work."""
+        ...
+
+    async def close(self) -> None:
+        """Cancel the requests in flight, and close the connections."""
+        ...
+
+
 class NoWitness:
-    """A ``KeyValueStore`` that always fails, for an array without a usable witness configuration."""
+    """A ``WitnessClient`` that always fails, for an array without a usable witness configuration."""
 
     def __init__(self, reason: str = "the configuration has no [witness]") -> None:
         self._reason = reason
+        self.endpoint_states: dict[str, bool] = {}
+
+    def list_problems(self) -> list[str]:
+        return []
+
+    async def close(self) -> None:
+        pass
 
     async def read(self, key: str) -> str | None:
         """Raise StoreUnreachable, because no usable witness is configured."""

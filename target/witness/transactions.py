@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, TypeAlias
 
-MAX_KEYS = 10_000
+MAX_KEYS = 100_000
 MAX_ENTRY_BYTES = 1024
 """Limit for one key and its value together."""
 MAX_OPERATIONS = 128

@@ -6,7 +6,7 @@ from contextvars import Context
 from random import Random
 from typing import TypeVar
 
-from target.witness.registers import GuardedResult, StoreUnreachable
+from target.witness.registers import GuardedResult, NoWitness, StoreUnreachable
 from tests.simulation.journal import Journal
 from tests.simulation.network import Network
 
@@ -73,10 +73,11 @@ class SimulatedEtcd:
             raise StoreUnreachable("no answer") from None
 
 
-class SimulatedStore:
-    """Implements ``KeyValueStore`` for one array."""
+class SimulatedStore(NoWitness):
+    """Implements ``WitnessClient`` for one array."""
 
     def __init__(self, etcd: SimulatedEtcd, machine: str) -> None:
+        super().__init__()
         self._etcd = etcd
         self._machine = machine
 

@@ -1,11 +1,18 @@
-"""A fixture that runs a test twice: with the embedded witness, and as a system test with etcd."""
+"""A fixture that runs a test with both the embedded witness and etcd, and the setup of etcd's users."""
 
+import base64
+import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess, WitnessProcess
+from target.witness.endpoint import Endpoint
+from target.witness.etcd import Etcd
+from target.witness.member import Credentials
+from target.witness.registers import StoreUnreachable
 
 
 @pytest.fixture(name="witness", params=["embedded", pytest.param("etcd", marks=pytest.mark.system)])
@@ -15,3 +22,17 @@ async def each_witness(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncI
     async with (EtcdProcess if request.param == "etcd" else WitnessProcess)(tmp_path) as witness:
         await witness.until_serving()
         yield witness
+
+
+async def enable_authentication(endpoint: Endpoint, tls: ssl.SSLContext, password: str) -> None:
+    """Make etcd require a login, and add the user ``pairvol`` with the permission that the documentation names."""
+    key, end = (base64.b64encode(text).decode() for text in (b"pairvol/", b"pairvol0"))
+    async with Etcd([endpoint], Credentials(tls)) as etcd:
+        await wait_until(lambda: etcd.request("kv/range", {"key": key}), what="etcd", retry_on=(StoreUnreachable,))
+        for name in ("root", "pairvol"):
+            await etcd.request("auth/user/add", {"name": name, "password": password})
+            await etcd.request("auth/role/add", {"name": name})
+            await etcd.request("auth/user/grant", {"user": name, "role": name})
+        permission = {"permType": "READWRITE", "key": key, "range_end": end}
+        await etcd.request("auth/role/grant", {"name": "pairvol", "perm": permission})
+        await etcd.request("auth/enable", {})

@@ -14,7 +14,7 @@ import pytest
 from scripts.harness.processes import ChildProcess
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
-from target.witness import embedded, etcd, transactions
+from target.witness import embedded, member, transactions
 from target.witness.embedded import EmbeddedWitness
 from target.witness.endpoint import Endpoint
 from target.witness.etcd import Etcd
@@ -26,7 +26,7 @@ RANGE = b"POST /v3/kv/range HTTP/1.0\r\n"
 
 @pytest.fixture
 async def witness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[EmbeddedWitness]:
-    monkeypatch.setattr(etcd, "WITNESS_REQUEST_TIMEOUT_SECONDS", DEADLINE)
+    monkeypatch.setattr(member, "WITNESS_REQUEST_TIMEOUT_SECONDS", DEADLINE)
     witness = EmbeddedWitness(tmp_path / "witness")
     await witness.start()
     yield witness
@@ -34,8 +34,9 @@ async def witness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 @pytest.fixture
-def store(witness: EmbeddedWitness) -> Etcd:
-    return Etcd([Endpoint(*witness.address)])
+async def store(witness: EmbeddedWitness) -> AsyncIterator[Etcd]:
+    async with Etcd([Endpoint(*witness.address)]) as store:
+        yield store
 
 
 async def exchange(witness: EmbeddedWitness, request: bytes) -> bytes:
@@ -107,14 +108,14 @@ async def test_incomplete_request_times_out(witness: EmbeddedWitness, monkeypatc
         pytest.param(b"hello\r\n\r\n", "not an HTTP/1 request", id="not HTTP"),
         pytest.param(RANGE + b"\r\n", "Content-Length", id="no length"),
         pytest.param(RANGE + b"Content-Length: -1\r\n\r\n", "Content-Length", id="negative length"),
-        pytest.param(RANGE + b"Content-Length: 70000\r\n\r\n" + bytes(70000), "too large", id="long body"),
+        pytest.param(RANGE + b"Content-Length: 7000000\r\n\r\n" + bytes(70000), "too large", id="long body"),
         pytest.param(RANGE + b"x" * 70000, "too large", id="long header"),
         pytest.param(RANGE + b"Content-Length: 1\r\n\r\n\xff", "not valid JSON", id="not UTF-8"),
     ],
 )
 async def test_bad_http_request_gets_an_error(witness: EmbeddedWitness, request_bytes: bytes, message: str) -> None:
     header, _, body = (await exchange(witness, request_bytes)).partition(b"\r\n\r\n")
-    assert header.startswith(b"HTTP/1.0 400 ")
+    assert header.startswith(b"HTTP/1.1 400 ")
     assert message in json.loads(body)["error"]
 
 

@@ -1,70 +1,212 @@
-"""The witness client with TLS and authentication (etcd only), and with a server that is not a witness."""
+"""The witness client: connections, names, logins, several endpoints, and servers that are not a witness."""
 
 import asyncio
+import re
+import socket
 import ssl
-from collections.abc import Callable
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
 from ipaddress import IPv4Address
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess
 from storage_model.options.secret import Secret
+from target.link.proxy import CutMode, LinkProxy
+from target.witness import cluster, member
+from target.witness.embedded import EmbeddedWitness
 from target.witness.endpoint import Endpoint
 from target.witness.etcd import Etcd
+from target.witness.member import Credentials, Member
 from target.witness.registers import GuardedResult, StoreUnreachable
 from tests.support.link_certificates import Authority
+from tests.support.witnesses import enable_authentication
 
 
-def _endpoint(process: EtcdProcess, *, tls: bool = False) -> Endpoint:
-    return Endpoint("127.0.0.1", process.port, tls)
+@pytest.fixture
+async def stack() -> AsyncIterator[AsyncExitStack]:
+    async with AsyncExitStack() as stack:
+        yield stack
 
 
-async def _use(store: Etcd) -> None:
-    assert await store.read("mark") is None
-    assert await store.compare_and_swap("mark", "1", "2") is None  # rejected: the key does not exist
-    assert [await store.compare_and_swap("mark", None, text) for text in ("1", "2")] == ["1", "1"]
-    assert await store.compare_and_swap("mark", "1", "2") == "2"
-    assert await store.create_guarded("r", "a", "mark", "1") == GuardedResult("2", None)  # rejected: guard differs
-    assert [await store.create_guarded("r", name, "mark", "2") for name in "ab"] == [GuardedResult("2", "a")] * 2
+@pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The path of each HTTP request that any client sends."""
+    paths: list[str] = []
+    exchange = Member._exchange
+
+    async def record(self: Member, path: str, *more: Any) -> Any:
+        paths.append(path)
+        return await exchange(self, path, *more)
+
+    monkeypatch.setattr(Member, "_exchange", record)
+    return paths
 
 
-async def test_client_uses_https_and_a_login(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    require_tool("etcd")
-    authority = Authority(tmp_path)
-    files = authority.issue("etcd", IPv4Address("127.0.0.1"))
-    arguments = f"--cert-file={files.certificate}", f"--key-file={files.private_key}"
-    async with EtcdProcess(tmp_path, *arguments, tls=True) as process:
-        context = ssl.create_default_context(cafile=files.ca)
-        endpoint = _endpoint(process, tls=True)
-        administrator = Etcd([endpoint], context)
-        for path, request in (
-            ("user/add", {"name": "root", "password": "secret"}),
-            ("user/grant", {"user": "root", "role": "root"}),
-            ("enable", {}),
-        ):
-            await administrator.request(f"auth/{path}", request)
-        with pytest.raises(StoreUnreachable):
-            await Etcd([endpoint], context).read("mark")
-        with pytest.raises(StoreUnreachable):
-            await Etcd([endpoint], context, "root", Secret(b"wrong")).read("mark")
-        with pytest.raises(StoreUnreachable, match="certificate"):
-            await Etcd([endpoint], ssl.create_default_context()).read("mark")
-        await _use(Etcd([endpoint], context, "root", Secret(b"secret")))
+async def start_witness(stack: AsyncExitStack, directory: Path) -> EmbeddedWitness:
+    witness = EmbeddedWitness(directory)
+    await witness.start()
+    stack.push_async_callback(witness.stop)
+    return witness
 
 
-async def test_invalid_responses_raise_store_unreachable(unused_tcp_port_factory: Callable[[], int]) -> None:
-    answers = iter(
-        (b"", b"SSH-2.0-x\r\n", b"HTTP/1.0 200 OK\r\n\r\n[]", b'HTTP/1.0 200 OK\r\n\r\n{"kvs": 1}', b"x" * (1 << 20))
-    )
+async def start_proxy(stack: AsyncExitStack, target: tuple[str, int]) -> LinkProxy:
+    proxy = LinkProxy(target)
+    await proxy.listen()
+    stack.push_async_callback(proxy.close)
+    return proxy
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+
+async def error_of(store: Etcd) -> str:
+    """Return the error of a read, or "" if it succeeds."""
+    try:
+        await store.read("mark")
+    except StoreUnreachable as error:
+        return str(error)
+    return ""
+
+
+async def test_many_callers_share_one_request_and_one_connection(
+    stack: AsyncExitStack, tmp_path: Path, sent: list[str]
+) -> None:
+    witness = await start_witness(stack, tmp_path)
+    store = await stack.enter_async_context(Etcd([Endpoint(*witness.address)]))
+    await store.compare_and_swap("mark", None, "1")
+    (connection,) = witness._connections
+    await asyncio.gather(*(store.create_guarded(f"r{number}", "a", "mark", "1") for number in range(256)))
+    assert await asyncio.gather(*(store.read(f"r{number}") for number in range(256))) == ["a"] * 256
+    assert len(sent) == 1 + 1 + 2 and list(witness._connections) == [connection]
+
+
+@pytest.mark.parametrize("fault", ["stalled", "failing"])
+async def test_reconnection_does_not_need_the_name_server(
+    fault: str, stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    witness, real, lookups, test_ended = await start_witness(stack, tmp_path), socket.getaddrinfo, [], threading.Event()
+    stack.callback(test_ended.set)
+
+    def look_up(host: str, *more: Any, **options: Any) -> Any:
+        if host == "witness.example.org":
+            lookups.append(host)
+            if len(lookups) > 1:
+                test_ended.wait(60 if fault == "stalled" else 0)
+                raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        return real("127.0.0.1", *more, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    endpoint = Endpoint("witness.example.org", witness.address.port)
+    store = await stack.enter_async_context(Etcd([endpoint]))
+    for _ in range(3):
+        assert await store.read("mark") is None
+        await witness.stop()
+        await witness.start()
+    if fault == "failing":
+        async with Etcd([endpoint]) as restarted:
+            assert "cannot resolve the host name: Temporary failure" in await error_of(restarted)
+
+
+async def test_unrelated_endpoints_are_refused_and_only_one_gets_the_write(
+    stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster, "WITNESS_ENDPOINT_CHECK_SECONDS", 0.05)
+    witnesses = [await start_witness(stack, tmp_path / name) for name in ("one", "other")]
+    store = await stack.enter_async_context(Etcd([Endpoint(*witness.address) for witness in witnesses]))
+    await store.compare_and_swap("mark", None, "1")
+
+    async def is_refused() -> bool:
+        return "belong to different etcd clusters; list the members of only one" in await error_of(store)
+
+    async def is_accepted() -> bool:
+        return not await error_of(store)
+
+    await wait_until(is_refused, what="the refusal")
+    (stray,) = [witness for witness in witnesses if not witness._file.keys]
+    await stray.stop()
+    await wait_until(is_accepted, what="the end of the refusal")
+
+
+@pytest.mark.parametrize("mode", CutMode)
+async def test_failed_endpoint_is_replaced_and_reported(
+    mode: CutMode,
+    stack: AsyncExitStack,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(cluster, "WITNESS_ENDPOINT_CHECK_SECONDS", 0.05)
+    monkeypatch.setattr(member, "WITNESS_REQUEST_TIMEOUT_SECONDS", 0.3)
+    witness = await start_witness(stack, tmp_path)
+    proxies = [await start_proxy(stack, witness.address) for _ in range(2)]
+    store = await stack.enter_async_context(Etcd([Endpoint(*proxy.address) for proxy in proxies]))
+
+    async def is_readable() -> bool:
+        return not await error_of(store)
+
+    await wait_until(is_readable, what="a read")
+
+    async def fail_and_restore(proxy: LinkProxy) -> None:
+        url = Endpoint(*proxy.address).url
+        proxy.cut(mode)
+        await wait_until(is_readable, what="a read through the other endpoint")
+        await wait_until(lambda: f"endpoint {url} has failed" in caplog.text, what="the log line")
+        await wait_until(lambda: url in "".join(store.list_problems()), what="the report")
+        assert not store.endpoint_states[url]
+        proxy.restore()
+        await wait_until(lambda: all(store.endpoint_states.values()), what="the recovery")
+
+    for proxy in proxies:  # one of them is the active member
+        await fail_and_restore(proxy)
+
+
+async def test_invalid_responses_raise_store_unreachable(unused_tcp_port: int) -> None:
+    ok = b"HTTP/1.0 200 OK\r\n\r\n"
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(next(answers))
+        writer.write(response)
         writer.close()
 
-    port = unused_tcp_port_factory()
-    async with await asyncio.start_server(answer, "127.0.0.1", port):
-        for _ in range(5):
-            with pytest.raises(StoreUnreachable):
-                await Etcd([Endpoint("127.0.0.1", port)]).read("mark")
+    async with await asyncio.start_server(respond, "127.0.0.1", unused_tcp_port):
+        for response in (b"", b"SSH-2.0-x\r\n", ok + b"[]", ok + b"{}", ok + b'{"responses": [1]}', b"x" * (1 << 20)):
+            async with Etcd([Endpoint("127.0.0.1", unused_tcp_port)]) as store:
+                assert await error_of(store), response[:30]
+                with pytest.raises(StoreUnreachable):
+                    await store.create_guarded("r", "a", "mark", "1")
+
+
+async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_invalid(
+    stack: AsyncExitStack, tmp_path: Path, require_tool: Callable[[str], str], sent: list[str]
+) -> None:
+    require_tool("etcd")
+    files = Authority(tmp_path).issue("etcd", IPv4Address("127.0.0.1"))
+    options = f"--cert-file={files.certificate}", f"--key-file={files.private_key}", "--auth-token-ttl=3"
+    process = await stack.enter_async_context(EtcdProcess(tmp_path, *options, tls=True))
+    context, endpoint = ssl.create_default_context(cafile=files.ca), Endpoint("127.0.0.1", process.port, tls=True)
+    await enable_authentication(endpoint, context, "secret")
+    for credentials, message in (
+        (Credentials(context), "user name is empty"),
+        (Credentials(context, "pairvol", Secret(b"wrong")), "authentication failed"),
+        (Credentials(ssl.create_default_context()), "certificate verification failed"),
+    ):
+        async with Etcd([endpoint], credentials) as refused:
+            assert message in await error_of(refused)
+
+    path, credentials = process.paths[0], Credentials(context, "pairvol", Secret(b"secret"))
+    path.delay = 0.3  # in each direction
+    store = await stack.enter_async_context(Etcd([Endpoint(*path.address, tls=True)], credentials))
+    sent.clear()
+    assert await store.compare_and_swap("pairvol/mark", None, "1") == "1"
+    creates = (store.create_guarded(f"pairvol/r{number}", "a", "pairvol/mark", "1") for number in range(256))
+    assert set(await asyncio.gather(*creates)) == {GuardedResult("1", "a")}
+    assert sent == ["auth/authenticate", "kv/txn", "kv/txn"]
+
+    path.delay = 0.0
+    await wait_until(lambda: re.search("delet(ing|ed a simple) token", process.log), what="the expiry of the token")
+    assert await store.read("pairvol/mark") == "1" and sent.count("auth/authenticate") == 2
+    await process.kill()
+    await process.start()
+    assert await wait_until(lambda: store.read("pairvol/mark"), what="a read", retry_on=(StoreUnreachable,)) == "1"

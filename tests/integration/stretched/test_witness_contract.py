@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+from collections.abc import AsyncIterator
 from typing import Any
 
 import aiohttp
@@ -11,9 +12,10 @@ import pytest
 from scripts.harness.processes import free_port
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.secret import Secret
-from target.witness import etcd
+from target.witness import member
 from target.witness.endpoint import Endpoint
 from target.witness.etcd import Etcd
+from target.witness.member import Credentials
 from target.witness.registers import GuardedResult, StoreUnreachable
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 
@@ -23,13 +25,14 @@ INVALID_ARGUMENT = 3
 
 @pytest.fixture(autouse=True)
 def generous_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(etcd, "WITNESS_REQUEST_TIMEOUT_SECONDS", 30.0)
+    monkeypatch.setattr(member, "WITNESS_REQUEST_TIMEOUT_SECONDS", 30.0)
 
 
 @pytest.fixture
-def store(witness: WitnessProcess) -> Etcd:
+async def store(witness: WitnessProcess) -> AsyncIterator[Etcd]:
     """The array's client. One of its two endpoints is down, which must make no difference."""
-    return Etcd([Endpoint("127.0.0.1", free_port()), Endpoint("127.0.0.1", witness.port)])
+    async with Etcd([Endpoint("127.0.0.1", free_port()), Endpoint("127.0.0.1", witness.port)]) as store:
+        yield store
 
 
 def encoded(text: str) -> str:
@@ -79,6 +82,22 @@ async def test_concurrent_creates_have_one_winner(store: Etcd) -> None:
     results = await asyncio.gather(*(store.create_guarded("r", f"array {number}", "mark", "1") for number in range(20)))
     winner = await store.read("r")
     assert winner is not None and set(results) == {GuardedResult("1", winner)}
+
+
+async def test_one_of_two_arrays_wins_all_keys_that_they_create_together(witness: WitnessProcess, store: Etcd) -> None:
+    """There are more keys than etcd allows operations in one list of a transaction."""
+    await store.compare_and_swap("mark", None, "1")
+    await store.create_guarded("r 200", "earlier", "mark", "1")
+    keys = [f"r {number}" for number in range(300)]
+    async with Etcd([Endpoint("127.0.0.1", witness.port)]) as other:
+        await other.read("mark")
+        results = await asyncio.gather(
+            *(store.create_guarded(key, "a", "mark", "1") for key in keys),
+            *(other.create_guarded(key, "b", "mark", "1") for key in reversed(keys)),
+        )
+    values = await asyncio.gather(*map(store.read, keys))
+    assert [result.value for result in results] == values + values[::-1]
+    assert values.pop(200) == "earlier" and set(values) in ({"a"}, {"b"})
 
 
 async def test_keys_survive_kill_9_and_a_backup_can_be_restored(witness: WitnessProcess, store: Etcd) -> None:
@@ -140,5 +159,6 @@ async def test_malformed_request_is_rejected_and_changes_nothing(witness: Witnes
 
 
 async def test_login_fails_if_authentication_is_not_enabled(witness: WitnessProcess) -> None:
-    with pytest.raises(StoreUnreachable, match="authentication is not enabled"):
-        await Etcd([Endpoint("127.0.0.1", witness.port)], None, "pairvol", Secret(b"secret")).read("mark")
+    async with Etcd([Endpoint("127.0.0.1", witness.port)], Credentials(None, "pairvol", Secret(b"secret"))) as store:
+        with pytest.raises(StoreUnreachable, match="authentication is not enabled"):
+            await store.read("mark")
