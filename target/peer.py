@@ -69,10 +69,10 @@ class Peer:
         )
         self._generations = GenerationExchange(store, (serial, config.peer_serial), self.link, asyncio.sleep)
         self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
-        registers = WitnessRegisters(
+        self._registers = WitnessRegisters(
             witness or NoWitness(),
             store,
-            (serial, config.peer_serial),
+            (store.identity, self._peer_identity or ""),
             lambda: uuid.uuid4().hex,
             asyncio.sleep,
             self._confirm_epochs,
@@ -80,7 +80,7 @@ class Peer:
         self._failover = FailoverMonitor(
             self.controls,
             self.link,
-            registers,
+            self._registers,
             Heartbeat(time.monotonic),
             SelfFencing(store.watchdog, store.probe, self.link, self.controls, asyncio.sleep),
             lambda: store.record_startup(read_boot_id()),
@@ -191,6 +191,7 @@ class Peer:
         """
         await self._store.save_peer_identity(hello.serial, hello.identity)
         self._generations.reset_peer()
+        self._registers.set_peer_identity(hello.identity)
         self._peer_identity, self._handshake_task = hello.identity, None
         self._start_handshakes(hello)
 

@@ -120,7 +120,7 @@ class FailoverMonitor:
         """Yield a message for the operator if either array cannot use the witness."""
         if self._witness.unusable_reason:
             yield self._witness.unusable_reason
-        elif self._witness.is_usable and not self._witness.is_usable_by_peer and self._link.is_up:
+        elif self._witness.generation and not self._witness.is_usable_by_peer and self._link.is_up:
             yield f"array {peer_serial} cannot use the witness; run pairctl status on that array for the cause"
 
     async def _heartbeat_loop(self) -> None:

@@ -5,8 +5,10 @@ generation, and increments it periodically. A value lower than the array has wri
 back; a higher one means that the array was. In both cases the witness is not used until the peer confirms that it has
 not taken over any of the mirroring pairs, and the array has written a new generation.
 
-The arrays exchange their generations in heartbeats. If the peer's generation is not found at the witness, the arrays
-are using different witnesses, and neither witness is used.
+The arrays exchange their generations in heartbeats. An array uses a witness only if it finds the peer's generation
+there too, because the peer could otherwise win the same tiebreak at another witness.
+
+Keys contain the arrays' random identities, not their serial numbers, so that installations can share one etcd.
 """
 
 import logging
@@ -23,6 +25,8 @@ from storage_model.volume import VolumeError
 
 log = logging.getLogger("pairvol.witness")
 
+_KEY_IDENTITY_DIGITS = 12
+"""The length of each identity in a register's key. A tiebreak of many pairs sends each key three times."""
 _UNTRUSTED_MESSAGE = "witness: %s; it is not used until all stretched pairs are connected"
 _MISMATCH_MESSAGE = "witness: the peer uses a different witness; configure the same endpoints on both arrays"
 
@@ -129,29 +133,29 @@ class WitnessTrust(Enum):
 class WitnessRegisters:
     """The write-once registers at the witness that decide tiebreaks, with detection of a restored witness.
 
-    A register is written only if this array's counter (generation) at the witness has the expected value. ``serials``
-    is (this array, peer).
+    A register is written only if this array's counter (generation) at the witness has the expected value. ``identities``
+    is (this array, peer); the peer's is "" until the arrays have connected for the first time.
 
     Before an untrusted witness is used again, ``confirm_mirroring`` is called to check with the peer that all pairs
     mirroring here are also mirroring there. An open link does not prove that: it may have failed unnoticed, and the
     witness may have lost the record of a takeover since.
 
-    ``is_usable`` is whether this array can use the witness; ``is_usable_by_peer`` is the peer's report of the same.
+    ``is_usable_by_peer`` is the peer's report of its :attr:`is_usable`.
     """
 
     def __init__(
         self,
         store: KeyValueStore,
         generation_store: WitnessGenerationStore,
-        serials: tuple[str, str],
+        identities: tuple[str, str],
         random_name: Callable[[], str],
         sleep: Callable[[float], Awaitable[None]],
         confirm_mirroring: Callable[[], Awaitable[bool]],
     ) -> None:
         self._store = store
         self._generation_store = generation_store
-        self._key_prefix = "pairvol/" + "-".join(sorted(serials))
-        self._generation_key, self._peer_key = (f"{self._key_prefix}/mark/{serial}" for serial in serials)
+        self._identity, self._peer_identity = identities
+        self._generation_key = _generation_key(self._identity)
         self._random_name = random_name
         self._sleep = sleep
         self._confirm_mirroring = confirm_mirroring
@@ -165,11 +169,19 @@ class WitnessRegisters:
         self._trust = WitnessTrust.UNKNOWN
         self._peer_generation = 0
         """The witness generation that the peer last reported; 0 if it has no trusted witness."""
+        self._min_peer_generation = 1
+        """The lowest generation that the peer has at its own witness, once it has enrolled there."""
         self._is_same_witness = True
         """False if the peer reports a generation that has not been found at this array's witness."""
-        self._has_logged_mismatch = self._has_logged_distrust = self._is_enrolling = False
-        self.is_usable = False
+        self._is_peer_enrolled = False
+        """True if the last poll found the peer's generation."""
+        self._has_logged_mismatch = self._has_logged_distrust = self._is_enrolling = self._is_healthy = False
         self.is_usable_by_peer = False
+
+    @property
+    def is_usable(self) -> bool:
+        """True if this array can use the witness. If the peer has just enrolled, the next poll finds its generation."""
+        return self._is_healthy and (self._is_peer_enrolled or self.is_usable_by_peer)
 
     @property
     def generation(self) -> int:
@@ -190,6 +202,12 @@ class WitnessRegisters:
         if generation and not self._peer_generation:
             self._is_same_witness = False  # unverified, and so unusable, until the next poll
         self._peer_generation, self.is_usable_by_peer = generation, there
+        self._min_peer_generation = generation or self._min_peer_generation
+
+    def set_peer_identity(self, identity: str) -> None:
+        """Record the identity of a new peer. No pair exists at this point, so no register is in use."""
+        self._peer_identity, self._peer_generation, self._min_peer_generation = identity, 0, 1
+        self._is_peer_enrolled = self.is_usable_by_peer = False
 
     def new_register(self) -> str:
         """Return a random name for a new register."""
@@ -198,13 +216,13 @@ class WitnessRegisters:
     async def read(self, register: str) -> str | None:
         """Return the register's value, "" if it is unset, or None if the witness is unreachable or untrusted."""
         try:
-            return await self._store.read(self._key(register)) or "" if await self._check_trusted() else None
+            return await self._store.read(self._key(register)) or "" if self._can_use_registers else None
         except StoreUnreachable:
             return None
 
     async def set_if_absent(self, register: str, value: str) -> str | None:
         """Set the register unless it is set, and return the winning value. None means that the outcome is unknown."""
-        if not await self._check_trusted():
+        if not self._can_use_registers:
             return None
         expected = str(self._min_generation)  # copy: the generation may advance during the request
         try:
@@ -218,12 +236,12 @@ class WitnessRegisters:
         return None
 
     def _key(self, register: str) -> str:
-        return f"{self._key_prefix}/register/{register}"
+        arrays = sorted(identity[:_KEY_IDENTITY_DIGITS] for identity in (self._identity, self._peer_identity))
+        return f"pairvol/{'-'.join(arrays)}/{register}"
 
-    async def _check_trusted(self) -> bool:
-        if self._trust is not WitnessTrust.TRUSTED:
-            await self._poll(advance=False)
-        return self._trust is WitnessTrust.TRUSTED and self._is_same_witness
+    @property
+    def _can_use_registers(self) -> bool:
+        return self._trust is WitnessTrust.TRUSTED and self._is_same_witness and self._is_peer_enrolled
 
     async def poll_forever(self) -> None:
         """Check periodically that the witness is reachable and has not been restored from a backup, until cancelled.
@@ -253,12 +271,13 @@ class WitnessRegisters:
                 self._trust = WitnessTrust.UNKNOWN
         else:
             self._failed_polls = 0 if advance or enroll else self._failed_polls
-        self.is_usable = self._trust is WitnessTrust.TRUSTED and self._is_same_witness
+        self._is_healthy = self._trust is WitnessTrust.TRUSTED and self._is_same_witness
 
     async def _check_same_witness(self) -> None:
-        reported = self._peer_generation
-        found = await self._store.read(self._peer_key) if reported else None
-        self._is_same_witness = not reported or _parse_generation(found) >= reported
+        is_reported, expected = bool(self._peer_generation), self._min_peer_generation
+        found = await self._store.read(_generation_key(self._peer_identity))
+        self._is_peer_enrolled = _parse_generation(found) >= expected
+        self._is_same_witness = self._is_peer_enrolled or not is_reported
         if not self._is_same_witness and not self._has_logged_mismatch:
             log.error(_MISMATCH_MESSAGE)
         self._has_logged_mismatch = not self._is_same_witness
@@ -301,6 +320,10 @@ class WitnessRegisters:
         elif self._trust is not WitnessTrust.UNKNOWN and not self._has_logged_distrust:
             self._has_logged_distrust = True
             log.warning(_UNTRUSTED_MESSAGE, self._trust.value)
+
+
+def _generation_key(identity: str) -> str:
+    return f"pairvol/mark/{identity}"
 
 
 def _parse_generation(found: str | None) -> int:
