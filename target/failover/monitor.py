@@ -12,6 +12,7 @@ A failover, from the missed heartbeat to the first write (the constants are in `
    any read lease granted to the peer has expired. If the arrays reconnect first, they resync and there is no failover.
    If a stretched quorum volume has an owner, the owner's array gets the head start instead.
 4. The array writes its serial number to the register by compare-and-set. The first value written wins.
+   ``PartitionClaims`` does so in one transaction for all groups whose P-VOLs are at the same array.
 5. The loser, if it is alive, self-fences: it records durably that it is stale and rejects host I/O. If the winner has
    the P-VOL, it suspends the pair (PAIR -> PSUE). If it has the S-VOL, it commits a takeover epoch on its own, which
    makes its replica the P-VOL, in PSUE.
@@ -48,6 +49,7 @@ from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
 from storage_model.protocol.link_frames import Frame, HeartbeatFlag, heartbeat_frame
 from target.failover.arbiter_selection import ArbiterSelection, WitnessHealth
 from target.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
+from target.failover.partition import PartitionClaims
 from target.failover.power_loss import fence_unless_clean, flush_when_idle
 from target.failover.self_fencing import SelfFencing
 from target.failover.tiebreak import Tiebreak, Witness
@@ -84,6 +86,7 @@ class FailoverMonitor:
         self._controls = controls
         self._link = link
         self._witness = witness
+        self._claims = PartitionClaims(witness, controls, link, sleep)
         self._heartbeat = heartbeat
         self._record_startup = record_startup
         self._sleep = sleep
@@ -106,7 +109,15 @@ class FailoverMonitor:
         for group in groups:
             if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
                 group.replicas.set_isolated(bool(self._self_fencing.reason))
-                enable_failover(group, self._witness, self._heartbeat, self._sleep, self._can_save, self._controls)
+                enable_failover(
+                    group,
+                    self._witness,
+                    self._heartbeat,
+                    self._sleep,
+                    self._can_save,
+                    self._controls,
+                    claims=self._claims,
+                )
                 if not self._tasks:
                     self._tasks = create_task(self._witness.poll_forever()), create_task(self._heartbeat_loop())
                     has_lost_power = self._record_startup()
@@ -154,6 +165,7 @@ class FailoverMonitor:
     def on_link_down(self) -> None:
         """End this array's read lease. A lease granted to the peer stays valid until it expires."""
         self._heartbeat.on_disconnected()
+        self._claims.on_link_down()
 
     async def stop(self, groups: Iterable[PairGroup]) -> None:
         """Stop the failover tasks for a planned shutdown, and let the peer take over ``groups``.
@@ -163,6 +175,7 @@ class FailoverMonitor:
         await gather(*map(_leave, groups))
         for task in self._tasks:
             task.cancel()
+        await self._claims.stop()
         await self._self_fencing_tasks.stop()
 
 
@@ -181,11 +194,13 @@ def enable_failover(
     sleep: Callable[[float], Awaitable[None]],
     can_save: Callable[[], bool] = lambda: True,
     controls: Mapping[str, PairControl] = MappingProxyType({}),
+    claims: Witness | None = None,
 ) -> None:
     """Give a stretched group its tiebreak and start its polling loops. Call after all its pairs have been added.
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
     ``controls`` is the live mapping of the array's pairs. A group without a quorum owner follows those of the others.
+    ``claims``, if given, is the tiebreak's access to the witness.
     """
     for pair in group.pairs.values():
         pair.replica.peer.use_heartbeat(heartbeat)
@@ -207,7 +222,7 @@ def enable_failover(
         Tiebreak(
             group.replicas,
             group.votes,
-            witness,
+            claims or witness,
             sleep,
             group.wait_for,
             group.start_auto_resync,

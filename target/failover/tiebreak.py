@@ -102,6 +102,14 @@ class Tiebreak:
         )
         return "" if is_obsolete else self._result_text
 
+    @property
+    def claimable_registers(self) -> Sequence[str]:
+        """The registers that this array needs for a takeover; none if it should leave the group to the peer."""
+        ready = self._ready_replicas()
+        if self._is_stopping or self._replicas.has_disk_fault or not self._can_take_over(ready):
+            return ()
+        return () if any(replica.watched_disk.is_stalled for replica in ready) else _required_registers(ready) or ()
+
     def on_connected(self) -> None:
         """Clear the last tiebreak's status message, because the arrays have connected.
 

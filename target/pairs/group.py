@@ -3,7 +3,7 @@
 An ungrouped pair is treated as a group of one.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
@@ -29,6 +29,11 @@ class GroupTiebreak(Tiebreaker, Protocol):
     @property
     def problem(self) -> str:
         """The progress or result of the tiebreak, for the operator; empty if there is nothing to report."""
+        ...
+
+    @property
+    def claimable_registers(self) -> Sequence[str]:
+        """The registers that this array needs for a takeover; none if it should leave the group to the peer."""
         ...
 
     def on_connected(self) -> None:

@@ -133,8 +133,8 @@ class WitnessTrust(Enum):
 class WitnessRegisters:
     """The write-once registers at the witness that decide tiebreaks, with detection of a restored witness.
 
-    A register is written only if this array's counter (generation) at the witness has the expected value. ``identities``
-    is (this array, peer); the peer's is "" until the arrays have connected for the first time.
+    A register is written only if this array's counter (generation) at the witness has the expected value.
+    ``identities`` is (this array, peer); the peer's is "" until the arrays have connected for the first time.
 
     Before an untrusted witness is used again, ``confirm_mirroring`` is called to check with the peer that all pairs
     mirroring here are also mirroring there. An open link does not prove that: it may have failed unnoticed, and the
@@ -180,7 +180,7 @@ class WitnessRegisters:
 
     @property
     def is_usable(self) -> bool:
-        """True if this array can use the witness. If the peer has just enrolled, the next poll finds its generation."""
+        """True if this array can use the witness. If the peer has just enrolled, the next poll confirms that."""
         return self._is_healthy and (self._is_peer_enrolled or self.is_usable_by_peer)
 
     @property

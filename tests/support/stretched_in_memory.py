@@ -9,6 +9,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.failover.monitor import enable_failover
+from target.failover.partition import PartitionClaims
 from target.link.heartbeat import Heartbeat
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.group_in_memory import Group
@@ -74,6 +75,8 @@ class Stretched(Pair):
     def __init__(self, registers: Registers, *, quorum: bool = False) -> None:
         super().__init__(quorum=quorum)
         self.registers = registers
+        self.claims: dict[str, PartitionClaims] = {}
+        """By array serial: the claims that this pair shares with others."""
         self.both_alone = False
         """Whether the test forces a split brain, in which an epoch may have two committed values."""
         for site in (self.a, self.b):
@@ -90,7 +93,8 @@ class Stretched(Pair):
         site.control.group.enable_auto_resync(sleep)
         heartbeat = Heartbeat(asyncio.get_running_loop().time)
         heartbeat.last_received = heartbeat.next_sequence()  # same number at both arrays; stays fresh
-        enable_failover(site.control.group, self.registers.seen_by(site), heartbeat, sleep, lambda: self.can_save(site))
+        witness, claims = self.registers.seen_by(site), self.claims.get(site.serial)
+        enable_failover(site.control.group, witness, heartbeat, sleep, lambda: self.can_save(site), claims=claims)
         await site.control.start()
 
     def can_save(self, site: Site) -> bool:
