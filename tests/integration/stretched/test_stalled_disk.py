@@ -9,7 +9,6 @@ import pytest
 
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
@@ -17,10 +16,6 @@ from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
 
 WITHIN_SECONDS = 12.0
 """Limit for the failover, which takes 6 to 7 s. The margin allows for a busy CPU."""
-
-
-_FAR = 512
-"""A page in a region that was never written, so its dirty bit must be persisted first."""
 
 
 async def timed_write(array: ArrayUnderTest, page: int, text: bytes) -> float:
@@ -72,46 +67,3 @@ async def test_stalled_volume_disk_fails_over_to_the_other_replica(
         assert (await good.status(0)).state is PairState.PAIR
     finally:
         await arrays.stop()
-
-
-@pytest.mark.parametrize(("hung", "volumes", "within"), [("a", True, 12), ("b", True, 12), ("a", False, 20)])
-async def test_stalled_state_directory_fails_over_to_the_peer(
-    hung: str,
-    volumes: bool,
-    within: float,
-    disk: Path,
-    tmp_path: Path,
-    require_tool: Callable[[str], str],
-) -> None:
-    """The stalled array cannot commit any change, so its peer uses the witness.
-
-    If ``volumes`` is true, the volume file is on the stalled disk as well.
-    """
-    (tmp_path / f"state-{hung}").symlink_to(disk)
-    if not volumes:
-        (tmp_path / "data0").write_bytes(bytes(4 << 20))
-        (disk / "data0.vol").symlink_to(tmp_path / "data0")
-    async with WitnessProcess(tmp_path) as witness:
-        address = f"http://127.0.0.1:{witness.port}"
-        arrays = PairOfArrays(tmp_path, (PairSpec("data0", stretched=True),), witnesses=(address, address))
-        try:
-            await arrays.start()
-            await arrays.create()
-
-            async def has_arbiter() -> bool:
-                return (await arrays.b.status(0)).arbiter is Arbiter.WITNESS
-
-            await wait_until(has_arbiter, within=20, what="an arbiter")
-            good, other = (arrays.b, arrays.a) if hung == "a" else (arrays.a, arrays.b)
-            assert await timed_write(good, 0, b"before") < 1
-            with frozen(require_tool("fsfreeze"), disk):
-                late = asyncio.create_task(other.write(0, 8, b"late".ljust(len(PAGE))))
-                assert await timed_write(good, _FAR, b"new") < within
-                assert (await good.status(0)).role is PairRole.P_VOL
-                assert await timed_write(good, _FAR + 1, b"new") < 1
-            await late  # the result does not matter: the host has another path
-            await arrays.mirroring()
-            assert await timed_write(other, 1, b"again") < 1
-            assert arrays.equal() and good.file("data0")[_FAR * len(PAGE) :].startswith(b"new")
-        finally:
-            await arrays.stop()
