@@ -63,11 +63,6 @@ class WitnessProcess:
         one, other = (f"http://127.0.0.1:{path.address[1]}" for path in self.paths)
         return one, other
 
-    @property
-    def log(self) -> str:
-        """The output of the running process."""
-        return "" if self._process is None else self._process.log.read_text(errors="replace")
-
     async def start(self) -> None:
         """Start the process and wait until it accepts connections. After :meth:`kill` it still has its keys."""
         self._process = await ChildProcess.start("witness", self._command, self._directory)

@@ -1,7 +1,6 @@
 """The witness client: connections, names, logins, several endpoints, and servers that are not a witness."""
 
 import asyncio
-import re
 import socket
 import ssl
 import threading
@@ -205,8 +204,11 @@ async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_inva
     assert sent == ["auth/authenticate", "kv/txn", "kv/txn"]
 
     path.delay = 0.0
-    await wait_until(lambda: re.search("delet(ing|ed a simple) token", process.log), what="the expiry of the token")
-    assert await store.read("pairvol/mark") == "1" and sent.count("auth/authenticate") == 2
+
+    async def has_logged_in_again() -> bool:
+        return await store.read("pairvol/mark") == "1" and sent.count("auth/authenticate") == 2
+
+    await wait_until(has_logged_in_again, interval=4.5, what="the expiry of the token, which each use postpones")
     await process.kill()
     await process.start()
     assert await wait_until(lambda: store.read("pairvol/mark"), what="a read", retry_on=(StoreUnreachable,)) == "1"
