@@ -59,7 +59,7 @@ HEARTBEAT_INTERVAL_SECONDS: Final = 0.5
 """Interval between heartbeats to the peer, and the length of one tick."""
 MAX_FORWARD_AGE_SECONDS: Final = 3.0
 """Maximum age of a host command that the peer forwards. An older command is rejected, because its host may have retried
-it on another path."""
+it on another path. A command that waits for a full link is as old as its host's last reply to a ping."""
 LEASE_SECONDS: Final = 2.0
 """With ``reads = "lease"``: time for which an array may serve reads without contacting the peer, counted from when it
 sent the last heartbeat that the peer acknowledged."""

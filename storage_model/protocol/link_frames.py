@@ -59,6 +59,10 @@ class FrameType(IntEnum):
     """The last frame before the sender disconnects. The payload is the reason."""
     AUTHENTICATE = 4
     """Proof, in the payload, that the sender has the shared key."""
+    DELAY_PROBE = 5
+    """A request, without an ID, for the time at which this frame arrives (``target.link.send_window``)."""
+    DELAY_REPLY = 6
+    """The reply to the oldest unanswered DELAY_PROBE, with ``arrival_microseconds``."""
     WRITE = 16
     READ = 17
     """Read a byte range. With :attr:`WriteFlag.ZEROS`, an unmapped range may be answered without a payload."""
@@ -258,6 +262,11 @@ class Frame:
     def received_bytes(self) -> int:
         """In a PING: the number of bytes received so far of the partially received request with ID ``request``."""
         return self.length_bytes
+
+    @property
+    def arrival_microseconds(self) -> int:
+        """DELAY_REPLY: the time at which the probe arrived, on the sender's monotonic clock."""
+        return self.offset_bytes
 
     @property
     def witness_generation(self) -> int:

@@ -41,6 +41,7 @@ from target.iscsi.events import (
     LoginCompleted,
     LogoutReceived,
     PduRejected,
+    PingAnswered,
     TargetDescription,
     TaskManagementReceived,
 )
@@ -59,7 +60,9 @@ from target.runtime.sendable import Sendable
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 
-Event: TypeAlias = Command | TaskManagementReceived | LoginCompleted | LogoutReceived | ConnectionEnded | PduRejected
+Event: TypeAlias = (
+    Command | TaskManagementReceived | LoginCompleted | LogoutReceived | PingAnswered | ConnectionEnded | PduRejected
+)
 """An event of a connection. For a :class:`Command`, execute its task and then call :meth:`Connection.complete`."""
 BeginTask: TypeAlias = Callable[[ScsiTask], TaskResult]
 """The type of ``ScsiTarget.begin``, which starts a SCSI task."""
@@ -348,10 +351,20 @@ class Connection:
             self._ping_timeout = self._limits.probe_timeout if self._is_probe_requested else self._limits.nop_timeout
             self._is_probe_requested = False
             self._pinged_at = now
+            self.send_ping()
+
+    def send_ping(self) -> None:
+        """Send a NOP-In that asks for a reply, which is reported as ``PingAnswered``."""
+        if self.phase is Phase.FULL_FEATURE:
             self._ping_ttt = (self._ping_ttt + 1) % RESERVED_TAG
             self._outgoing.send(
                 NopInPdu(NO_LUN, RESERVED_TAG, self._ping_ttt, self._outgoing.stat_sn, *self._cmd_sn_window)
             )
+
+    @property
+    def last_received(self) -> float:
+        """The monotonic time at which the initiator last sent anything."""
+        return self._last_received
 
     def request_probe(self) -> None:
         """Schedule a NOP-In ping to check that the initiator is still alive.
@@ -528,6 +541,8 @@ class Connection:
     def _on_nop_out(self, raw: RawPdu) -> None:
         pdu = NopOutPdu.decode(raw.bhs, b"", raw.data)
         if pdu.itt == RESERVED_TAG:  # a reply to our ping, or only an acknowledgement
+            if pdu.ttt == self._ping_ttt:
+                self._events.append(PingAnswered())
             return
         data = pdu.data[: self.parameters.initiator_max_recv_data_segment_length]
         stat_sn = self._outgoing.take_stat_sn()

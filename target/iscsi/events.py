@@ -154,6 +154,11 @@ class LogoutReceived:
 
 
 @dataclass(frozen=True, slots=True)
+class PingAnswered:
+    """The initiator has replied to a NOP-In."""
+
+
+@dataclass(frozen=True, slots=True)
 class ConnectionEnded:
     """The end of the connection. Send the remaining data, then close the socket.
 

@@ -246,6 +246,11 @@ class IscsiPortal:
         if connection is not None:
             connection.request_probe()
 
+    async def ping_nexus(self, nexus: ITNexus) -> bool:
+        """Return True if ``nexus`` has a session, and its initiator replies to a NOP-In."""
+        connection = self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
+        return connection is not None and await connection.ping.confirm()
+
     def drop_all(self, reason: str) -> None:
         """End every connection, with ``reason`` for the log."""
         for connection in list(self._connections):

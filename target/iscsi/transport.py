@@ -23,6 +23,7 @@ from target.iscsi.events import (
     LoginCompleted,
     LogoutReceived,
     PduRejected,
+    PingAnswered,
     ScsiTarget,
     TargetDescription,
     TaskManagementReceived,
@@ -31,6 +32,7 @@ from target.iscsi.outstanding_commands import BufferUsage, Command
 from target.iscsi.pending_writes import PendingWrites
 from target.iscsi.receive_buffers import ConnectionBuffer, ReceiveBuffers
 from target.iscsi.session import SessionKey, SessionTable
+from target.iscsi.session_ping import SessionPing
 from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
 from target.runtime.event_loop import BUSY_POLL_SECONDS
@@ -104,6 +106,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._buffer = ConnectionBuffer(portal.receive_buffers)
         self._received = memoryview(b"")
         self._segment_buffer: memoryview | None = None  # receives the rest of a long data segment instead of _buffer
+        self.ping = SessionPing(self._send_ping, lambda: self._connection.last_received if self._connection else 0.0)
         self.host = self.peer = ""
         """The initiator's address, without and with the TCP port."""
         self.login_time = 0.0
@@ -452,6 +455,11 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._connection.request_probe()
             self._set_timer()
 
+    def _send_ping(self) -> None:
+        if self._connection is not None:
+            self._connection.send_ping()
+            self._resume()
+
     def abort(self) -> None:
         self._transport.abort()
 
@@ -621,6 +629,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             self.closed.set()
 
     def _on_connection_ended(self, event: ConnectionEnded) -> None:
+        self.ping.end()
         if event.reason and self._portal.can_log(self):
             level = logging.INFO if event.is_expected else logging.WARNING
             log.log(level, "%s: connection dropped: %s", self._name, event.reason)
@@ -637,5 +646,6 @@ _HANDLERS: dict[type, Callable[[PortalConnection, Any], None]] = {
     LoginCompleted: PortalConnection._on_login_completed,
     LogoutReceived: PortalConnection._on_logout,
     ConnectionEnded: PortalConnection._on_connection_ended,
+    PingAnswered: lambda connection, event: connection.ping.end(),
     PduRejected: PortalConnection._on_pdu_rejected,
 }

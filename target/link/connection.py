@@ -18,6 +18,8 @@ from storage_model.volume import Buffer
 from target.link.backpressure import AnswerBacklog
 from target.link.interface import LinkDown
 from target.link.protocol import LinkEvent, LinkOpened, LinkProtocol, RequestsDone
+from target.link.scheduler import LinkScheduler
+from target.link.send_window import SendWindow
 from target.link.tls import LinkTls, certificate_mismatch
 from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.socket_writing import send_now
@@ -33,12 +35,15 @@ _MAX_FRAMES_PER_SEND = 8
 _LARGE_PAYLOAD_BYTES = 64 << 10
 """A request with a larger payload than this is sent immediately instead of being batched."""
 # Module-level aliases, because an enum attribute lookup costs more than the rest of the line that uses it.
-_ANSWER, _PING = FrameType.ANSWER, FrameType.PING
+_ANSWER = FrameType.ANSWER
+_PROGRESS_FRAMES = (FrameType.PING, FrameType.DELAY_PROBE, FrameType.DELAY_REPLY)
 _WRITE_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED)
 _HOST_COMMAND_FRAMES = (FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM)
 """Requests that carry host commands and have no link timeout: a slow command does not mean that the peer failed."""
 _TRANSPORT_CHUNK_BYTES = 64 << 10
 """Maximum bytes passed to the asyncio transport at once when the socket is full. The transport copies them."""
+_HOUSEKEEPING_SECONDS = 0.4
+"""Minimum interval at which an unused send window shrinks and reservations for unsent data expire."""
 
 
 class ConnectionOwner(Protocol):
@@ -48,6 +53,7 @@ class ConnectionOwner(Protocol):
     key: Secret | None
     tls: LinkTls | None
     receive_buffer: memoryview
+    scheduler: LinkScheduler
     connections: "dict[LinkConnection, str]"
     tasks: dict[asyncio.Task[None], int]
     handler_bytes: int
@@ -81,6 +87,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._descriptor = -1
         self._unsent: list[Buffer] = []  # data to send once the transport's buffer has drained
         self._backlog = AnswerBacklog()
+        self.window = SendWindow()
+        self._housekeeping_at = 0.0
         self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
         self._expects_large = False  # the last payload was large, so the next one probably is too
         self.hello = owner.make_hello()
@@ -262,6 +270,7 @@ class LinkConnection(asyncio.BufferedProtocol):
                 self._complete_requests(event.requests, Frame(FrameType.ANSWER))
             elif isinstance(event, LinkOpened):
                 self.is_established = True
+                self._send_delay_probe()
                 self._owner.on_established(self, event.hello)
             else:
                 self.disconnect(event.reason)
@@ -282,8 +291,8 @@ class LinkConnection(asyncio.BufferedProtocol):
                 self._link.acknowledge(frame.request)
                 self._schedule_flush()
                 return
-        if frame.type is _PING:
-            self._on_progress_ping(frame)
+        if frame.type in _PROGRESS_FRAMES:
+            self._on_progress_frame(frame)
             return
         self._current_write = None  # from here on the owner tracks the request
         if frame.request:
@@ -299,6 +308,28 @@ class LinkConnection(asyncio.BufferedProtocol):
             waiting = self._in_flight.pop(request, None)
             if waiting is not None:
                 waiting[0](frame)
+
+    def _on_progress_frame(self, frame: Frame) -> None:
+        if frame.type is FrameType.DELAY_PROBE:
+            reply = Frame(FrameType.DELAY_REPLY, offset_bytes=int(time.monotonic() * 1e6))
+            if self.is_congested:
+                self.add_to_backlog(reply)
+            self.send(reply)
+        elif frame.type is FrameType.DELAY_REPLY:
+            if self.window.on_probe_answered(frame.arrival_microseconds / 1e6, time.monotonic()):
+                self._send_delay_probe()
+            self._owner.scheduler.admit_waiting()
+        else:
+            self._on_progress_ping(frame)
+
+    def _send_delay_probe(self) -> None:
+        self.window.on_probe_sent(time.monotonic())
+        self.send(Frame(FrameType.DELAY_PROBE))
+
+    def _count_payload(self, length_bytes: int) -> None:
+        self._owner.scheduler.on_sent(length_bytes)
+        if self.window.on_sent(length_bytes):
+            self._send_delay_probe()
 
     def _on_progress_ping(self, ping: Frame) -> None:
         """Restart request timeouts if a PING shows that the peer is still receiving a request over a slow link."""
@@ -331,6 +362,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         is_only_request = not self._in_flight
         self._link.send(frame)  # first, so that a request that fails to encode is not left in flight
         self._in_flight[frame.request] = on_reply, inf if frame.type in _HOST_COMMAND_FRAMES else time.monotonic()
+        self._count_payload(len(frame.payload))
         if at_once or is_only_request or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
             self._flush()  # let the peer work in parallel with the local I/O
         else:
@@ -345,6 +377,8 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def send(self, frame: Frame) -> None:
         self._link.send(frame)
+        if frame.payload:
+            self._count_payload(len(frame.payload))
         self._schedule_flush()
 
     def _schedule_flush(self) -> None:
@@ -435,6 +469,11 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._handle(self._link.handle_deadline(now))
         self._owner.time_out_stalled(self, now)
         self._check_timeouts(now)
+        if self.is_established and now >= self._housekeeping_at:
+            self._housekeeping_at = now + _HOUSEKEEPING_SECONDS
+            if self.window.decay():
+                self._send_delay_probe()
+            self._owner.scheduler.expire_unsent()
         self._flush()
 
     def reject(self, reason: str) -> None:

@@ -38,6 +38,10 @@ class InflightLimit:
             raise
         return size
 
+    def hold(self, size_bytes: int) -> "_HeldSlot":
+        """Return an asynchronous context manager that acquires a slot and releases it."""
+        return _HeldSlot(self, size_bytes)
+
     def release(self, size: int) -> None:
         """Release a slot and the ``size`` that :meth:`acquire` returned, and wake the waiters that now fit."""
         self._free_requests, self._free_bytes = self._free_requests + 1, self._free_bytes + size
@@ -48,3 +52,15 @@ class InflightLimit:
             size, waiter = self._waiters.popleft()
             self._free_requests, self._free_bytes = self._free_requests - 1, self._free_bytes - size
             waiter.set()
+
+
+class _HeldSlot:
+    def __init__(self, limit: InflightLimit, size_bytes: int) -> None:
+        self._limit = limit
+        self._size = size_bytes
+
+    async def __aenter__(self) -> None:
+        self._size = await self._limit.acquire(self._size)
+
+    async def __aexit__(self, *_: object) -> None:
+        self._limit.release(self._size)

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from storage_model.protocol.link_frames import Frame
+from target.link.scheduler import LinkScheduler
 
 
 class LinkDown(Exception):
@@ -12,6 +13,9 @@ class LinkDown(Exception):
 
 class ReplicationLink(Protocol):
     """The channel to the peer array. Each request is eventually answered, or fails because the link goes down."""
+
+    scheduler: LinkScheduler
+    """The queue that volume data must pass before it is sent. Other frames bypass it."""
 
     @property
     def is_up(self) -> bool:

@@ -5,6 +5,9 @@ import contextlib
 from enum import Enum
 
 _READ_BYTES = 262144
+_LIMITED_READ_BYTES = 32768
+_BURST_SECONDS = 0.05
+"""The time for which a rate-limited direction may catch up after a late timer."""
 _MAX_CONNECTIONS = 64
 
 Address = tuple[str, int]
@@ -27,12 +30,14 @@ class Direction(Enum):
 class LinkProxy:
     """A TCP proxy to ``target`` with fault injection. ``target`` may be set after :meth:`listen`.
 
-    Each chunk of data is delayed by ``delay`` seconds, which also delays the chunks behind it.
+    Each chunk of data is delayed by ``delay`` seconds, which also delays the chunks behind it. A nonzero
+    ``bytes_per_second`` limits the rate of each direction.
     """
 
     def __init__(self, target: Address | None = None) -> None:
         self.target = target
         self.delay = 0.0
+        self.bytes_per_second = 0.0
         self._server: asyncio.Server | None = None
         self._accepting = asyncio.Event()
         self._accepting.set()
@@ -148,7 +153,11 @@ class LinkProxy:
             await asyncio.gather(*pumps, return_exceptions=True)
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
-        while data := await reader.read(_READ_BYTES):
+        clock, busy_until = asyncio.get_running_loop().time, 0.0
+        while data := await reader.read(_LIMITED_READ_BYTES if self.bytes_per_second else _READ_BYTES):
+            if self.bytes_per_second:
+                busy_until = max(busy_until, clock() - _BURST_SECONDS) + len(data) / self.bytes_per_second
+                await asyncio.sleep(busy_until - clock())
             if self.delay:
                 await asyncio.sleep(self.delay)
             await self._forwarding[direction].wait()

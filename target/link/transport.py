@@ -36,6 +36,7 @@ from target.link.backpressure import MAX_INFLIGHT_READS
 from target.link.connection import RECEIVE_BUFFER_BYTES, LinkConnection
 from target.link.inflight_limit import InflightLimit
 from target.link.interface import LinkDown
+from target.link.scheduler import LinkScheduler
 from target.link.tls import LinkTls
 from target.runtime import eager
 
@@ -118,6 +119,7 @@ class LinkTransport:
         self.get_peer_identity = get_peer_identity
         self._get_generation = get_generation
         self._get_pairs = get_pairs
+        self.scheduler = LinkScheduler()
         self._connection: LinkConnection | None = None
         self._server: asyncio.Server | None = None
         self._dialer: asyncio.Task[None] | None = None
@@ -390,6 +392,7 @@ class LinkTransport:
             connection.reject("still handling the loss of the previous connection; retry")
             return
         self._connection = connection
+        self.scheduler.set_window(connection.window)
         self.down_reason = self._last_rejection = ""
         log.info("link to array %s is up", hello.serial)
         if changed := {*connection.hello.pairs} ^ {*self._get_pairs()}:  # pairs changed during the handshake
@@ -408,6 +411,7 @@ class LinkTransport:
             self._connection, self.down_reason = None, reason
             log.warning("link to array %s is down: %s", self.hello.peer_serial, reason)
             self._disconnect_task = self._start_handler(self.on_disconnected(reason), connection)
+            self.scheduler.set_window(None)  # last, so that the pairs learn of the loss before waiting writes resume
         for pair in unanswered:
             if pair is not None:
                 self.on_disk_stall(pair)  # the disk I/O may still be pending when the link comes back

@@ -3,7 +3,7 @@
 import logging
 from asyncio import create_task
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Protocol
 
 from storage_model.nexus import ITNexus
@@ -18,6 +18,7 @@ from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition
+from target.link.scheduler import Traffic, Transfer
 from target.pairs.forwarded_commands import ForwardingUnit
 from target.pairs.group import PairGroup
 from target.pairs.lu_sync import SharedUnit
@@ -36,6 +37,9 @@ from target.remote_copy.verify_task import VerifyTask
 log = logging.getLogger("pairvol.pair")
 
 _GOOD = ScsiStatus.GOOD
+_ANSWER_TRAFFIC = {FrameType.READ: Traffic.COPY, FrameType.FORWARD: Traffic.PEER_HOSTS}
+"""The requests whose answers can carry volume data, and so must be admitted to the link."""
+_MAX_SMALL_ANSWER_BYTES = 511
 _VERIFY_REFUSALS = {
     PairState.SMPL: Refusal.NOT_PAIRED,
     PairState.COPY: Refusal.COPYING,
@@ -102,6 +106,27 @@ class PairControl:
     def peer_heartbeat(self) -> int | None:
         """The sequence number of the peer's latest heartbeat, or None unless the pair is stretched."""
         return None if self.replica.peer.heartbeat is None else self.replica.peer.heartbeat.last_received
+
+    def try_admit_write(self, length_bytes: int) -> bool:
+        """Return True if a local write may start now: it is not replicated, or the link has space for it."""
+        return not self.replica.is_mirror_source or self.replica.link.scheduler.try_admit(length_bytes)
+
+    def is_write_still_valid(self, epoch: int) -> bool:
+        """Return True if a write that passed the access checks in ``epoch`` may still be applied.
+
+        A split or a new arbiter does not matter. A quorum volume may have a new owner, and a replica that has been the
+        S-VOL in between may have newer data.
+        """
+        return self.epoch == epoch or (self.replica.allows_all_access and self.pair.last_s_vol_epoch < epoch)
+
+    def link_transfer(self, *, from_peer: bool) -> Transfer:
+        """Return the queue entry with which a command of a local host, or of the peer's, waits for the link."""
+        traffic = Traffic.PEER_HOSTS if from_peer else Traffic.LOCAL_HOSTS
+        return self.replica.link.scheduler.transfer(self.replica.identity.name, traffic)
+
+    def forwarding_slot(self, length_bytes: int) -> AbstractAsyncContextManager[None]:
+        """Return a context manager that waits until the pair may have another forwarded command in flight."""
+        return self.forwarding.outgoing_limit.hold(length_bytes)
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
         """Execute a host's SCSI command at the P-VOL's array, and return its outcome.
@@ -269,7 +294,12 @@ class PairControl:
                     pass
             reply = await self.pair.s_vol.receive(frame)
         reply.request = frame.request
-        replica.link.send(reply)
+        if len(reply.payload) > _MAX_SMALL_ANSWER_BYTES and (traffic := _ANSWER_TRAFFIC.get(frame.type)):
+            with replica.link.scheduler.transfer(replica.identity.name, traffic) as transfer:
+                await transfer.admit(len(reply.payload))
+                replica.link.send(reply)
+        else:
+            replica.link.send(reply)
 
     def _handle_ready(self, flags: ReadyFlag) -> Frame:
         """Answer the peer's query whether the local volume can be paired."""

@@ -77,7 +77,7 @@ class CommandForwarder:
         self._replica = replica
         self._p_vol = p_vol
         self._unit: ForwardingUnit | None = None
-        self._outgoing_limit = InflightLimit(*_OUTGOING_LIMITS)
+        self.outgoing_limit = InflightLimit(*_OUTGOING_LIMITS)
         self._incoming_limit = InflightLimit(*_INCOMING_LIMITS)
 
     def attach(self, unit: ForwardingUnit) -> None:
@@ -92,8 +92,8 @@ class CommandForwarder:
         """Execute a host's command at the P-VOL's array and return its outcome. Raises CheckCondition or VolumeError.
 
         If the link fails or the P-VOL has moved, a write ends with BUSY, and a read returns None so that the caller
-        routes it again. ``beat`` is the number of the last heartbeat received from the peer when the command arrived;
-        None means the latest one. The peer uses it to reject a command that is too old.
+        routes it again. ``beat`` is the number of the peer's heartbeat that dates the command; None means the latest
+        one. The peer uses it to reject a command that is too old. The caller holds a slot of ``outgoing_limit``.
         """
         replica = self._replica
         if replica.peer.pair is None or replica.peer.heartbeat is None:
@@ -106,11 +106,7 @@ class CommandForwarder:
             beat = replica.peer.heartbeat.last_received if beat is None else beat
             payload = replace(command, reservation_version=replica.reservation_seq).encode()
             frame = replica.make_frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
-            size = await self._outgoing_limit.acquire(len(frame.payload) + frame.data_in_length)
-            try:
-                reply = await replica.link.request(frame)
-            finally:
-                self._outgoing_limit.release(size)
+            reply = await replica.link.request(frame)
         except LinkDown as error:
             await replica.handle_link_loss(str(error) or "the replication link went down")
             await asyncio.sleep(0)  # let the link's own handler of the loss run first

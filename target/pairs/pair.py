@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from storage_model.pair.record import PairEpoch, PairRefused
-from storage_model.pair.states import Refusal
+from storage_model.pair.states import PairRole, Refusal
 from target.pairs.forwarded_commands import CommandForwarder
 from target.pairs.handshake import Handshake
 from target.pairs.lu_sync import LuSync
@@ -35,6 +35,8 @@ class Pair:
             None if reservations is None else ReserveHolder(replica.identity.name, reservations, self.tasks, wait_for)
         )
         self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
+        self.last_s_vol_epoch = -1
+        """The latest epoch since the array's start that made or kept this replica the S-VOL."""
         self.release_if_withdrawn: Callable[[], None] = lambda: None
         """Callback that releases the quorum volume if its owner is a local nexus that has withdrawn its claim."""
         self.on_copy_done: Callable[[PairEpoch], None] = lambda value: None
@@ -46,6 +48,8 @@ class Pair:
         Where applicable, this starts the copy, clears the reservations of a deleted pair, exchanges mode pages with the
         peer, and releases a quorum volume whose new owner has already withdrawn its claim.
         """
+        if self.replica.role is PairRole.S_VOL:
+            self.last_s_vol_epoch = value.epoch
         self.resync.start(value)
         if self.reservations is not None:
             self.reservations.on_epoch_applied()

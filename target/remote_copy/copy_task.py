@@ -16,6 +16,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
 from storage_model.volume import Buffer, DirectVolume, VolumeError
 from target.link.interface import LinkDown
+from target.link.scheduler import Traffic
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
 from target.remote_copy.throttle import CopyWindow
@@ -147,13 +148,12 @@ class CopyTask:
     def _next_chunk(self, run: range) -> range:
         """Return the first regions of the range ``run``, as many as should be copied in one chunk.
 
-        The chunk is smaller while hosts are writing, while the peer acknowledges slowly, or under a low rate limit.
+        The chunk is smaller while hosts are writing, while the peer acknowledges slowly, or under a low rate limit. On
+        a full link it does not yield to hosts, because the scheduler then divides the link.
         """
         replica = self._replica
-        step = min(
-            BUSY_CHUNK_REGIONS if replica.host_gate.in_flight > self._in_flight else CHUNK_REGIONS,
-            self._window.chunk_regions,
-        )
+        yields_to_hosts = replica.host_gate.in_flight > self._in_flight and not replica.link.scheduler.is_congested
+        step = min(BUSY_CHUNK_REGIONS if yields_to_hosts else CHUNK_REGIONS, self._window.chunk_regions)
         rate = replica.copy.throttle.bytes_per_second
         return run[: max(1, min(step, int(rate * CHUNK_SECONDS) // REGION_BYTES)) if rate else step]
 
@@ -192,10 +192,23 @@ class CopyTask:
                     await replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
                     if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
                         await self._below_flush_limit.wait()
-                if not await self._copy_chunk(chunk, hole=hole):
+                if not await self._copy_when_admitted(chunk, hole=hole):
                     return
             finally:
                 self._window.release()
+
+    async def _copy_when_admitted(self, chunk: range, *, hole: bool) -> bool:
+        """Copy a chunk in the pieces that the link scheduler admits. Return False if the pair has left COPY."""
+        replica = self._replica
+        if hole or replica.is_fetching:  # no data is sent in this direction
+            return await self._copy_chunk(chunk, hole=hole)
+        with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
+            while chunk:
+                regions = await transfer.admit(len(chunk) * REGION_BYTES, is_divisible=True) // REGION_BYTES
+                if not await self._copy_chunk(chunk[:regions], hole=False):
+                    return False
+                chunk = chunk[regions:]
+        return True
 
     async def _copy_chunk(self, chunk: range, *, hole: bool) -> bool:
         """Copy one chunk, and suspend the pair on an error. Return False if the pair had already left COPY."""
@@ -228,6 +241,7 @@ class CopyTask:
             self._count_unflushed(len(chunk))
             return
         held = await replica.range_lock.acquire_exclusive(start, start + length)
+        was_hole = hole
         try:
             if hole and any(extent.is_mapped for extent in await replica.volume.block_status(start, length)):
                 hole = False  # a host has written there since the scan
@@ -237,7 +251,7 @@ class CopyTask:
             else:
                 left = chunk
                 while left:
-                    part = self._next_chunk(left)
+                    part = self._next_chunk(left) if was_hole else left
                     await self._send(*self._byte_range(part))
                     left = left[len(part) :]
                 self._count_unflushed(len(chunk))

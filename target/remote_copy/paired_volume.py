@@ -154,7 +154,10 @@ class PairedVolume:
 
         Return an awaitable that yields ``result``, or None if the caller must use :meth:`write` instead.
         """
-        if self._replica.forwards_writes:
+        replica = self._replica
+        if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(len(data)):
+            return None
+        if replica.forwards_writes:
             return self._secondary.forwarded_writes.submit_write(offset_bytes, data, result, more=more)
         return self._primary.submit_write(offset_bytes, data, result, commands, more)
 

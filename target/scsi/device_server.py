@@ -21,12 +21,11 @@ from asyncio import Event, create_task, gather
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from struct import Struct
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport
-from storage_model.protocol.forward_frames import ForwardedCommand
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
@@ -46,8 +45,9 @@ from target.scsi.absent_unit import execute_without_unit
 from target.scsi.check_condition import build_check_condition, map_volume_error
 from target.scsi.commands.primary import check_ready
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE
+from target.scsi.forwarding import forward_command
 from target.scsi.unit.alua import TargetPortGroups
-from target.scsi.unit.command_context import CommandContext, invalid_field, unsupported_command
+from target.scsi.unit.command_context import CommandContext, ScsiTransport, invalid_field, unsupported_command
 from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow
 from target.scsi.unit.fast_path_unit import FastPathUnit
 from target.scsi.unit.fault_injection import CallLater, FaultInjector
@@ -76,18 +76,6 @@ _MODE_SENSE = (OperationCode.MODE_SENSE_6, OperationCode.MODE_SENSE_10)
 _GOOD, _SIMPLE, _TEST_UNIT_READY = ScsiStatus.GOOD, TaskAttribute.SIMPLE, OperationCode.TEST_UNIT_READY
 
 log = logging.getLogger("pairvol.scsi")
-
-
-class ScsiTransport(Protocol):
-    """A transport that delivers commands to the device server and may queue them until their Data-Out arrives."""
-
-    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
-        """Drop the queued commands from ``nexuses`` for ``lun`` that have not been delivered yet."""
-        ...
-
-    def probe_nexus(self, nexus: ITNexus) -> None:
-        """Ping the initiator if the nexus has a session on this transport, and end the session on timeout."""
-        ...
 
 
 class DeviceServer:
@@ -396,11 +384,10 @@ class DeviceServer:
     async def _forward(self, context: CommandContext, pair: PairCoordinator) -> TaskOutcome:
         """Forward a command to the peer, or execute it locally if forwarding is no longer required."""
         lu, task, writes = context.lu, context.task, context.row.writes
-        command = ForwardedCommand(context.cdb, task.data_out, task.data_in_length)
         while pair.must_forward(writes=writes):
-            outcome = await pair.forward(command, writes=writes, beat=task.peer_heartbeat)
+            outcome = await forward_command(context, pair, self.transports, partial(self._admit, lu, task))
             if outcome is not None:
-                return TaskOutcome(outcome.status, outcome.data_in, outcome.sense, outcome.transfer_length_bytes)
+                return outcome
         return await self._execute_in_order(lu, task)  # the pair has changed; repeat the checks locally
 
     async def execute_forwarded(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:

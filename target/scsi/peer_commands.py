@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from functools import cached_property
 
-from storage_model.nexus import ITNexus
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
 from storage_model.protocol.unit_frames import UnitParameters
 from storage_model.standards.scsi_mode import MODE_PAGES, ModePageLayout
@@ -12,11 +11,9 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.runtime.completion import Completion
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import abort
 
-_PEER_NEXUS = ITNexus("iqn.2026-11.org.pairvol:other-array", bytes(6), 0)
-"""The dummy I_T nexus under which forwarded commands run. The peer has checked the real sender's rights."""
 _GOOD_OUTCOME = ForwardedOutcome(ScsiStatus.GOOD)
 
 
@@ -62,7 +59,7 @@ class PeerCommands:
     @property
     def is_fast_path_eligible(self) -> bool:
         """True if a forwarded write may go directly to the replicated volume, bypassing the device server."""
-        unit = self._server.fast_path_unit(_PEER_NEXUS, self._lu.lun)
+        unit = self._server.fast_path_unit(PEER_NEXUS, self._lu.lun)
         return unit is not None and unit.is_writable and unit.mirror_batch is not None
 
     def track_write(self, completion: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
@@ -76,7 +73,7 @@ class PeerCommands:
 
     def abort_forwarded(self) -> None:
         """Abort all forwarded commands in flight, without waiting for them to end."""
-        abort(self._lu.tasks.find_by_nexus(_PEER_NEXUS))
+        abort(self._lu.tasks.find_by_nexus(PEER_NEXUS))
 
     async def reset(self, condition: AscAscq) -> None:
         """Reset the LU at this array, and also abort commands that still wait for Data-Out in a transport."""
@@ -116,7 +113,7 @@ class _ForwardedBatch:
 
 
 def _build_task(lun: int, command: ForwardedCommand) -> ScsiTask:
-    return ScsiTask(_PEER_NEXUS, lun, 0, command.cdb, command.data_out, command.data_in_length)
+    return ScsiTask(PEER_NEXUS, lun, 0, command.cdb, command.data_out, command.data_in_length)
 
 
 def _to_forwarded_outcome(outcome: TaskOutcome) -> ForwardedOutcome:

@@ -8,6 +8,7 @@ from functools import partial
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import Buffer, Extent, MediumFailure
 from target.link.interface import LinkDown
+from target.link.scheduler import LinkScheduler, Traffic, Transfer
 from tests.model_check.stepped_loop import SteppedLoop
 
 BLOCK = 512
@@ -20,6 +21,7 @@ class LinkEnd:
         self._loop = loop
         self._carry = carry
         self.is_up = False
+        self.scheduler = LinkScheduler()
         self._waiting: dict[int, Callable[[Frame | LinkDown], None]] = {}
         self._asked: dict[int, int] = {}
         self._handlers: dict[int, asyncio.Task[None]] = {}
@@ -70,6 +72,28 @@ class LinkEnd:
         self._asked.clear()
         for on_reply in waiting.values():
             self._loop.call_soon(on_reply, LinkDown("the link is down"))
+
+
+class FullLinkScheduler(LinkScheduler):
+    """A link scheduler at which every transfer waits until ``pass_time`` returns, in any order."""
+
+    def __init__(self, pass_time: Callable[[float], Awaitable[None]]) -> None:
+        super().__init__()
+        self.pass_time = pass_time
+
+    def try_admit(self, length_bytes: int) -> bool:
+        return False
+
+    def transfer(self, pair: str, traffic: Traffic) -> Transfer:
+        return _DelayedTransfer(self, (pair, traffic))
+
+
+class _DelayedTransfer(Transfer):
+    _scheduler: FullLinkScheduler
+
+    async def admit(self, length_bytes: int, *, is_divisible: bool = False) -> int:
+        await self._scheduler.pass_time(0.0)
+        return length_bytes
 
 
 def _tell(future: "Future[Frame]", reply: Frame | LinkDown) -> None:

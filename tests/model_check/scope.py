@@ -122,6 +122,8 @@ class Scope:
     """Whether writes use the fast path, on which the transport executes them."""
     slow: bool = False
     """Whether other events can occur between a disk read at B and the use of its data."""
+    congested: bool = False
+    """Whether the link is full, so that each write waits for the link scheduler for an arbitrary time."""
     outlooks: int = 1
     """Liveness is checked from one in this many states. Checking all states takes five sixths of the time."""
     only: tuple[str, ...] = ()
@@ -303,6 +305,8 @@ _STRETCHED = (
                Budget(writes=3, detours=1, holds=1), commands=("write at A", "write at B")),
     _stretched("stretched-plain", "as stretched-detour, with writes on the fast path",
                Budget(writes=3, detours=1, holds=1), commands=("write at A", "write at B"), plain=True),
+    _stretched("stretched-full-link", "as stretched-detour, with writes that wait for a full link",
+               Budget(writes=3, detours=1), commands=("write at A", "write at B"), congested=True),
     _stretched("stretched-crash", "a host at A writes, and an array crashes",
                Budget(writes=1, crashes=1), commands=("write at A",)),
     _stretched("stretched-power", "a host at A writes, and an array loses its power",

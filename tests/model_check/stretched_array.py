@@ -7,12 +7,13 @@ clock, which separate events advance.
 
 import itertools
 from asyncio import Future, shield
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import patch
 
+from storage_model.nexus import ITNexus
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
@@ -32,7 +33,7 @@ from target.scsi.unit.reservation_effects import LocalReservations
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.witness.registers import GuardedResult
 from tests.model_check.array_machine import SERIALS, ArrayMachine, DiskImage, Output, StretchedView, View
-from tests.model_check.array_ports import BLOCK, CachedNumber, NumberVolume, PlainNumber, SlowNumber
+from tests.model_check.array_ports import BLOCK, CachedNumber, FullLinkScheduler, NumberVolume, PlainNumber, SlowNumber
 from tests.support.plain_write import execute_batched
 
 WITNESS = -2
@@ -96,6 +97,8 @@ class Kind:
     leased: bool = False
     slow: bool = False
     """Whether disk reads at B are delayed."""
+    congested: bool = False
+    """Whether writes wait for the link scheduler."""
 
 
 class StretchedArray(ArrayMachine):
@@ -113,6 +116,7 @@ class StretchedArray(ArrayMachine):
         self.is_usable = self.is_usable_by_peer = not kind.marked
         self.told = self.is_usable, 0
         self.now = 0.0
+        self.silent_hosts: frozenset[int] = frozenset()
         self.beats = Heartbeat(lambda: self.now)
         super().__init__(site, image, hosts, FenceLevel.NEVER)
 
@@ -146,6 +150,9 @@ class StretchedArray(ArrayMachine):
             member.control.attach(PeerCommands(self.server, member.unit))
             if member.control.reservations is not None:
                 member.control.reservations.attach(LocalReservations(self.server, member.unit))
+        if self.kind.congested:
+            self.link.scheduler = FullLinkScheduler(self.pass_time)
+        self.server.transports.append(self)
         for group in self.groups:
             group.enable_auto_resync(self.pass_time)
             enable_failover(group, self, self.beats, self.pass_time)
@@ -202,6 +209,10 @@ class StretchedArray(ArrayMachine):
         self.now += HOST_TIMEOUT_SECONDS
         self.beat()
 
+    def abandon_path(self, host: int) -> None:
+        """Let a host stop using its path to this array, so that it no longer replies to pings."""
+        self.silent_hosts |= {host}
+
     def tick(self, number: int) -> None:
         """Wake one sleeping task."""
         self.sleeping[number][1].set_result(None)
@@ -255,6 +266,19 @@ class StretchedArray(ArrayMachine):
         """Return an unused register name. It contains the next epoch number, which increases with each vote."""
         return f"{self.replica.next_standalone_epoch}{'ab'[self.site]}"
 
+    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
+        """Do nothing, because commands arrive with all their data."""
+
+    def probe_nexus(self, nexus: ITNexus) -> None:
+        """Do nothing, because sessions end only by events of the scope."""
+
+    async def ping_nexus(self, nexus: ITNexus) -> bool:
+        """Return True if the host still uses this path. On a full link, the caller may resume much later."""
+        is_in_use = self._names[nexus] not in self.silent_hosts
+        if self.kind.congested:
+            await self.pass_time(0.0)
+        return is_in_use
+
     async def pass_time(self, seconds: float) -> None:
         """Sleep until :meth:`tick` wakes the caller."""
         waiter: Future[None] = self.loop.create_future()
@@ -289,6 +313,7 @@ class StretchedArray(ArrayMachine):
             self.told,
             self.beats,
             self.now,
+            self.silent_hosts,
         )
 
     def view(self) -> View:

@@ -30,6 +30,9 @@ from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ReplicaGroup
+from target.scsi import forwarding
+from target.scsi.unit.block_range_lock import BlockRange, BlockRangeLock
+from target.scsi.unit.task import ScsiTask
 from target.witness.registers import WitnessRegisters
 from tests.model_check.array_machine import SERIALS
 from tests.model_check.mutant import Mutant, Patches
@@ -44,6 +47,20 @@ def _goes_on_without_asking() -> Patches:
         return serial
 
     return [(StretchedArray, "set_if_absent", named)]
+
+
+def _date_renewed_without_proof() -> Patches:
+    async def renew(task: ScsiTask, pair: PairControl, transports: object) -> None:
+        task.peer_heartbeat = pair.peer_heartbeat
+
+    return [(forwarding, "_renew_date", renew)]
+
+
+def _queued_writes_overtake() -> Patches:
+    async def acquire(self: BlockRangeLock, first: int, end: int) -> BlockRange:
+        return self.acquire_shared_nowait(first, end)
+
+    return [(BlockRangeLock, "acquire_exclusive", acquire)]
 
 
 def _silence_is_consent() -> Patches:
@@ -309,6 +326,10 @@ STRETCHED = (
             lambda: [(Heartbeat, "is_fresh", lambda *_: True)]),
     Mutant("younger-each-time", "a write rejected as too old counts as new when it is forwarded again",
             SCOPES["stretched-plain"], lambda: [(PairControl, "peer_heartbeat", None)]),
+    Mutant("queue-time-is-free", "a write that has waited for the link counts as new, without a ping of its host",
+            SCOPES["stretched-full-link"], _date_renewed_without_proof),
+    Mutant("queued-write-overtaken", "a write that waits for the link is overtaken by its own retry",
+            SCOPES["stretched-full-link"], _queued_writes_overtake),
     Mutant("restored-witness-counts", "a witness that was restored from a backup is trusted",
             SCOPES["stretched-witness-restored"], _marks_do_not_count),
     Mutant("last-mark-missing", "a witness that lost its latest generation is trusted",

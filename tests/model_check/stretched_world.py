@@ -91,6 +91,7 @@ class StretchedWorld(World):
             marked=self._marked,
             leased=bool(budget.pings),
             slow=scope.slow,
+            congested=scope.congested,
         )
         make = MarkedArray if self._marked else StretchedArray
         return Automaton(lambda image: make(site, image, hosts, kind))
@@ -378,6 +379,7 @@ class StretchedWorld(World):
         detours = (*state.beyond.detours, (given_up, 0))
         state = self._beyond(self._spend(state, "detours"), history=history, detours=detours)
         state = self._host(state, number, does="nothing more", writing=0)
+        state = self._array_step(state, self.scope.sites[number], ("abandon_path", number))
         for site in (0, 1):
             state = self._array_step(state, site, ("elapse",))
         return state

@@ -25,6 +25,7 @@ from storage_model.reservations.replicated import ReservationRecord
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure
 from target.link.interface import LinkDown
+from target.link.scheduler import LinkScheduler
 from target.pairs.control import PairControl
 from target.pairs.group import PairGroup
 from target.pairs.reservations import PairReservations
@@ -314,6 +315,7 @@ class End:
 
     def __init__(self, site: Station) -> None:
         self._site = site
+        self.scheduler = LinkScheduler()
         self._number = 0
         self._waiting: dict[int, Callable[[Frame | LinkDown], None]] = {}
         self._asked: dict[int, tuple[int, int]] = {}

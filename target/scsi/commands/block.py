@@ -13,8 +13,14 @@ from storage_model.volume import Buffer
 from target.runtime.completion import Completion
 from target.scsi.unit.block_range_lock import BlockRange
 from target.scsi.unit.command_context import CommandContext, invalid_field
-from target.scsi.unit.logical_unit import MAXIMUM_COMPARE_AND_WRITE_BLOCKS, MAXIMUM_TRANSFER_BYTES, LogicalUnit
-from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.scsi.unit.logical_unit import (
+    MAXIMUM_COMPARE_AND_WRITE_BLOCKS,
+    MAXIMUM_TRANSFER_BYTES,
+    LinkTransfer,
+    LogicalUnit,
+    PairCoordinator,
+)
+from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
 
 CHUNK_BYTES = 1 << 20
 """Chunk size for commands that process large ranges. They check for an abort between chunks."""
@@ -87,7 +93,9 @@ async def write_blocks(
 
     Returns a GOOD outcome with ``transfer_length_bytes``, so that WRITE needs no additional coroutine.
     """
-    if data:
+    if data and lu.pair is not None and _must_queue(lu, lu.pair, lba, len(data)):
+        await _write_queued(lu, lu.pair, task, lba, memoryview(data), fua=fua or lu.is_write_through)
+    elif data:
         length, block_length, ranges = len(data), lu.block_length, lu.range_lock
         end = lba + length // block_length
         epoch: int | None = None
@@ -107,6 +115,45 @@ async def write_blocks(
         finally:
             ranges.release(held)
     return TaskOutcome(_GOOD, b"", b"", transfer_length_bytes)
+
+
+def _must_queue(lu: LogicalUnit, pair: PairCoordinator, lba: int, length_bytes: int) -> bool:
+    """Return True if the replication link is full, or if a write that may be waiting for it overlaps this one."""
+    end = lba + length_bytes // lu.block_length
+    return any(held.overlaps(lba, end) for held in lu.range_lock.exclusive) or not pair.try_admit_write(length_bytes)
+
+
+async def _write_queued(
+    lu: LogicalUnit, pair: PairCoordinator, task: ScsiTask, lba: int, data: memoryview, *, fua: bool
+) -> None:
+    """Write whole blocks in the pieces that the replication link admits.
+
+    The exclusive lock keeps overlapping writes in their order of arrival. Otherwise a write could wait here until its
+    host has retried it at the peer, and then overwrite newer data. The lock delays neither reads nor a resync.
+    """
+    epoch, start = lu.pair_epoch, 0
+    held = await lu.range_lock.acquire_exclusive(lba, lba + len(data) // lu.block_length)
+    try:
+        with pair.link_transfer(from_peer=task.nexus is PEER_NEXUS) as transfer:
+            while start < len(data) and not task.is_aborted:
+                left = min(len(data) - start, MAX_VOLUME_WRITE_BYTES)
+                length = await wait_for_link(task, transfer, left, is_divisible=True)
+                if not pair.is_write_still_valid(epoch):
+                    raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+                if not task.is_aborted:
+                    await lu.volume.write(lba * lu.block_length + start, data[start : start + length], fua=fua)
+                start += length
+    finally:
+        lu.range_lock.release(held)
+
+
+async def wait_for_link(task: ScsiTask, transfer: LinkTransfer, length_bytes: int, *, is_divisible: bool) -> int:
+    """Wait until the replication link admits a piece of ``task`` or the task is aborted. Return the piece's length."""
+    task.on_abort = transfer.cancel
+    try:
+        return await transfer.admit(length_bytes, is_divisible=is_divisible)
+    finally:
+        task.on_abort = None
 
 
 async def write_bytes(

@@ -18,6 +18,22 @@ from target.scsi.unit.lun_identity import LunIdentities
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 
+class ScsiTransport(Protocol):
+    """A transport that delivers commands to the device server and may queue them until their Data-Out arrives."""
+
+    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
+        """Drop the queued commands from ``nexuses`` for ``lun`` that have not been delivered yet."""
+        ...
+
+    def probe_nexus(self, nexus: ITNexus) -> None:
+        """Ping the initiator if the nexus has a session on this transport, and end the session on timeout."""
+        ...
+
+    async def ping_nexus(self, nexus: ITNexus) -> bool:
+        """Return True if the nexus has a session on this transport, and its initiator replies to a ping."""
+        ...
+
+
 class CommandServer(Protocol):
     """The part of the device server that command handlers may use."""
 

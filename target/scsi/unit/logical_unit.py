@@ -1,6 +1,7 @@
 """A SCSI logical unit (LU): its volume, its identity and its per-LU state (SAM-5 4.7.4)."""
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -120,6 +121,13 @@ class GatewayCoordinator(UnitCoordinator, Protocol):
         ...
 
 
+class LinkTransfer(Protocol):
+    """A command's place in the queue for the replication link. ``target.link.scheduler.Transfer`` documents it."""
+
+    async def admit(self, length_bytes: int, *, is_divisible: bool = False) -> int: ...
+    def cancel(self) -> None: ...
+
+
 class PairCoordinator(UnitCoordinator, Protocol):
     """The coordinator of a logical unit whose volume is configured as a replica of a pair."""
 
@@ -147,11 +155,27 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """The latest heartbeat received from the peer (``target/link/heartbeat.py``), or None if it sends none."""
         ...
 
+    def try_admit_write(self, length_bytes: int) -> bool:
+        """Return True if a local write may start now, and False if it must wait with :meth:`link_transfer`."""
+        ...
+
+    def is_write_still_valid(self, epoch: int) -> bool:
+        """Return True if a write that passed the access checks in ``epoch`` may still be applied."""
+        ...
+
+    def link_transfer(self, *, from_peer: bool) -> AbstractContextManager[LinkTransfer]:
+        """Return the queue entry with which a command of a local host, or of the peer's, waits for the link."""
+        ...
+
+    def forwarding_slot(self, length_bytes: int) -> AbstractAsyncContextManager[None]:
+        """Return a context manager that waits until the pair may have another forwarded command in flight."""
+        ...
+
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
         """Execute a host command at the peer array and return its outcome.
 
         Returns None for a read if the link failed or the P-VOL moved; the caller must then decide again where it runs.
-        ``beat`` is the latest peer heartbeat when the command arrived; the peer uses it to reject commands that are too
+        ``beat`` is the peer heartbeat that dates the command; the peer uses it to reject commands that are too
         old. Raises ``CheckCondition`` or ``VolumeError``.
         """
         ...

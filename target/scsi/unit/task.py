@@ -9,6 +9,9 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.volume import Buffer, FileRange
 from target.runtime.completion import Completion
 
+PEER_NEXUS = ITNexus("iqn.2026-11.org.pairvol:other-array", bytes(6), 0)
+"""The dummy I_T nexus under which forwarded commands run. The peer has checked the real sender's rights."""
+
 
 @dataclass(slots=True)
 class ScsiTask:
@@ -29,9 +32,9 @@ class ScsiTask:
     on_abort: Callable[[], None] | None = field(default=None, init=False)
     """Callback invoked when the task is aborted, so that a command can interrupt a long wait."""
     peer_heartbeat: int | None = field(default=None, init=False)
-    """The number of the latest heartbeat from the peer array when this command arrived.
+    """The number of the latest heartbeat from the peer array when this command's host last proved to use this path.
 
-    Set only for commands that had to wait. If the command is forwarded, the peer derives its age from this number.
+    Set only for commands that wait or are forwarded. The peer derives the age of a forwarded command from this number.
     """
     can_zero_copy: bool = field(default=False, init=False)
     """True if Data-In may be sent directly from a file (zero-copy).

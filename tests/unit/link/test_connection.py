@@ -286,7 +286,8 @@ async def test_disconnect_sends_unsent_data_exactly_once(monkeypatch: pytest.Mon
                     received += piece
                     await asyncio.sleep(0)
         b.stream.abort()
-    assert len(received) == count * (HEADER_LENGTH + 200_000)
+    writes = [frame for frame in FrameStream().receive_data(received) if frame.type is FrameType.WRITE]
+    assert [bytes(frame.payload) for frame in writes] == [bytes((number,)) * 200_000 for number in range(count)]
 
 
 def take(sock: socket.socket) -> bytes:

@@ -1,0 +1,43 @@
+"""A NOP-In round trip that proves that an initiator still uses its session (RFC 7143 §11.19). [IO]"""
+
+import asyncio
+from collections.abc import Callable
+
+PING_TIMEOUT_SECONDS = 2.0
+
+
+class SessionPing:
+    """The on-demand pings of one session. Concurrent callers share one ping, and a timeout does not end the session.
+
+    ``send`` sends a NOP-In. ``last_received`` returns the event loop's time at which the initiator last sent anything.
+    """
+
+    def __init__(self, send: Callable[[], None], last_received: Callable[[], float]) -> None:
+        self._send = send
+        self._last_received = last_received
+        self._ended: asyncio.Event | None = None
+        self._sent_at = float("-inf")
+
+    async def confirm(self) -> bool:
+        """Return True if the initiator sends anything after this call, within ``PING_TIMEOUT_SECONDS``."""
+        loop = asyncio.get_running_loop()
+        asked_at = loop.time()
+        if self._ended is None:
+            if self._last_received() < self._sent_at:
+                return False  # silent since the previous ping; waiting again would only block the replication link
+            self._ended, self._sent_at = asyncio.Event(), asked_at
+            loop.call_later(PING_TIMEOUT_SECONDS, self._on_timeout, self._ended)
+            self._send()
+        if self._ended is not None:
+            await self._ended.wait()
+        return self._last_received() >= asked_at
+
+    def end(self) -> None:
+        """Wake the callers, because the reply has arrived or the connection has ended."""
+        ended, self._ended = self._ended, None
+        if ended is not None:
+            ended.set()
+
+    def _on_timeout(self, ping: asyncio.Event) -> None:
+        if ping is self._ended:
+            self.end()

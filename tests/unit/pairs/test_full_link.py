@@ -1,0 +1,90 @@
+"""Host writes to a stretched pair that wait for the link scheduler."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.nexus import ITNexus
+from storage_model.pair.states import PairVerb
+from storage_model.protocol.link_frames import FrameType
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from target.link.send_window import MIN_WINDOW_BYTES, SendWindow
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+from tests.support.pair_in_memory import BLOCK, Site, block
+from tests.support.stretched_in_memory import Stretched, execute, stretched_pair
+
+WRITE_BLOCK_0 = "2a000000000000000100"
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Stretched]:
+    async with stretched_pair() as pair:
+        for site in (pair.a, pair.b):
+            await execute(site, WRITE_BLOCK_0, block("old"))
+        yield pair
+
+
+async def queue_write(site: Site, text: str) -> "asyncio.Task[TaskOutcome]":
+    """Fill the link in the direction away from ``site``, and start a write that waits for it."""
+    window = SendWindow()
+    window.free_bytes = 0
+    site.end.scheduler.set_window(window)
+    task = ScsiTask(site.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block(text))
+    write = asyncio.create_task(site.server.execute(task))
+    await wait_until(lambda: site.end.scheduler.is_congested, what="a waiting write")
+    return write
+
+
+async def test_split_does_not_wait_for_a_queued_write_and_does_not_fail_it(pair: Stretched) -> None:
+    write = await queue_write(pair.a, "new")
+    await pair.a.do(PairVerb.SPLIT)
+    pair.a.end.scheduler.set_window(None)
+    assert (await write).status is ScsiStatus.GOOD
+    assert (await pair.a.medium(0), await pair.b.medium(0)) == ("new", "old")
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+async def test_abort_ends_a_queued_write_without_waiting_for_the_link(pair: Stretched, name: str) -> None:
+    site = getattr(pair, name)
+    write = await queue_write(site, "new")
+    await asyncio.wait_for(site.server.manage_tasks(site.nexus(), TaskFunction.ABORT_TASK, 0, 7), 10)
+    await write
+    assert await pair.a.medium(0) == await pair.b.medium(0) == "old"
+
+
+@pytest.mark.parametrize(
+    ("replies", "status", "data"), [(True, ScsiStatus.GOOD, "new"), (False, ScsiStatus.BUSY, "old")]
+)
+async def test_long_queued_write_is_forwarded_only_if_its_host_replies_to_a_ping(
+    pair: Stretched, replies: bool, status: ScsiStatus, data: str
+) -> None:
+    async def ping_nexus(nexus: ITNexus) -> bool:
+        return replies
+
+    pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
+    write = await queue_write(pair.b, "new")
+    at_a, at_b = pair.a.replica.peer.heartbeat, pair.b.replica.peer.heartbeat
+    assert at_a is not None and at_b is not None
+    at_a.on_disconnected()  # expires all earlier heartbeats
+    at_b.last_received = at_a.next_sequence()
+    pair.b.end.scheduler.set_window(None)
+    assert (await write).status is status
+    assert await pair.a.medium(0) == data
+
+
+@pytest.mark.parametrize(("name", "kind"), [("a", FrameType.WRITE), ("b", FrameType.FORWARD)])
+async def test_long_write_crosses_a_slow_link_in_pieces(pair: Stretched, name: str, kind: FrameType) -> None:
+    site, window = getattr(pair, name), SendWindow()
+    window.piece_bytes = MIN_WINDOW_BYTES
+    site.end.scheduler.set_window(window)
+    count = 2 * MIN_WINDOW_BYTES // BLOCK + 1
+    data = b"".join(block(str(number)) for number in range(count))
+    pair.wire.carried.clear()
+    outcome = await execute(site, f"2a000000000300{count:04x}00", data)
+    assert (outcome.status, outcome.transfer_length_bytes) == (ScsiStatus.GOOD, len(data))
+    assert sum(frame.type is kind for frame in pair.wire.carried) == 3
+    for each in (pair.a, pair.b):
+        assert bytes(await each.disk.volume.read(3 * BLOCK, len(data))) == data
