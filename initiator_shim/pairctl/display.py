@@ -6,7 +6,7 @@ The table has the layout of CCI's ``pairdisplay``.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from initiator_shim.pairctl.hints import format_suspended_since, recovery_hints
+from initiator_shim.pairctl.hints import format_suspended_since, host_service_hints, recovery_hints
 from storage_model.errors import UserError
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
@@ -167,6 +167,7 @@ def format_remarks(
             lines.append(f"{unit.status.pair_name}: the --peer array has no such pair")
         elif not _is_peer_connected(unit.status):
             lines.append(_disconnected_remark(unit, unit.status.peer_serial in connected_peers, problems))
+        lines += host_service_hints(unit.status)
         lines += _standalone_remarks(unit.status, unit.peer) + recovery_hints(unit.status)
         lines += [
             _stale_lun_remark(replica)

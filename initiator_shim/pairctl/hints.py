@@ -2,9 +2,9 @@
 
 from datetime import datetime
 
-from storage_model.pair.states import PairRole, Refusal
+from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, good_side, sides_needing_force
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 
 _HINTS_BY_VERB = {
     ("delete", Refusal.OWNED): "; use --force to delete the pair anyway",
@@ -38,6 +38,12 @@ _DEFAULT_HINTS = {
     Refusal.DISK_FAILED: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
 }
 _NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusal.INCONSISTENT, Refusal.ROLLED_BACK)
+_STALE_FLAGS = StatusFlag.STALE | StatusFlag.SUPERSEDED | StatusFlag.ROLLED_BACK
+_SERVICE_TEXTS = {
+    HostService.READ_ONLY: "hosts can only read here",
+    HostService.HELD: "hosts are not served here until the tiebreak is decided",
+    HostService.NONE: "hosts are not served here",
+}
 _SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
 
 
@@ -92,6 +98,21 @@ def format_suspended_since(status: PairStatus) -> str:
     return f" since {datetime.fromtimestamp(status.suspended_at).isoformat(' ')}"
 
 
+def host_service_hints(status: PairStatus) -> list[str]:
+    """Return a line that says whether a disconnected replica serves hosts and, if it does not, how to take over."""
+    name, service, peer = status.pair_name, status.host_service, status.peer_serial
+    if status.flags & StatusFlag.LINK_UP or status.role is PairRole.SMPL or service is HostService.OFFLINE:
+        return []
+    if service is HostService.READ_WRITE:
+        return [f"{name}: hosts are served here"] if status.state is PairState.PSUE else []
+    own = "p" if status.role is PairRole.P_VOL else "s"
+    is_known_bad = status.flags & _STALE_FLAGS or own in sides_needing_force(status)
+    is_current = status.role is PairRole.P_VOL and service is HostService.READ_ONLY
+    risk = "" if is_known_bad or is_current else f"; this replica may be stale, if array {peer} has continued alone"
+    command = f"pairctl takeover {status.group_name or name} --force{' --incomplete' if is_known_bad else ''}"
+    return [f"{name}: {_SERVICE_TEXTS[service]}{risk}. If array {peer} is lost, fence its hosts and run {command}"]
+
+
 def recovery_hints(status: PairStatus) -> list[str]:
     """Return one line for each problem of a suspended pair, such as a failed disk or a stale replica.
 
@@ -119,12 +140,14 @@ def recovery_hints(status: PairStatus) -> list[str]:
         arrays = " and array ".join(rolled_back)
         lines.append(f"{name}: rolled back: array {arrays} has an earlier state and rejects host I/O; {resync}")
     since = format_suspended_since(status)
-    if flags & StatusFlag.STALE and not lines:
+    is_split = status.state is PairState.PSUS
+    if flags & StatusFlag.STALE and not lines and not (is_split and flags & StatusFlag.LINK_UP):
+        outlook = "" if is_split else "; it resyncs when the arrays reconnect"
         lines.append(
-            f"{name}: stale: this replica lacks writes that array {status.peer_serial} has acknowledged{since}; it"
-            " resyncs when the arrays reconnect; takeover --force --incomplete would discard those writes"
+            f"{name}: stale: this replica lacks writes that array {status.peer_serial} has acknowledged{since}"
+            f"{outlook}; takeover --force --incomplete would discard those writes"
         )
-    if flags & StatusFlag.PEER_STALE and not lines:
+    if flags & StatusFlag.PEER_STALE and not lines and not is_split:
         lines.append(
             f"{name}: the replica at array {status.peer_serial} is stale: it lacks writes acknowledged here{since}; it"
             " resyncs when the arrays reconnect"

@@ -20,7 +20,7 @@ from initiator_shim.pairctl.takeover import (
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import TRANSITIONS, PairRole, PairVerb, Refusal, Side
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 
 _VERBS = {
     PairOut.CREATE: (PairVerb.CREATE, PairVerb.CREATE),
@@ -258,9 +258,10 @@ async def _take_over_group(
 
 
 def _warn_of_data_loss(report: Reporter, status: PairStatus) -> None:
-    if status.role is PairRole.S_VOL:
+    if status.role is PairRole.S_VOL or status.host_service in (HostService.HELD, HostService.NONE):
         cause = f"no contact with array {status.peer_serial}{format_suspended_since(status)}"
-        report(f"takeover {status.pair_name}: warning: {cause}; any later writes on that array are missing here")
+        effect = "this replica may be stale: any later writes on that array are missing here"
+        report(f"takeover {status.pair_name}: warning: {cause}; {effect}")
 
 
 async def _send_takeover_step(

@@ -11,7 +11,7 @@ from enum import Enum, IntEnum
 from initiator_shim.pairctl.exit_codes import EX_INVSTP, EX_VOLCRE, EX_VOLCUR, refusal_exit_code
 from initiator_shim.pairctl.hints import refusal_hint
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 
 
 class TakeoverResult(IntEnum):
@@ -76,7 +76,8 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
     if status.role is PairRole.SMPL:
         raise _refusal_error(EX_INVSTP, Refusal.NOT_PAIRED, status)
     # A stretched P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.
-    stopped = not linked and (status.arbiter or StatusFlag.STALE in status.flags)
+    is_blocked = status.state is PairState.PSUE and status.host_service is HostService.NONE
+    stopped = not linked and (status.arbiter or is_blocked or StatusFlag.STALE in status.flags)
     if status.role is PairRole.P_VOL and not stopped:
         if status.state is not PairState.PSUE or status.fence is FenceLevel.NEVER:
             return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)

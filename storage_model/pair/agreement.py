@@ -14,10 +14,11 @@ A *proposal* is the unit of commit: the next epoch of one pair, or of several pa
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 
 from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.states import PairState
 
 EpochsByPair = Mapping[str, PairEpoch]
 """Epochs by pair name."""
@@ -114,3 +115,28 @@ def plan_catch_up(records: RecordsByPair, peer_epochs: EpochsByPair) -> CatchUp:
             aborted += [name for name in proposal if peer_epochs[name].epoch <= records[name].committed.epoch]
     newer = {name: value for name, value in values.items() if value.epoch > records[name].committed.epoch}
     return CatchUp(newer, tuple(aborted))
+
+
+def epoch_to_adopt(record: PairRecord, value: PairEpoch, serials: tuple[str, str]) -> PairEpoch:
+    """Return the epoch to catch up with if the peer has committed ``value``. ``serials`` is (this array, peer).
+
+    That is ``value``, except after a delete that the peer committed without this array. The result is then a later SMPL
+    epoch, which the peer adopts in turn, in two cases:
+
+    - The peer left the WWID to the local volume, which is not current or has already given it up.
+    - Both arrays deleted the pair in the same epoch. The leader picks an array that kept the WWID.
+    """
+    serial, peer_serial = serials
+    own = record.committed
+    if value.state is not PairState.SMPL or value == own or value.epoch < own.epoch:
+        return value
+    is_unpaired = record.state is PairState.SMPL
+    if value.epoch > own.epoch:
+        is_current = own.wwid_holder == serial or record.prepared is not None if is_unpaired else True
+        if value.wwid_holder != serial or (is_current and serial not in record.rolled_back):
+            return value
+        return PairEpoch(value.epoch + 1, wwid=value.wwid)
+    if not is_unpaired or serial != leader_serial(own, serials):
+        return value
+    kept = (each for each, holder in ((own, serial), (value, peer_serial)) if each.wwid_holder == holder)
+    return replace(next(kept, PairEpoch(wwid=own.wwid)), epoch=own.epoch + 1, is_forced=False, arbiter="")

@@ -9,6 +9,7 @@ _DATA_CAUSES = {
     DataState.ROLLED_BACK: "this replica may have been restored to an earlier state",
     DataState.FAILED: "the local disk has lost acknowledged writes",
     DataState.STALE: "the peer has acknowledged writes that this replica lacks",
+    DataState.UNKNOWN: "the peer may have newer data",
 }
 
 

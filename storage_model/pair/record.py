@@ -201,21 +201,34 @@ class PairRecord:
     forces it.
     """
     ahead: tuple[str, ...] = ()
-    """The serial numbers of the arrays known to have acknowledged unmirrored writes since a fault suspended the pair.
-    """
+    """The serial numbers of the arrays that have acknowledged unmirrored writes since the pair was suspended."""
     suspended_at: int = 0
     """The Unix time, by this array's clock, at which a fault stopped mirroring. 0 if none did or if it is unknown."""
     is_clean: bool = False
     """True for a stretched replica in PAIR whose disk has no unflushed writes, so that a power loss loses none."""
+    is_peer_ahead_assumed: bool = False
+    """True if the peer is in ``ahead`` only because it may continue alone. No write of the peer is known."""
 
     def is_stale(self, serial: str) -> bool:
-        """Return True if the replica at the array ``serial`` is known to lack acknowledged writes."""
+        """Return True if the replica at the array ``serial`` is known or assumed to lack acknowledged writes."""
         return any(other != serial for other in self.ahead)
 
     def can_hand_over(self, serial: str) -> bool:
         """Return True if the peer of the array ``serial`` is known to have all acknowledged writes."""
         is_consistent = self.was_in_sync and not self.rolled_back and not self.committed.superseded
         return is_consistent and serial not in self.ahead and all(each == serial for each in self.disk_failed)
+
+    def is_known_stale(self, serial: str) -> bool:
+        """Return True if the replica at the array ``serial`` is known to lack acknowledged writes."""
+        return self.is_stale(serial) and not self.is_peer_ahead_assumed
+
+    def may_lack_data(self, serial: str) -> bool:
+        """Return True if the replica at the array ``serial`` is superseded, stale, inconsistent or rolled back."""
+        committed = self.committed
+        own_side = Side.P_VOL if serial == committed.p_serial else Side.S_VOL
+        is_consistent = (self.was_in_sync or committed.source is own_side) and serial not in self.rolled_back
+        is_stale = (own_side is Side.S_VOL or not committed.superseded) and self.is_stale(serial)
+        return not is_consistent or is_stale or committed.superseded == serial
 
     def encode(self) -> str:
         """Return the record as one line of JSON for the metadata store. Empty, false and zero fields are omitted."""
@@ -231,6 +244,7 @@ class PairRecord:
             "ahead": self.ahead,
             "suspended_at": self.suspended_at,
             "is_clean": self.is_clean,
+            "is_peer_ahead_assumed": self.is_peer_ahead_assumed,
         }
         return json.dumps({name: value for name, value in fields.items() if value})
 
@@ -323,6 +337,7 @@ _RECORD_FIELDS: dict[str, Callable[[Any], Any]] = {
     "ahead": _decode_strings,
     "suspended_at": int,
     "is_clean": bool,
+    "is_peer_ahead_assumed": bool,
 }
 """The function that decodes each field of ``PairRecord`` from the stored JSON object."""
 
@@ -347,6 +362,13 @@ def transition_in_epoch(record: PairRecord, epoch: int, states: tuple[PairState,
 def suspend_record(record: PairRecord, now: int) -> PairRecord:
     """Return ``record`` in PSUE. ``now`` is the Unix time of the fault, or 0 if it is unknown."""
     return replace(record, state=PairState.PSUE, suspended_at=now, is_clean=False)
+
+
+def fence_record(record: PairRecord, peer_serial: str) -> PairRecord:
+    """Return ``record`` in PSUE with the local replica fenced, because the array ``peer_serial`` may continue alone."""
+    is_assumed = record.is_peer_ahead_assumed or peer_serial not in record.ahead
+    ahead = tuple(sorted({*record.ahead, peer_serial}))
+    return replace(suspend_record(record, 0), ahead=ahead, is_peer_ahead_assumed=is_assumed)
 
 
 def with_disk_failed(record: PairRecord, serials: Collection[str]) -> PairRecord:
@@ -385,7 +407,8 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     rolled_back = record.rolled_back if is_unresolved else ()
     # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
     is_psue = value.state is PairState.PSUE
-    ahead = (each for each in record.ahead if is_psue and value.superseded in ("", each))
+    stays_suspended = is_psue or value.state is record.state is PairState.PSUS
+    ahead = (each for each in record.ahead if stays_suspended and value.superseded in ("", each))
     return PairRecord(
         value,
         value.state,
@@ -395,6 +418,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         ahead=() if is_handover(record.committed, value) else tuple(ahead),  # no write precedes a handover
         suspended_at=record.suspended_at if is_psue else 0,
         is_clean=record.is_clean and value.state is PairState.PAIR,
+        is_peer_ahead_assumed=record.is_peer_ahead_assumed and is_psue and not value.superseded,
     )
 
 

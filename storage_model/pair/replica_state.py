@@ -55,7 +55,7 @@ class DataState(Enum):
     STALE = auto()
     """The peer has taken over, or has acknowledged writes that this replica lacks (DRBD: Outdated)."""
     UNKNOWN = auto()
-    """The replica is a suspended S-VOL. It is consistent, but the P-VOL may have newer data (DRBD: Consistent)."""
+    """The replica is a suspended S-VOL or is fenced. The peer may have newer data (DRBD: Consistent)."""
     UP_TO_DATE = auto()
 
 
@@ -156,8 +156,10 @@ def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
         return DataState.FAILED
     if _is_copy_target(record, role):
         return DataState.INCONSISTENT
-    if record.committed.superseded == serial or _is_peer_ahead(record, serial):
+    if record.committed.superseded == serial:
         return DataState.STALE
+    if _is_peer_ahead(record, serial):
+        return DataState.STALE if record.is_known_stale(serial) else DataState.UNKNOWN
     if role is PairRole.S_VOL and record.state not in MIRRORED_STATES:
         return DataState.UNKNOWN
     return DataState.UP_TO_DATE
@@ -188,8 +190,8 @@ def _is_copy_target(record: PairRecord, role: PairRole) -> bool:
 
 
 def _is_peer_ahead(record: PairRecord, serial: str) -> bool:
-    """Return True if the peer has acknowledged writes that this replica lacks, since a fault suspended the pair.
+    """Return True if the peer is known or assumed to have acknowledged writes since the pair was suspended.
 
     This test does not apply after a takeover, when the epoch's ``superseded`` field names the stale replica.
     """
-    return record.state is PairState.PSUE and not record.committed.superseded and record.is_stale(serial)
+    return record.state not in MIRRORED_STATES and not record.committed.superseded and record.is_stale(serial)

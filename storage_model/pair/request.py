@@ -146,7 +146,7 @@ def next_epoch(
             # Hosts of the P-VOL would lose the regions that it has not fetched yet.
             copying = record.state is PairState.COPY
             raise PairRefused(Refusal.COPYING if copying else Refusal.SUSPENDED_BY_ERROR, "only the S-VOL is complete")
-        return make_delete_epoch(committed, base.epoch)
+        return make_delete_epoch(record, base.epoch, (request.serial, other_serial))
     if request.verb is PairVerb.SPLIT:
         return _split_epoch(base, record, request)
     if request.verb is PairVerb.RELEASE:
@@ -168,9 +168,15 @@ def is_swap_in_pair(record: PairRecord, request: PairRequest) -> bool:
     return is_swap and is_ready and record.committed.p_serial != request.serial
 
 
-def make_delete_epoch(committed: PairEpoch, number: int) -> PairEpoch:
-    """Return the SMPL epoch ``number`` that deletes the pair. Only the former P-VOL keeps the pair's WWID."""
-    return PairEpoch(epoch=number, wwid=committed.wwid, wwid_holder=committed.p_serial if committed.wwid else "")
+def make_delete_epoch(record: PairRecord, number: int, serials: Iterable[str]) -> PairEpoch:
+    """Return the SMPL epoch ``number`` that deletes the pair of the arrays ``serials``.
+
+    Only a current replica keeps the pair's WWID: the P-VOL, or else the S-VOL. If both may lack data, neither does.
+    """
+    committed = record.committed
+    candidates = sorted(serials, key=lambda serial: serial != committed.p_serial) if committed.wwid else []
+    holder = next((serial for serial in candidates if not record.may_lack_data(serial)), "")
+    return PairEpoch(epoch=number, wwid=committed.wwid, wwid_holder=holder)
 
 
 def _create_epoch(
@@ -251,19 +257,15 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
     The peer's replica becomes superseded: when the peer adopts the epoch, it has an S-VOL in PSUE until a resync names
     the source.
 
-    Raises PairRefused if the local replica is superseded, stale, inconsistent, rolled back or has lost writes, unless
-    ``request.force`` is set. In that case the volume gets a new WWID, because a host with paths to both arrays would
-    otherwise continue on old data without an error.
+    Raises PairRefused if the local replica is known to be superseded, stale, inconsistent or rolled back, or has lost
+    writes, unless ``request.force`` is set. In that case the volume gets a new WWID, because a host with paths to both
+    arrays would otherwise continue on old data without an error. A replica that only may be stale is accepted and keeps
+    the WWID; with ``request.force``, it is treated as stale.
     """
     committed = record.committed
     owner = committed.owner if committed.owner is not None and committed.owner.serial == request.serial else None
-    own_side = Side.P_VOL if request.serial == committed.p_serial else Side.S_VOL
-    is_consistent = (record.was_in_sync or committed.source is own_side) and request.serial not in (
-        *record.disk_failed,
-        *record.rolled_back,
-    )
-    is_stale = (own_side is Side.S_VOL or not committed.superseded) and record.is_stale(request.serial)
-    is_up_to_date = is_consistent and not is_stale and committed.superseded != request.serial
+    known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not request.force else record
+    is_up_to_date = not known.may_lack_data(request.serial) and request.serial not in record.disk_failed
     if not is_up_to_date and not request.force:
         raise PairRefused(Refusal.STALE)
     number = next_unused_epoch(record)
@@ -342,10 +344,16 @@ def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
         case PairVerb.HAND_OVER:  # P-VOLs move together or not at all
             return role is PairRole.S_VOL and state is not PairState.PAIR
         case PairVerb.TAKEOVER:  # a P-VOL that already accepts writes needs no takeover
-            return role is PairRole.P_VOL and (
-                state is PairState.PSUS or record.committed.effective_fence is FenceLevel.NEVER
-            )
+            return role is PairRole.P_VOL and (state is PairState.PSUS or _accepts_writes_alone(record))
     return role is PairRole.P_VOL
+
+
+def _accepts_writes_alone(record: PairRecord) -> bool:
+    """Return True if a suspended P-VOL is certain to accept writes. With an arbiter, it may be awaiting a tiebreak."""
+    committed = record.committed
+    has_arbiter = committed.arbiter or (record.prepared is not None and record.prepared.arbiter)
+    is_blocked = has_arbiter or record.may_lack_data(committed.p_serial)
+    return committed.effective_fence is FenceLevel.NEVER and not is_blocked
 
 
 def common_leader(records: RecordsByPair, serials: Iterable[str]) -> str:

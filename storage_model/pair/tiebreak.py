@@ -62,14 +62,35 @@ def registers_to_win(record: PairRecord, serial: str) -> tuple[str, ...] | None:
     return tuple(arbiter for arbiter in possible if not is_p_vol_arbiter(arbiter))
 
 
-def make_forced_epoch(record: PairRecord, value: PairEpoch, number: int) -> PairEpoch:
+def takeover_logs(record: PairRecord) -> tuple[str, ...]:
+    """Return the names under which the arrays of a stretched pair record forced operations at the witness.
+
+    Each is an arbiter or, for an epoch without one, is derived from the epoch number. The peer's record has at least
+    one of these names too, because an epoch that an array commits alone inherits them as its ``arbiter``.
+    """
+    values = (value for value in (record.committed, record.prepared) if value is not None)
+    names = (name for value in values for name in value.arbiter.split() or [p_vol_arbiter(f"epoch-{value.epoch}")])
+    return tuple(dict.fromkeys(names))
+
+
+def make_forced_epoch(
+    record: PairRecord, value: PairEpoch, number: int, serials: tuple[str, str], *, stretched: bool
+) -> PairEpoch:
     """Return the epoch ``value``, renumbered to ``number``, for a takeover or delete that is forced without the peer.
 
-    A takeover of a stretched pair keeps the names of the pair's arbiters. They identify the witness keys under which
-    the takeover is recorded for the peer to find.
+    ``serials`` is (this array, peer). If the local volume of a stretched pair keeps serving the pair's hosts, the epoch
+    is marked for publication at the witness.
+
+    A delete leaves the WWID to the peer if the peer may have won a tiebreak that this array has not decided yet.
     """
-    known = " ".join(possible_arbiters(record)) if value.superseded else ""
-    return replace(value, epoch=number, is_forced=bool(known), arbiter=known)
+    serial, peer_serial = serials
+    value = replace(value, epoch=number, is_forced=False, arbiter="")
+    if value.state is PairState.SMPL:
+        if value.wwid_holder != serial:
+            return value
+        if is_failover_ready(record) and registers_to_win(record, serial) != ():
+            return replace(value, wwid_holder=peer_serial)
+    return replace(value, is_forced=True, arbiter=" ".join(takeover_logs(record))) if stretched else value
 
 
 def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, number: int) -> PairEpoch:

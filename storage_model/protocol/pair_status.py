@@ -41,9 +41,21 @@ class StatusFlag(IntFlag):
     PEER_DISK_FAILED = 0x2000
     """The peer's disk lost acknowledged writes."""
     STALE = 0x4000
-    """A failure suspended replication, and this replica is known to lack writes acknowledged since then."""
+    """Replication is suspended, and this replica is known to lack writes acknowledged since then."""
     PEER_STALE = 0x8000
     """The peer's replica is stale."""
+
+
+class HostService(IntEnum):
+    """The I/O that this array currently serves for the volume."""
+
+    READ_WRITE = 0
+    READ_ONLY = 1
+    HELD = 2
+    """Commands wait for the result of a tiebreak."""
+    NONE = 3
+    OFFLINE = 4
+    """The volume could not be opened, or its configuration contradicts the stored pair."""
 
 
 class VerifyState(IntEnum):
@@ -82,7 +94,8 @@ _STATUS = c.Struct(
     "copy_rate" / c.Int64ub,
     "bytes_per_second" / c.Int64ub,
     "verify" / c.Byte,
-    "reserved_tail" / c.Padding(5),
+    "reserved_tail" / c.Padding(4),
+    "host_service" / c.Byte,
     "stale_lun_sessions" / c.Int16ub,
     "verified_bytes" / c.Int64ub,
     "verify_differing_bytes" / c.Int64ub,
@@ -133,6 +146,7 @@ class PairStatus:
     stale_lun_sessions: int = 0
     arbiter: Arbiter = Arbiter.NONE
     is_stretched: bool = False
+    host_service: HostService = HostService.READ_WRITE
 
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""
@@ -160,6 +174,7 @@ class PairStatus:
                 flags=StatusFlag(fields.flags),
                 verify=VerifyState(fields.verify),
                 arbiter=Arbiter(fields.arbiter),
+                host_service=HostService(fields.host_service),
                 owner=owner,
                 **plain,
             )
@@ -167,4 +182,4 @@ class PairStatus:
             raise ValueError("pair status data is truncated or has an unsupported version") from None
 
 
-_CONVERTED_FIELDS = frozenset({"role", "state", "fence", "flags", "verify", "arbiter", "owner"})
+_CONVERTED_FIELDS = frozenset({"role", "state", "fence", "flags", "verify", "arbiter", "host_service", "owner"})

@@ -212,8 +212,9 @@ class Handshake:
             await replica.save_lost_writes(lost)
         if status.state is PairState.PSUE:
             await replica.suspend("the peer reports a disk that has lost writes" if lost else _SUSPENDED_OFFLINE_REASON)
-            if status.has_unmirrored_writes and replica.role is PairRole.S_VOL:
-                await replica.save_ahead(replica.identity.peer_serial)
+        is_suspended = status.state in (PairState.PSUS, PairState.PSUE)
+        if is_suspended and status.has_unmirrored_writes and replica.role is PairRole.S_VOL:
+            await replica.save_ahead(replica.identity.peer_serial)
 
     def resolves_swap_doubt(self, status: PeerStatus) -> bool:
         """Return True if the peer's status shows that a swap requested before the link loss can no longer commit."""
@@ -250,8 +251,9 @@ class Handshake:
         has_diverged = _has_diverged(peer_epoch, local_epoch, replica.has_nothing_prepared) or _has_diverged(
             local_epoch, peer_epoch, status.has_nothing_prepared
         )
+        both_deleted = local_epoch.state is peer_epoch.state is PairState.SMPL
         if not (both_superseded or has_diverged) and (
-            peer_epoch.epoch != local_epoch.epoch or peer_epoch == local_epoch
+            peer_epoch.epoch != local_epoch.epoch or peer_epoch == local_epoch or both_deleted
         ):
             return True
         replica.peer.on_diverged(peer_epoch.epoch)

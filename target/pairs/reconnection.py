@@ -6,7 +6,7 @@ This is the recovery phase of the two-phase commit in ``target.pairs.votes``.
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
-from storage_model.pair.agreement import in_doubt_proposals, plan_catch_up
+from storage_model.pair.agreement import epoch_to_adopt, in_doubt_proposals, plan_catch_up
 from storage_model.pair.record import PairRefused
 from storage_model.protocol.hello_frames import AdvertisedPair
 from target.pairs.messages import PeerStatus
@@ -98,8 +98,10 @@ class Reconnection:
                     and pair.replica.has_unmirrored_writes
                 ):
                     await pair.replica.save_ahead(pair.replica.identity.serial)
+            records, identity = self._replicas.records(agreed), next(iter(self._replicas.values())).identity
+            serials = identity.serial, identity.peer_serial
             catch_up = plan_catch_up(
-                self._replicas.records(agreed), {name: statuses[name].committed for name in agreed}
+                records, {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}
             )
             await self._votes.apply(
                 catch_up.epochs, {name: each.dirty_bitmap for name, each in statuses.items()}, catch_up.aborted

@@ -26,7 +26,7 @@ from storage_model.pair.request import (
     proposed_epochs,
 )
 from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal
-from storage_model.pair.tiebreak import is_failover_ready, make_forced_epoch
+from storage_model.pair.tiebreak import is_failover_ready, make_forced_epoch, takeover_logs
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, FORWARD_MARGIN_SECONDS
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
 from storage_model.protocol.proposal_frames import decode_request, encode_request
@@ -113,11 +113,13 @@ class Requests:
         """Determine the pairs that ``request`` affects: the pair of ``replica``, or its whole consistency group.
 
         The whole group is affected by a group request, and by a swap that claims the group's only quorum volume. So it
-        is by the swap of a failover-ready pair, because one arbiter decides for the group and its P-VOLs stay together.
+        is by the swap of a failover-ready pair and by the takeover of a stretched pair, because one arbiter decides for
+        the group and its P-VOLs stay together.
         """
         quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
         follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
         follow = follow or is_swap_in_pair(replica.record, request)
+        follow = follow or (request.verb is PairVerb.TAKEOVER and replica.identity.is_stretched)
         names = list(self._replicas) if request.group or follow else [replica.identity.name]
         return _Change(replica, request, names, written)
 
@@ -254,7 +256,7 @@ class Requests:
         self._check_not_reserved(change, epochs)
         if not all(self._replicas[name].is_connected for name in epochs):
             if change.replica.is_standalone and change.request.verb is not PairVerb.HAND_OVER:
-                alone = {name: _with_forced_flag(self._replicas[name], value) for name, value in epochs.items()}
+                alone = {name: _standalone_epoch(self._replicas[name], value) for name, value in epochs.items()}
                 with self._votes.make_irrevocable():
                     await self._votes.apply(alone, {})
             else:
@@ -325,10 +327,7 @@ class Requests:
         if verb is PairVerb.TAKEOVER:
             for name in change.names:
                 self._pairs[name].handshake.check_unreachable()
-        epochs = {
-            name: make_forced_epoch(self._replicas[name].record, value, self._replicas[name].next_standalone_epoch)
-            for name, value in self._next_epochs(change).items()
-        }
+        epochs = {name: _forced_epoch(self._replicas[name], value) for name, value in self._next_epochs(change).items()}
         self._check_not_reserved(change, epochs)
         for name in epochs if verb is PairVerb.DELETE else ():
             check_disk_not_stalled(self._replicas[name])
@@ -423,14 +422,21 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
         raise PairRefused(Refusal.BUSY, "request superseded by a later RESERVE or RELEASE from the same I_T nexus")
 
 
-def _with_forced_flag(replica: Replica, value: PairEpoch) -> PairEpoch:
-    """Return the next epoch ``value``, with ``is_forced`` set if a forced takeover is not yet recorded at the witness.
+def _forced_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
+    identity, number = replica.identity, replica.next_standalone_epoch
+    serials = identity.serial, identity.peer_serial
+    return make_forced_epoch(replica.record, value, number, serials, stretched=identity.is_stretched)
 
-    The takeover is written to the witness only while the committed epoch has ``is_forced``, so it must not be lost.
+
+def _standalone_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
+    """Return the epoch ``value`` for a standalone array to commit alone. It inherits the pair's takeover logs.
+
+    A forced takeover is written to the witness only while the committed epoch has ``is_forced``, so that flag is kept
+    until then.
     """
     committed = replica.record.committed
-    is_unpublished = committed.is_forced and value.superseded and replica.peer.published_epoch != committed.epoch
-    return replace(value, is_forced=True) if is_unpublished else value
+    is_unpublished = committed.is_forced and committed.superseded and replica.peer.published_epoch != committed.epoch
+    return replace(value, is_forced=bool(is_unpublished), arbiter=" ".join(takeover_logs(replica.record)))
 
 
 def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:

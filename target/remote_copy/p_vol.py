@@ -313,6 +313,8 @@ class PrimaryVolume:
         replica = self._replica
         if replica.state is PairState.PSUE:
             await self.admit_unmirrored_write()
+        elif replica.state is PairState.PSUS:
+            await self._mark_peer_stale()
         await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
         await self._write_local(offset_bytes, length_bytes, data, fua)
 
@@ -322,8 +324,11 @@ class PrimaryVolume:
         Before the first such write, record that the P-VOL is ahead, and notify the peer, if connected, that it is
         stale.
         """
-        replica = self._replica
         await self.check_fence_level()
+        await self._mark_peer_stale()
+
+    async def _mark_peer_stale(self) -> None:
+        replica = self._replica
         if replica.identity.serial in replica.record.ahead:
             return
         await replica.save_ahead(replica.identity.serial)

@@ -16,6 +16,7 @@ from storage_model.pair.record import (
     MIRRORED_STATES,
     Owner,
     PairRecord,
+    fence_record,
     next_unused_epoch,
     transition_in_epoch,
     with_disk_failed,
@@ -468,10 +469,18 @@ class Replica:
 
         For the local replica this must be durable before such a write is acknowledged, so it raises VolumeError.
         """
-        if serial not in self.record.ahead:
-            ahead = tuple(sorted({*self.record.ahead, serial}))
-            is_local = serial == self.identity.serial
-            await self._save(lambda record: replace(record, ahead=ahead), must_be_durable=is_local)
+        is_local = serial == self.identity.serial
+
+        def change(record: PairRecord) -> PairRecord:
+            ahead = tuple(sorted({*record.ahead, serial}))
+            return replace(record, ahead=ahead, is_peer_ahead_assumed=record.is_peer_ahead_assumed and is_local)
+
+        if change(self.record) != self.record:
+            await self._save(change, must_be_durable=is_local)
+
+    async def save_fenced(self) -> None:
+        """Stop serving hosts from a suspended P-VOL, because an operator has forced the peer to continue alone."""
+        await self._save(lambda record: fence_record(record, self.identity.peer_serial), must_be_durable=False)
 
     async def save_repaired(self, serial: str) -> None:
         """Record that hosts have rewritten all blocks that the disk of the array ``serial`` had lost."""

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair, lock_order
-from storage_model.pair.record import MIRRORED_STATES, PairRecord, suspend_record, with_swap_in_doubt
+from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record, suspend_record, with_swap_in_doubt
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import is_failover_ready, possible_arbiters
 from storage_model.volume import MediumFailure, VolumeError
@@ -252,9 +252,9 @@ class ReplicaGroup(dict[str, Replica]):
             self.tiebreak.wake_waiters()
 
     async def self_fence(self, serial: str, register: str = "") -> None:
-        """Stop serving hosts from the failover-ready pairs, because the peer, array ``serial``, continues alone.
+        """Stop serving hosts from the failover-ready pairs, because the peer, array ``serial``, may continue alone.
 
-        The pairs are durably suspended and their local replicas recorded as stale. ``register`` optionally names the
+        The pairs are durably suspended and their local replicas assumed to be stale. ``register`` optionally names the
         witness register at which this array lost the tiebreak. If the group no longer uses that register, the result is
         obsolete and no pair is changed.
         """
@@ -262,13 +262,9 @@ class ReplicaGroup(dict[str, Replica]):
         def fenced(records: RecordsByPair) -> RecordsByPair:
             if register and not any(register in possible_arbiters(record) for record in records.values()):
                 return {}
-            return {
-                pair: replace(suspend_record(record, 0), ahead=(serial,))  # the time of the takeover is unknown
-                for pair, record in records.items()
-                if is_failover_ready(record)
-            }
+            return {pair: fence_record(record, serial) for pair, record in records.items() if is_failover_ready(record)}
 
-        fault = f"self-fencing, because array {serial} continues without this array"
+        fault = f"self-fencing, because only array {serial} may continue alone; this replica may be stale"
         await self._save_suspension(fenced, dict.fromkeys(self, fault), must_be_durable=True)
 
     async def stop_mirroring(self, faulty: Replica, reason: str) -> None:

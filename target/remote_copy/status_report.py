@@ -4,7 +4,8 @@ from typing import TypedDict
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairRole, PairState, Side
-from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
+from target.remote_copy.host_access import ACCESS_TABLE, Verdict, classify_access
 from target.remote_copy.replica import Replica
 
 
@@ -22,7 +23,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
     """Return the data that REPORT PAIR STATUS reports for ``replica``."""
     identity, committed, owner = replica.identity, replica.record.committed, replica.quorum_owner
     flags = StatusFlag.CONFIGURED
-    broken = replica.state is PairState.PSUE and not committed.superseded
+    broken = replica.state in (PairState.PSUS, PairState.PSUE) and not committed.superseded
     for flag, holds in (
         (StatusFlag.QUORUM, identity.is_quorum),
         (StatusFlag.LINK_UP, replica.is_connected),
@@ -40,7 +41,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
             StatusFlag.PEER_DISK_FAILED,
             replica.state is PairState.PSUE and identity.peer_serial in replica.record.disk_failed,
         ),
-        (StatusFlag.STALE, broken and replica.record.is_stale(identity.serial)),
+        (StatusFlag.STALE, broken and replica.record.is_known_stale(identity.serial)),
         (StatusFlag.PEER_STALE, broken and replica.record.is_stale(identity.peer_serial)),
     ):
         if holds:
@@ -69,8 +70,18 @@ def build_pair_status(replica: Replica) -> PairStatus:
         copy_rate=replica.copy.throttle.bytes_per_second,
         arbiter=replica.current.arbiter,
         is_stretched=identity.is_stretched,
+        host_service=_host_service(replica),
         **_progress_fields(replica),
     )
+
+
+def _host_service(replica: Replica) -> HostService:
+    rule = ACCESS_TABLE[classify_access(replica)]
+    if rule.reads is not Verdict.ALLOW:
+        return HostService.NONE
+    if replica.is_failover_ready and replica.group.is_partitioned:
+        return HostService.HELD
+    return HostService.READ_WRITE if rule.writes is Verdict.ALLOW else HostService.READ_ONLY
 
 
 def _progress_fields(replica: Replica) -> _ProgressFields:

@@ -75,7 +75,7 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
         if request.verb is not PairVerb.TAKEOVER:
             raise _map_refusal(Refusal.NOT_QUORUM)
         request, claim = replace(request, claim=None), None  # a stretched volume goes to the next RESERVE
-    if request.group:
+    if request.group or request.verb is PairVerb.TAKEOVER:
         _check_group_visible(context, lu.pair)
     hold = _ClaimReservation.UNCHANGED if claim is None else await _reserve_for_claim(lu, claim)
     if hold is _ClaimReservation.CONFLICT:

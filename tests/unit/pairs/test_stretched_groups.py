@@ -209,3 +209,15 @@ async def test_one_unflushed_pair_fences_the_whole_group_after_a_power_loss(grou
         member.replica.set_record(replace(member.replica.record, is_clean=name != "log"))
     await fence_unless_clean(group.b.group.replicas, group.a.serial)
     assert not any(member.replica.is_failover_ready for member in group.b.members.values())
+
+
+@pytest.mark.parametrize("names_group", [False, True])
+@pytest.mark.parametrize("survivor", ["a", "b"])
+async def test_forced_takeover_changes_the_whole_group(group: StretchedGroup, survivor: str, names_group: bool) -> None:
+    StretchedSite.registers.reach()
+    site, lost = (group.a, group.b) if survivor == "a" else (group.b, group.a)
+    await lost.crash()
+    await group.quiet()
+    await site.members["log"].do(PairVerb.TAKEOVER, group=names_group)
+    await asyncio.gather(*(try_on(group, member, 1, "on") for member in site.members.values()))
+    assert all(member.replica.record.committed.is_forced for member in site.members.values())

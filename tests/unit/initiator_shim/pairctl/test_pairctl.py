@@ -92,6 +92,7 @@ def test_peer_state_is_not_inferred_while_the_link_is_down() -> None:
 
 IMPLIED = "(R) lines are inferred by array 30095"
 DOWN = "quorum0: the link to array 30096 is down"
+SERVED = "quorum0: hosts are served here"
 
 
 @pytest.mark.parametrize(
@@ -102,16 +103,16 @@ DOWN = "quorum0: the link to array 30096 is down"
         (PairUnit(1, P_VOL), [], True, ["quorum0: the --peer array has no such pair", IMPLIED]),
         (
             PairUnit(1, DISCONNECTED), [], False,
-            [f"{DOWN}, or the pair is not configured there", f"{IMPLIED}; use --peer to query the peer"],
+            [f"{DOWN}, or the pair is not configured there", SERVED, f"{IMPLIED}; use --peer to query the peer"],
         ),
-        (PairUnit(1, DISCONNECTED, S_VOL), [], True, [DOWN]),
+        (PairUnit(1, DISCONNECTED, S_VOL), [], True, [DOWN, SERVED]),
         (
             PairUnit(1, DISCONNECTED), [PairUnit(2, P_VOL)], False,
-            ["quorum0: the pair is not configured at array 30096", f"{IMPLIED}; use --peer to query the peer"],
+            ["quorum0: the pair is not configured at array 30096", SERVED, f"{IMPLIED}; use --peer to query the peer"],
         ),
         (
             PairUnit(1, DISCONNECTED, S_VOL), [PairUnit(2, P_VOL)], True,
-            ["quorum0: the pair is not yet connected at array 30096"],
+            ["quorum0: the pair is not yet connected at array 30096", SERVED],
         ),
     ],
 )  # fmt: skip
