@@ -14,9 +14,8 @@ from collections import Counter
 from types import FrameType
 
 from tests.simulation.campaign import SEEDS, results
+from tests.simulation.catching_seeds import refresh_catching_seeds
 from tests.simulation.mutants import MUTANTS, apply_mutant
-from tests.simulation.stretched import run_stretched
-from tests.simulation.stretched_mutants import STRETCHED_MUTANTS
 from tests.simulation.world import run_seed
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
@@ -28,9 +27,9 @@ _JOBS_MAX = 64
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/simulate",
-        description="Deterministic simulator: runs two arrays, three hosts with their shims and an operator in one "
-        "process under virtual time, and injects network, disk and process faults. Independent checkers look for lost "
-        "writes, stale reads, two owners and diverged replicas. The same seed always gives the same run.",
+        description="Deterministic simulator: runs two arrays, a witness, hosts and an operator in one process under "
+        "virtual time, and injects network, disk and process faults. Independent checkers look for lost writes, stale "
+        "reads, two owners, diverged replicas and outages. The same seed always gives the same run.",
         epilog="exit status: 0 no violation, 1 a seed failed, 2 invalid arguments, 130 interrupted",
     )
     parser.add_argument("--seeds", type=int, metavar="N", help="number of consecutive seeds to run (default: 100)")
@@ -38,11 +37,13 @@ def _arguments() -> argparse.ArgumentParser:
         "--seed", type=int, metavar="S", help="run only this seed; with --seeds, the first seed (default: random)"
     )
     parser.add_argument("--minutes", type=float, metavar="M", help="start no seed after M minutes (default: no limit)")
-    parser.add_argument("--stretched", action="store_true", help="simulate a stretched pair with a witness")
+    parser.add_argument("--stretched", action="store_true", help="run only odd seeds, which have stretched pairs")
+    parser.add_argument("--keep-going", action="store_true", help="list all failing seeds; do not stop at the first")
+    parser.add_argument("--variant", metavar="NAME", help=f"apply a mutant: {', '.join(MUTANTS)}")
     parser.add_argument(
-        "--variant",
-        metavar="NAME",
-        help=f"apply a mutant: {', '.join(MUTANTS)}; with --stretched: {', '.join(STRETCHED_MUTANTS)}",
+        "--refresh-mutants",
+        action="store_true",
+        help="find a seed that catches each mutant, and store it for the tests",
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, metavar="N", help="processes (default: CPUs)")
     parser.add_argument("--log", type=int, metavar="LINES", help="with --seed, print the last LINES journal lines")
@@ -56,9 +57,8 @@ def _check(options: argparse.Namespace) -> str:
         return f"--seed must be from 0 to {SEEDS - 1}"
     if options.minutes is not None and not 0 < options.minutes < math.inf:
         return "--minutes must be a finite number greater than 0"
-    mutants = STRETCHED_MUTANTS if options.stretched else MUTANTS
-    if options.variant is not None and options.variant not in mutants:
-        return f"--variant {options.variant}: not one of {', '.join(mutants)}"
+    if options.variant is not None and options.variant not in MUTANTS:
+        return f"--variant {options.variant}: not one of {', '.join(MUTANTS)}"
     if not 1 <= options.jobs <= _JOBS_MAX:
         return f"--jobs must be from 1 to {_JOBS_MAX}"
     if options.log is not None and (options.seed is None or options.seeds is not None or options.log < 0):
@@ -70,8 +70,7 @@ def _one(options: argparse.Namespace) -> int:
     """Run a single seed, print its digest and any violation, and return the exit status."""
     lines = _TAIL_LINES if options.log is None else options.log
     with apply_mutant(options.variant):
-        run = run_stretched if options.stretched else run_seed
-        result = run(options.seed, verbose=True, digest=True, tail=lines)
+        result = run_seed(options.seed, verbose=True, digest=True, tail=lines)
     if result.violations or options.log is not None:
         print("\n".join(result.tail))
     print(f"seed {result.seed}: {result.events} events, {result.virtual_seconds:.1f} virtual seconds")
@@ -89,19 +88,22 @@ def _many(options: argparse.Namespace) -> int:
     end = math.inf if options.minutes is None else begun + 60 * options.minutes
     faults: Counter[str] = Counter()
     outcomes: Counter[str] = Counter()
-    events = checked = explained = done = 0
-    for result in results(first, count, options.variant, options.jobs, stretched=options.stretched):
+    events = checked = explained = done = failed = 0
+    seeds = range(first | 1, first + 2 * count, 2) if options.stretched else range(first, first + count)
+    for result in results(seeds, options.variant, options.jobs):
         done += 1
         events += result.events
         checked += result.checked
         explained += result.explained
         faults.update(result.faults)
         outcomes.update(result.outcomes)
-        if result.violations:
+        if result.violations and options.keep_going:
+            failed += 1
+            print(f"seed {result.seed}: {result.violations[0].splitlines()[0]}", flush=True)
+        elif result.violations:
             print(f"seed {result.seed} failed (run {done} of {count})\n")
-            _one(argparse.Namespace(seed=result.seed, variant=options.variant, stretched=options.stretched, log=None))
+            _one(argparse.Namespace(seed=result.seed, variant=options.variant, log=None))
             name = f" --variant {options.variant}" if options.variant else ""
-            name += " --stretched" * options.stretched
             print(f"to reproduce: scripts/simulate --seed {result.seed}{name}", flush=True)
             return _FAILED
         if time.monotonic() > end:
@@ -118,7 +120,9 @@ def _many(options: argparse.Namespace) -> int:
     print("faults: " + ", ".join(f"{kind} {number}" for kind, number in sorted(faults.items())), flush=True)
     if done < count:
         print(f"CUT SHORT: {done} of {count} seeds ran before --minutes {options.minutes:g} expired", flush=True)
-    return 0
+    if failed:
+        print(f"{failed} of {done} seeds failed", flush=True)
+    return _FAILED if failed else 0
 
 
 def _interrupted(number: int, frame: FrameType | None) -> None:
@@ -137,6 +141,8 @@ def main(arguments: list[str] | None = None) -> int:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupted)
     try:
+        if options.refresh_mutants:
+            return 0 if refresh_catching_seeds(options.variant, options.jobs) else _FAILED
         return _one(options) if options.seed is not None and options.seeds is None else _many(options)
     except KeyboardInterrupt:
         return _INTERRUPTED

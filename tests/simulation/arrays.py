@@ -2,15 +2,21 @@
 
 import asyncio
 import errno
-from collections.abc import Iterator
+import secrets
+import uuid
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from operator import attrgetter
 from random import Random
 from typing import Any, NoReturn
 
 import initiator_shim.portal
 import target.array
 import target.pair_factory
+import target.peer
 import target.runtime.memory_tuning
+from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel
@@ -18,6 +24,7 @@ from storage_model.volume import VolumeError
 from target.array import Array
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
+from target.configuration.portals import PortalGroupConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
@@ -26,17 +33,21 @@ from target.remote_copy import copy_task, dirty_regions
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.witness.endpoint import Endpoint
-from tests.simulation.disks import Disk, Place, SimulatedBitmapFile, SimulatedMetadata, SimulatedVolume, as_path
-from tests.simulation.event_loop import Process, VirtualLoop
+from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
+from tests.simulation.event_loop import PROCESS, Process
+from tests.simulation.features import Features
 from tests.simulation.network import Machine, Network
+from tests.simulation.state_directory import SimulatedBitmapFile, SimulatedStateDirectory, StateImage
 from tests.simulation.witness import SimulatedEtcd
 
 IQN = "iqn.2026-11.org.pairvol:array"
 PORTAL, LINK = 3260, 3300
 SERIALS = {"array-a": "30095", "array-b": "30096"}
-LUNS = {"quorum0": 0, "data0": 1, "log0": 2}
-REGIONS = {"quorum0": 2, "data0": 5, "log0": 1}
+LUNS = {"quorum0": 0, "data0": 1, "log0": 2, "bulk0": 3}
+REGIONS = {"quorum0": 2, "data0": 5, "log0": 1, "bulk0": 64}
 _FIRST_LDEV = {"array-a": 10, "array-b": 20}
+_RESTART_SECONDS = 1.0
+_STOP_TIMEOUT_SECONDS = 10.0
 
 
 _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
@@ -52,17 +63,26 @@ def _no_splice() -> NoReturn:
     raise OSError(errno.EMFILE, "simulated sockets do not support splice")
 
 
+def _boot_id() -> str:
+    process = PROCESS.get()
+    assert process is not None
+    return str(process.machine.boots)
+
+
 @contextmanager
-def substituted(random: Random, etcd: SimulatedEtcd | None = None) -> Iterator[None]:
+def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
     """Replace the product's non-injected dependencies with simulated ones, and reduce a random set of limits."""
     parts: list[tuple[Any, str, Any]] = [
         (target.pair_factory, "BitmapFile", SimulatedBitmapFile),
-        (target.array, "get_volume_id", lambda medium: ""),  # simulated hosts never check the WWID
+        (target.pair_factory, "persistent_volume_id", attrgetter("volume_id")),
+        (target.array, "get_volume_id", attrgetter("volume_id")),
+        (target.array, "load_witness", lambda config, other: etcd.seen_by(config.endpoints[0].host)),
+        (target.peer, "read_boot_id", _boot_id),
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
+        (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
+        (secrets, "token_bytes", random.randbytes),
     ]
-    if etcd is not None:
-        parts.append((target.array, "load_witness", lambda config, other: etcd.seen_by(config.endpoints[0].host)))
     parts += [limit for together in _LIMITS if random.random() < 0.5 for limit in together]
     with ExitStack() as undo:
         for owner, name, part in parts:
@@ -72,127 +92,145 @@ def substituted(random: Random, etcd: SimulatedEtcd | None = None) -> Iterator[N
 
 
 class _Composed(Array):
-    """The real ``Array``, with its state directory and volumes on a simulated disk."""
+    """The real ``Array``, with a simulated state directory and simulated volumes."""
 
-    def __init__(self, config: ArrayConfig, disk: Disk) -> None:
+    def __init__(self, config: ArrayConfig, machine: "SimulatedArray") -> None:
         super().__init__(config)
-        self._disk = disk
+        self._machine = machine
 
     def _open_state(self) -> None:
-        store: Any = SimulatedMetadata(self._disk)
-        self._state_dir = as_path(Place(self._disk))
-        self._store = store
-        self._sanitize_store = SanitizeStore(store, self._config.background_rate)
-        self._served_files = ServedFiles(store, self._state_dir)
+        self._state_dir = self._machine.state.as_path()
+        self._store = self._machine.state.open_metadata(self._config.serial)
+        self._sanitize_store = SanitizeStore(self._store, self._config.background_rate)
+        self._served_files = ServedFiles(self._store, self._state_dir)
 
     async def _open_volume(self, config: VolumeConfig, array: ArrayConfig) -> Any:
         assert config.size_bytes is not None
-        return self._disk.volumes.setdefault(config.name, SimulatedVolume(self._disk, config.name, config.size_bytes))
+        disk = self._machine.disk
+        if config.name not in disk.volumes:
+            volume_id = self._machine.new_volume_id()
+            disk.volumes[config.name] = SimulatedVolume(disk, config.name, config.size_bytes, volume_id)
+        return disk.volumes[config.name]
 
-    @property
-    def controls(self) -> dict[str, PairControl]:
-        return {} if self.peer is None else self.peer.controls
+
+@dataclass(frozen=True)
+class Image:
+    """A backup of an array's volumes and state directory."""
+
+    volumes: Mapping[str, bytes]
+    state: StateImage
 
 
 class SimulatedArray:
-    """A machine with a disk, on which an array process can be started and killed."""
+    """A machine with volumes and a state directory, on which an array process can be started and killed."""
 
-    def __init__(
-        self,
-        name: str,
-        network: Network,
-        disk: Disk,
-        fence: FenceLevel,
-        copy_rate: int,
-        *,
-        pairs: tuple[str, ...],
-        group: tuple[str, ...],
-        stretched: bool = False,
-        leased: bool = False,
-    ) -> None:
+    def __init__(self, name: str, network: Network, features: Features) -> None:
         self.name = name
         self.serial = SERIALS[name]
         self.peer = next(other for other in SERIALS if other != name)
         self.machine: Machine = network.machine(name)
-        self.disk = disk
+        self.disk = Disk(network.random, network.journal)
+        self.state = SimulatedStateDirectory(network.random, network.journal)
+        self.features = features
+        """The source of the configuration file, which the array reads when it starts."""
         self.process: Process | None = None
         self._array: _Composed | None = None
         self._network = network
-        self._fence = fence
-        self._copy_rate = copy_rate
-        self._pairs = pairs
-        self._group = group
-        self._stretched = stretched
-        self._leased = leased
-
-    @property
-    def running(self) -> bool:
-        return self.process is not None
 
     @property
     def controls(self) -> dict[str, PairControl]:
         """The pair controls by name; empty while the array is not running."""
-        return self._array.controls if self._array is not None else {}
+        return {} if self._array is None or self._array.peer is None else self._array.peer.controls
 
-    def start(self, loop: VirtualLoop) -> None:
-        """Boot the machine if it is down, and start the array process."""
+    def new_volume_id(self) -> str:
+        """Return the ID for a new volume. It is empty for active/passive pairs, whose hosts never rescan."""
+        return f"{self._network.random.getrandbits(128):032x}" if self.features.is_stretched else ""
+
+    def start(self) -> None:
+        """Boot the machine if it is down, and start the array process unless it is running."""
         if not self.machine.up:
             self._network.boot(self.machine)
-        self.process = Process(self.name, self.machine, loop)
-        self._network.journal.note(self.name, "starts")
-        _ = self.process.start(self._serve())
+        if self.process is None:
+            self.process = Process(self.name, self.machine, self._network.loop)
+            self._network.journal.note(self.name, "starts")
+            _ = self.process.start(self._serve())
 
     async def _serve(self) -> None:
-        """Start the array, retrying after disk errors as a supervisor would."""
+        """Start the array, retrying after errors as a supervisor would."""
         while True:
-            self._array = _Composed(self._config(), self.disk)
+            await self.state.device.wait(0.001)
+            self._array = _Composed(self._config(), self)
             try:
                 await self._array.start()
-            except VolumeError:
-                self._network.journal.note(self.name, "cannot start")
-                await asyncio.sleep(0.5)
+            except (UserError, VolumeError) as error:
+                self._array = None
+                self._network.journal.note(self.name, "cannot start:", error)
+                await asyncio.sleep(_RESTART_SECONDS)
             else:
                 return
 
+    async def stop(self) -> None:
+        """Stop the array as SIGTERM does, and kill it if that takes too long."""
+        array, process = self._array, self.process
+        if array is not None and array.portal is not None and process is not None:
+            await asyncio.wait([process.start(array.stop(gracefully=True))], timeout=_STOP_TIMEOUT_SECONDS)
+        self.kill(power=False)
+
     def kill(self, *, power: bool) -> None:
         """Kill the array process. With ``power``, the machine loses power as well."""
-        self.disk.crash(power=power)  # first, because killing the process discards its pending I/O
+        self.state.crash()  # first, because killing the process discards its pending I/O
+        self.disk.crash(power=power)
         if self.process is not None:
             self._network.kill(self.process, power=power)
         if power:
             self.machine.up = False
         self.process = self._array = None
 
+    def image(self) -> Image:
+        """Return a backup of the durable data, for :meth:`restore`."""
+        return Image({name: volume.durable for name, volume in self.disk.volumes.items()}, self.state.image())
+
+    def restore(self, image: Image) -> None:
+        """Restore a backup. The machine must be powered off."""
+        for name, volume in self.disk.volumes.items():
+            volume.restore(image.volumes[name])
+        self.state.restore(image.state)
+
     def _config(self) -> ArrayConfig:
+        features = self.features
         volumes = tuple(
             VolumeConfig(
                 name,
                 LUNS[name],
                 REGIONS[name] * REGION_BYTES,
+                block_length=BLOCK,
                 quorum=name == "quorum0",
                 ldev=_FIRST_LDEV[self.name] + LUNS[name],
             )
-            for name in self._pairs
+            for name in features.pairs
         )
-        fences = {"quorum0": FenceLevel.DATA, "data0": self._fence, "log0": self._fence}
+        pairs = tuple(
+            PairConfig(
+                name,
+                "group" if name in features.group else name,
+                name,
+                FenceLevel.DATA if name == "quorum0" and not features.is_stretched else features.fence,
+                is_stretched=features.is_stretched,
+                uses_read_lease=features.uses_leases,
+            )
+            for name in features.pairs
+        )
+        portals = (Address(self.name, PORTAL),)
+        has_tag_2 = features.is_stretched and self.name > self.peer  # multipath needs distinct portal group tags
         return ArrayConfig(
             iqn=IQN,
             serial=self.serial,
             state_dir="/",
-            portals=(Address(self.name, PORTAL),),
+            portals=() if has_tag_2 else portals,
+            portal_groups=(PortalGroupConfig(2, portals),) if has_tag_2 else (),
             volumes=volumes,
             remote_copy=RemoteCopyConfig(Address(self.name, LINK), Address(self.peer, LINK), SERIALS[self.peer]),
-            pairs=tuple(
-                PairConfig(
-                    name,
-                    "group" if name in self._group else name,
-                    name,
-                    fences[name],
-                    is_stretched=self._stretched,
-                    uses_read_lease=self._leased,
-                )
-                for name in self._pairs
-            ),
-            witness=WitnessConfig((Endpoint(self.name, 0),)) if self._stretched else None,
-            copy_rate=self._copy_rate,
+            pairs=pairs,
+            witness=WitnessConfig((Endpoint(self.name, 0),)) if features.is_stretched else None,
+            copy_rate=features.copy_rate,
         )

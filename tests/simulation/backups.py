@@ -8,9 +8,8 @@ import asyncio
 from dataclasses import dataclass
 
 from storage_model.pair.states import PairState
-from tests.simulation.arrays import SimulatedArray
+from tests.simulation.arrays import Image, SimulatedArray
 from tests.simulation.copies import Copies
-from tests.simulation.disks import Image
 from tests.simulation.journal import Journal
 from tests.simulation.ledger import Ledger
 
@@ -51,14 +50,14 @@ class Backups:
 
     def _take(self, array: SimulatedArray) -> None:
         """Back up the array if it has only S-VOLs and its records are current."""
-        records = array.disk.records
+        records = array.state.records
         if all(
             pair in records
             and records[pair].committed == self._ledger.truth(pair)
             and self._s_vol_since(array, pair, None)
             for pair in self._pairs
         ):
-            self._kept[array.name] = _Backup(self._journal.clock(), array.disk.image())
+            self._kept[array.name] = _Backup(self._journal.clock(), array.image())
 
     def fits(self, array: SimulatedArray) -> bool:
         """Return True if the array has a restorable backup and the peer has since seen a newer generation of it."""
@@ -66,7 +65,7 @@ class Backups:
         if backup is None or not all(self._s_vol_since(array, pair, backup.taken) for pair in self._pairs):
             return False
         (other,) = (each for each in self._arrays if each is not array)
-        return other.disk.counts.peer > backup.image.counts.own
+        return other.state.generation.peer > backup.image.state.generation.own
 
     def _s_vol_since(self, array: SimulatedArray, pair: str, since: float | None) -> bool:
         """Return True if the array has had a read-only S-VOL ever since ``since``, or has one now if that is None."""
@@ -82,6 +81,6 @@ class Backups:
     def restore(self, array: SimulatedArray) -> None:
         """Restore the array's backup and inform the checkers. The array must be powered off."""
         backup = self._kept.pop(array.name)
-        array.disk.restore(backup.image)
-        self._ledger.turned_back(array.serial, backup.image.records)
+        array.restore(backup.image)
+        self._ledger.turned_back(array.serial, array.state.records)
         self._copies.turned_back({pair: self._ledger.truth(pair).epoch for pair in self._pairs})

@@ -2,26 +2,25 @@
 
 import multiprocessing
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from tests.simulation.mutants import apply_mutant
 from tests.simulation.run import Result
-from tests.simulation.stretched import run_stretched
 from tests.simulation.world import run_seed
 
 SEEDS = 1 << 32
 
 
-def run(job: tuple[int, str | None, bool]) -> Result:
-    """Run one job, given as (seed, mutant name or None, stretched)."""
-    seed, name, stretched = job
+def run(job: tuple[int, str | None]) -> Result:
+    """Run one job, given as (seed, mutant name or None)."""
+    seed, name = job
     with apply_mutant(name):
-        return run_stretched(seed) if stretched else run_seed(seed)
+        return run_seed(seed)
 
 
-def results(first: int, count: int, name: str | None, jobs: int, *, stretched: bool = False) -> Iterator[Result]:
-    """Yield the results of ``count`` seeds in order of completion. No worker outlives the iteration."""
-    wanted = [((first + number) % SEEDS, name, stretched) for number in range(count)]
+def results(seeds: Sequence[int], name: str | None, jobs: int) -> Iterator[Result]:
+    """Yield the results of ``seeds`` in order. No worker outlives the iteration."""
+    wanted, count = [(seed % SEEDS, name) for seed in seeds], len(seeds)
     if jobs == 1 or count == 1:
         yield from map(run, wanted)
         return
@@ -32,4 +31,4 @@ def results(first: int, count: int, name: str | None, jobs: int, *, stretched: b
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGINT,))
     with pool:
-        yield from pool.imap_unordered(run, wanted, chunksize=2)
+        yield from pool.imap(run, wanted, chunksize=2)

@@ -84,6 +84,8 @@ def read_cdb(lba: int, count: int) -> bytes:
 
 FLUSH = _ten(OperationCode.SYNCHRONIZE_CACHE_10, 0, 0)
 TEST_UNIT_READY = bytes((OperationCode.TEST_UNIT_READY, 0, 0, 0, 0, 0))
+INQUIRY = bytes((OperationCode.INQUIRY, 0, 0, 0, 36, 0))
+UNIT_SERIAL_NUMBER = bytes((OperationCode.INQUIRY, 1, 0x80, 0, 255, 0))
 RESERVE = bytes((OperationCode.RESERVE_6, 0, 0, 0, 0, 0))
 RELEASE = bytes((OperationCode.RELEASE_6, 0, 0, 0, 0, 0))
 
@@ -94,3 +96,7 @@ def reserve_out_cdb(action: PersistentReserveOut, scope_and_type: int, length: i
 
 def reserve_in_cdb(action: PersistentReserveIn, length: int) -> bytes:
     return bytes((OperationCode.PERSISTENT_RESERVE_IN, action, 0, 0, 0, 0, 0)) + length.to_bytes(2) + b"\0"
+
+
+def compare_and_write_cdb(lba: int) -> bytes:
+    return bytes((OperationCode.COMPARE_AND_WRITE, 0)) + lba.to_bytes(8) + b"\0\0\0\x01\0\0"

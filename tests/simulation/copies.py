@@ -25,7 +25,7 @@ class Copies:
     def check(self) -> None:
         """Check each pair for which both arrays have committed the same epoch. May be called at any time."""
         for pair in self._pairs:
-            one, other = (array.disk.records.get(pair) for array in self._arrays)
+            one, other = (array.state.records.get(pair) for array in self._arrays)
             if one is None or other is None or one.committed != other.committed or one.state is PairState.SMPL:
                 continue
             if one.committed.epoch <= self._unheard.get(pair, -1):
@@ -62,7 +62,7 @@ class Copies:
         control = array.controls.get(pair)
         if control is not None:
             return control.replica.dirty.bitmap
-        saved = array.disk.bitmaps.get(f"{pair}.bitmap")
+        saved = array.state.bitmaps.get(f"{pair}.bitmap")
         if saved is None:
             return None
         bitmap = DirtyBitmap(len(array.disk.volumes[pair].live))

@@ -7,7 +7,8 @@ from random import Random
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.simulation.groups import DATA, LOG, Epochs, Groups, lba_of
+from tests.simulation.features import DATA, LOG
+from tests.simulation.groups import Epochs, Groups, lba_of
 
 _THINK = 0.02
 

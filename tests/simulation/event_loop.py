@@ -219,4 +219,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self._listen(protocol_factory, host, port)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:  # type: ignore[override]
-        raise AssertionError("a simulated process has no threads")
+        """Call ``func`` at once, because a simulated process has no threads."""
+        future = self.create_future()
+        future.set_result(func(*args))
+        return future

@@ -1,84 +1,79 @@
-"""Fault injection: a random sequence of faults from a per-seed subset of kinds, each undone after a random time."""
+"""Transient faults: a random sequence from a per-seed subset of kinds, each undone after a random time."""
 
 import asyncio
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import Context
-from random import Random
 
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState, Side
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.backups import Backups
-from tests.simulation.event_loop import Process, VirtualLoop
-from tests.simulation.hosts import Host
-from tests.simulation.network import Network
+from tests.simulation.event_loop import Process
+from tests.simulation.host_machine import HostMachine
+from tests.simulation.sites import Sites
+from tests.simulation.witness import WITNESS
 
 Undo = Callable[[], None]
 
 
 class Faults:
-    """The fault injector.
+    """The injector of transient faults. ``backups`` is used in runs that restore an active/passive array."""
 
-    ``clock_jump`` shifts the wall clock by a number of seconds, and ``lost_power`` receives the serial number of an
-    array that lost power. ``apart`` enables long partitions, ``backups`` enables restores from backup, and ``lossy``
-    selects only failed flushes.
-    """
-
-    def __init__(
-        self,
-        random: Random,
-        loop: VirtualLoop,
-        network: Network,
-        arrays: tuple[SimulatedArray, SimulatedArray],
-        hosts: tuple[Host, ...],
-        clock_jump: Callable[[float], None],
-        lost_power: Callable[[str], None],
-        *,
-        apart: bool,
-        backups: Backups | None = None,
-        lossy: bool,
-    ) -> None:
-        self._random = random
-        self._loop = loop
-        self._network = network
-        self._journal = network.journal
-        self._arrays = arrays
+    def __init__(self, sites: Sites, hosts: Sequence[HostMachine], backups: Backups | None = None) -> None:
+        self._sites = sites
+        self._random = random = sites.random
+        self._loop = sites.loop
+        self._network = sites.network
+        self._journal = sites.journal
+        self._arrays = sites.arrays
         self._hosts = hosts
-        self._clock_jump = clock_jump
-        self._lost_power = lost_power
         self._undone: list[tuple[float, int, Undo]] = []
         self._busy: set[str] = set()
         self._count = 0
+        self._kinds = {kind: inject for kind, inject in self._all_kinds().items() if random.random() < 0.5}
+        if sites.features.force:
+            self._kinds["link down"] = self._link_down
+        if backups is not None and sites.features.turned_back:  # keep only three other kinds, or restores would be rare
+            self._kinds = dict(list(self._kinds.items())[:3])
+            self._kinds["array turned back"] = lambda: self._array_turned_back(backups)
+        if sites.features.lossy:
+            self._kinds = {"flush fails": self._flush_fails}
+        self._at_decisions = random.choice((0.0, 0.1, 0.4))
+        self._soon = random.choice((0.002, 0.01, 0.1))
+        self._over = False
+
+    def _all_kinds(self) -> dict[str, Callable[[], None]]:
+        features = self._sites.features
         kinds: dict[str, Callable[[], None]] = {
             "link cut": self._link_cut,
             "link one-way": self._link_one_way,
             "link reset": self._link_reset,
             "link slow": self._link_slow,
-            "SAN cut": self._san_cut,
-            "SAN reset": self._san_reset,
-            "array killed": lambda: self._array_down(random.choice(arrays), power=False),
-            "array lost power": lambda: self._array_down(random.choice(arrays), power=True),
-            "host lost power": self._host_down,
-            "shim killed": self._shim_killed,
+            "array killed": lambda: self._array_down(self._random.choice(self._arrays), power=False),
+            "array lost power": self._power_lost,
             "array paused": self._array_paused,
-            "shim paused": self._shim_paused,
-            "host paused": self._host_paused,
             "disk stalls": self._disk_stalls,
-            "disk fails": self._disk_fails,
-            "clock jumps": lambda: self._clock_jump(random.uniform(-1e6, 1e6)),
+            "clock jumps": self._clock_jumps,
         }
-        self._kinds = {kind: kinds[kind] for kind in kinds if random.random() < 0.55}
-        if apart:
-            self._kinds["link down"] = self._link_down
-        if backups is not None:  # keep only three other kinds, or restores would be rare
-            self._kinds = dict(list(self._kinds.items())[:3])
-            self._kinds["array turned back"] = lambda: self._array_turned_back(backups)
-        if lossy:
-            self._kinds = {"flush fails": self._flush_fails}
-        self._at_decisions = random.choice((0.0, 0.1, 0.4))
-        self._soon = random.choice((0.002, 0.01, 0.1))
-        self._over = False
+        if features.has_host_faults:
+            kinds |= {
+                "SAN cut": self._san_cut,
+                "SAN reset": self._san_reset,
+                "host lost power": self._host_down,
+                "host paused": self._host_paused,
+                "shim killed": self._shim_killed,
+                "shim paused": self._shim_paused,
+            }
+        if not features.is_stretched:
+            return kinds | {"disk fails": self._disk_fails}
+        if not features.uses_leases:  # leases are unsafe if a clock stops
+            kinds["machine paused"] = self._machine_paused
+        return kinds | {
+            "witness out of reach": self._witness_cut,
+            "witness down": self._witness_down,
+            "witness restored": self._witness_restored,
+        }
 
     async def run(self, seconds: float, mean_pause: float) -> None:
         """Inject faults for ``seconds``, on average ``mean_pause`` seconds apart. Call :meth:`heal` afterwards."""
@@ -122,11 +117,8 @@ class Faults:
         while self._undone:
             heapq.heappop(self._undone)[2]()
 
-    def _lasting(self, longest: float) -> float:
-        return longest * self._random.random() ** 2 + 0.01
-
     def _begin(self, kind: str, what: str, undo: Undo, longest: float) -> None:
-        seconds = self._lasting(longest)
+        seconds = longest * self._random.random() ** 2 + 0.01
         self._journal.fault(kind, what, f"for {seconds:.3f} s")
         self._busy.add(what)
 
@@ -213,11 +205,14 @@ class Faults:
     def _array_down(self, array: SimulatedArray, *, power: bool) -> None:
         if array.name in self._busy:
             return
-        array.kill(power=power)
-        if power:
-            self._lost_power(array.serial)
+        self._sites.kill(array, power=power)
         kind = "array lost power" if power else "array killed"
-        self._begin(kind, array.name, lambda: array.start(self._loop), 4.0)
+        self._begin(kind, array.name, array.start, 4.0)
+
+    def _power_lost(self) -> None:
+        """Cut an array's power. Stretched pairs must be mirroring, so that no cached write may be lost."""
+        if not self._sites.features.is_stretched or self._sites.is_failover_ready:
+            self._array_down(self._random.choice(self._arrays), power=True)
 
     def _array_turned_back(self, backups: Backups) -> None:
         """Cut an array's power and restore its disk from a backup before it restarts."""
@@ -233,14 +228,14 @@ class Faults:
         if host.name in self._busy:
             return
         host.crash()
-        self._begin("host lost power", host.name, lambda: host.boot(self._loop), 5.0)
+        self._begin("host lost power", host.name, host.boot, 5.0)
 
     def _shim_killed(self) -> None:
         host = self._random.choice(self._hosts)
-        if host.name in self._busy:
+        if host.name in self._busy or not host.has_shim:
             return
         host.kill_shim()
-        self._begin("shim killed", host.name, lambda: host.start_shim(self._loop), 1.0)
+        self._begin("shim killed", host.name, host.start_shim, 1.0)
 
     # ---------------------------------------------------------------------------------------------------------- pauses
 
@@ -256,6 +251,25 @@ class Faults:
         host = self._random.choice(self._hosts)
         self._pause("host paused", host.name, host.cluster)
 
+    def _machine_paused(self) -> None:
+        """Pause an array like a virtual machine, so that its clock stops too."""
+        array = self._random.choice(self._arrays)
+        process, began = array.process, self._loop.now()
+        if array.name in self._busy or process is None:
+            return
+
+        def wake() -> None:
+            process.lag += self._loop.now() - began
+            process.resume()
+
+        process.pause()
+        self._begin("machine paused", array.name, wake, 7.0)
+
+    def _clock_jumps(self) -> None:
+        seconds = self._random.uniform(-1e6, 1e6)
+        self._journal.fault("clock jumps", f"by {seconds:.0f} s")
+        self._sites.wall_offset += seconds
+
     def _pause(self, kind: str, name: str, process: Process | None) -> None:
         if name in self._busy or process is None:
             return
@@ -268,7 +282,7 @@ class Faults:
         array = self._random.choice(self._arrays)
         seconds = 5.0 * self._random.random() ** 2
         self._journal.fault("disk stalls", array.name, f"for {seconds:.3f} s")
-        array.disk.stalled_until = self._loop.time() + seconds
+        array.disk.device.stalled_until = array.state.device.stalled_until = self._loop.time() + seconds
 
     def _flush_fails(self) -> None:
         """Make an array's next flush fail. The disk then works again, but may have lost writes."""
@@ -281,5 +295,46 @@ class Faults:
         name = array.name + " disk"
         if name in self._busy:
             return
-        array.disk.failing = True
-        self._begin("disk fails", name, lambda: setattr(array.disk, "failing", False), 2.0)
+
+        def set_error_rate(rate: float) -> None:
+            for device in (array.disk.device, array.state.device):
+                device.read_error_rate = device.write_error_rate = rate
+
+        if array.disk.device.is_healthy and array.state.device.is_healthy:  # do not undo a persistent fault
+            set_error_rate(0.3)
+            self._begin("disk fails", name, lambda: set_error_rate(0.0), 2.0)
+
+    # ----------------------------------------------------------------------------------------------------- the witness
+
+    def _witness_restored(self) -> None:
+        """Restore the witness, once per run: now, or just after a tiebreak, when it does the most harm."""
+
+        def restore() -> None:
+            if not (self._over or self._journal.faults["witness restored"]):
+                self._journal.fault("witness restored")
+                self._sites.etcd.restore()
+
+        if self._random.random() < 0.3:
+            restore()
+        else:
+            self._sites.etcd.named = restore
+
+    def _witness_cut(self) -> None:
+        array = self._random.choice(self._arrays).name
+        if WITNESS + array in self._busy:
+            return
+        directions = [(array, WITNESS), (WITNESS, array)][: self._random.choice((1, 2))]
+        for direction in directions:
+            self._network.block(*direction)
+
+        def undo() -> None:
+            for direction in directions:
+                self._network.unblock(*direction)
+
+        self._begin("witness out of reach", WITNESS + array, undo, 8.0)
+
+    def _witness_down(self) -> None:
+        if WITNESS in self._busy:
+            return
+        self._sites.etcd.machine.up = False
+        self._begin("witness down", WITNESS, lambda: setattr(self._sites.etcd.machine, "up", True), 8.0)

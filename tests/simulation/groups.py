@@ -10,10 +10,10 @@ from dataclasses import dataclass
 
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
+from tests.simulation.features import DATA, LOG
 from tests.simulation.journal import Journal
 from tests.simulation.ledger import Ledger
 
-LOG, DATA = "log0", "data0"
 _SUSPENDED = (PairState.PSUS, PairState.PSUE)
 
 

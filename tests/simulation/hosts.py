@@ -1,37 +1,30 @@
-"""A simulated cluster node: the real shim, with a random workload in place of cluster software and applications."""
+"""A cluster node on active/passive pairs, with a random workload in place of cluster software and applications."""
 
 import asyncio
 import itertools
 from dataclasses import dataclass
-from random import Random
 
-from initiator_shim.control_session import ControlSession
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
-from initiator_shim.portal import ShimPortal
-from storage_model.errors import PairvolError
-from storage_model.options.address import Address
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from tests.simulation.arrays import IQN, LUNS, PORTAL, REGIONS, SERIALS
+from tests.simulation.arrays import LUNS, REGIONS, SERIALS
 from tests.simulation.clients import FLUSH, RELEASE, RESERVE, Client, read_cdb, write_cdb
 from tests.simulation.dependents import Dependents
 from tests.simulation.disks import BLOCK, number_of, numbered
-from tests.simulation.event_loop import Process, VirtualLoop
+from tests.simulation.features import Fencing
 from tests.simulation.groups import Groups
-from tests.simulation.journal import Journal
+from tests.simulation.host_machine import SHIM, HostMachine
 from tests.simulation.ledger import Ledger
-from tests.simulation.network import Machine, Network
+from tests.simulation.network import Network
 from tests.simulation.readiness import Readiness
 from tests.simulation.registers import Outcome, Registers
-from tests.simulation.reservers import Fencing, Reserver
+from tests.simulation.reservers import Reserver
 from tests.simulation.tables import Tables
 
-SHIM = 3261
 WORKERS = 2
 _WRITERS = 3 * WORKERS
-_DEADLINE = 3.0
 _REFUSED_WRITES = 0.15  # write probability after a rejection, e.g. at an S-VOL
 _READ_ATTEMPTS = 3
 _REGION = REGION_BYTES // BLOCK
@@ -52,7 +45,7 @@ class Workload:
     new_login: float
 
 
-class Host:
+class Host(HostMachine):
     """One host machine, with a shim process and a process for the cluster software and applications."""
 
     def __init__(
@@ -61,7 +54,6 @@ class Host:
         array: str,
         index: int,
         network: Network,
-        random: Random,
         ledger: Ledger,
         registers: Registers,
         tables: Tables,
@@ -71,17 +63,10 @@ class Host:
         fencing: Fencing | None,
         groups: Groups | None,
     ) -> None:
-        self.name = name
-        self.array = array
+        super().__init__(name, array, network)
+        random = network.random
         self.serial = SERIALS[array]
-        self.machine: Machine = network.machine(name)
-        self.shim: Process | None = None
-        self.cluster: Process | None = None
-        self.working = True
         self._index = index
-        self._network = network
-        self._journal: Journal = network.journal
-        self._random = random
         self._ledger = ledger
         self._registers = registers
         self._tables = tables
@@ -98,52 +83,8 @@ class Host:
         self._dependents = Dependents(index, self.serial, random, groups) if groups is not None else None
         self.reserver = Reserver(fencing, index + 1, self.serial, random, self._journal, tables) if fencing else None
 
-    # -------------------------------------------------------------------------------------------------------- processes
-
-    def start_shim(self, loop: VirtualLoop) -> None:
-        self.shim = Process(f"shim of {self.name}", self.machine, loop)
-        _ = self.shim.start(self._run_shim())
-
-    def start_cluster(self, loop: VirtualLoop) -> None:
-        self.cluster = Process(self.name, self.machine, loop)
-        self._owner = False
-        _ = self.cluster.start(self._run_cluster())
-
-    def kill_shim(self) -> None:
-        if self.shim is not None:
-            self._network.kill(self.shim, power=False)
-        self.shim = None
-
-    def crash(self) -> None:
-        """Cut the machine's power."""
-        for process in list(self.machine.processes):
-            self._network.kill(process, power=True)
-        self.machine.up = False
-        self.shim = self.cluster = None
-
-    def boot(self, loop: VirtualLoop) -> None:
-        self._network.boot(self.machine)
-        self.start_shim(loop)
-        self.start_cluster(loop)
-
-    async def _run_shim(self) -> None:
-        """Run the shim, composed as by its command line. Retry the start until the array is reachable."""
-        array = Address(self.array, PORTAL)
-        isid = b"\x80" + self._random.randbytes(5)
-
-        def new_control(target_name: str) -> ControlSession:
-            return ControlSession(array, target_name, f"iqn.2026-11.org.pairvol:{self.name}.pairvol-shim", isid)
-
-        control = new_control(IQN)
-        while True:
-            try:
-                await control.start(must_connect=True)
-                break
-            except PairvolError:
-                await asyncio.sleep(0.5)
-        await ShimPortal(array, _DEADLINE, {IQN: control}, new_control).listen(Address(self.name, SHIM))
-
     async def _run_cluster(self) -> None:
+        self._owner = False
         name = f"iqn.2026-11.org.pairvol:{self.name}"
         self._client = self._quorum = Client(name, bytes.fromhex("00023d000001"), self.name, SHIM)
         if self._workload.new_login:

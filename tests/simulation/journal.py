@@ -44,6 +44,7 @@ class Journal:
         """Return the last ``count`` entries as text, omitting network traffic."""
         chosen = [entry for entry in self.entries if entry[1] != "net"]
         lines = (
-            f"{entry[0]:10.4f}  {' '.join(str(part) for part in entry[1:])}" for entry in chosen[len(chosen) - count :]
+            f"{entry[0]:10.4f}  {' '.join(str(part) for part in entry[1:])}"
+            for entry in chosen[max(0, len(chosen) - count) :]
         )
         return [line[:_LINE] for line in lines]

@@ -29,8 +29,9 @@ from target.remote_copy.replica_group import ReplicaGroup
 from target.remote_copy.s_vol import SecondaryVolume
 from target.remote_copy.write_gate import WriteGate
 from target.scsi.unit.reservation_effects import LocalReservations
+from target.state.metadata_store import MetadataStore
 from target.volumes.unflushed_writes import UnflushedWrites
-from tests.simulation.disks import SimulatedBitmapFile, SimulatedMetadata
+from tests.simulation.state_directory import SimulatedBitmapFile
 from tests.simulation.stretched_mutants import STRETCHED_MUTANTS, Patch
 
 Method = Callable[..., Any]
@@ -298,11 +299,12 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "split-brain-merged": ((PairControl, "request", _merged),),
     "incomplete-half-taken-over": ((storage_model.pair.request, "make_takeover_epoch", _complete_or_not),),
     "fault-suspends-one-of-a-group": ((ReplicaGroup, "stop_mirroring", _suspended_alone),),
-    "group-saved-one-by-one": ((SimulatedMetadata, "save_pairs", _one_by_one),),
+    "group-saved-one-by-one": ((MetadataStore, "save_pairs", _one_by_one),),
     "earlier-state-believed": ((GenerationExchange, "detect_rollback", _believed),),
     "ready-and-refusing": ((host_access, "_is_readable", _always_readable),),
     "flush-error-told-once": ((UnflushedWrites, "mark_all_lost", _told_once), (Replica, "flush", _told_to_nobody_else)),
     "quorum-open-to-all": ((host_access, "_quorum_write_status", _open_to_all),),
+    **STRETCHED_MUTANTS,
 }
 """Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""
 
@@ -311,7 +313,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
 def apply_mutant(name: str | None) -> Iterator[None]:
     """Apply the named mutant for the duration of the context. None applies no patches."""
     with ExitStack() as undo:
-        for owner, attribute, mutate in {**MUTANTS, **STRETCHED_MUTANTS}[name] if name is not None else ():
+        for owner, attribute, mutate in MUTANTS[name] if name is not None else ():
             original = getattr(owner, attribute)
             setattr(owner, attribute, mutate(original))
             undo.callback(setattr, owner, attribute, original)

@@ -10,6 +10,7 @@ import os
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
 _SYN_SECONDS = (1.0, 2.0, 4.0, 8.0)
 _SEGMENT_SPLIT = 0.03
+_SEGMENT_SECONDS = 0.1
+"""Data that takes longer to transmit arrives in several segments."""
 _FIN, _RESET = b"FIN", b"RST"  # distinguished from data by identity
 
 
@@ -40,6 +43,9 @@ class Path:
         self.delay = delay
         self.blocked = False
         self.refused = False
+        self.max_segment_bytes = inf
+        """Larger segments are dropped, as with a wrong MTU. Their connection then delivers nothing more."""
+        self.bytes_per_second = 1e9
         self.stalled: dict[_Pipe, None] = {}
 
 
@@ -86,6 +92,8 @@ class _Pipe:
         self.path = path
         self.queue: deque[bytes] = deque()
         self.arrived = 0
+        self.busy_until = 0.0
+        """The time at which all data that was sent so far has been transmitted."""
         self.last_due = 0.0
 
 
@@ -167,7 +175,7 @@ class Endpoint(asyncio.Transport):
         """Deliver arrived data to the protocol, unless the path is blocked or reading is paused."""
         pipe = self.peer.outgoing
         while pipe.arrived and pipe.queue:
-            if pipe.path.blocked:
+            if pipe.path.blocked or len(pipe.queue[0]) > pipe.path.max_segment_bytes:
                 pipe.path.stalled[pipe] = None
                 self.network.stalled[pipe] = self
                 return
@@ -280,12 +288,15 @@ class Network:
             if receiver.process.machine.up:
                 self.reset(sender, receiver.outgoing)
             return
-        pieces = [data]
-        if data is not _FIN and len(data) > 1 and self.random.random() < _SEGMENT_SPLIT:
+        path, pieces = pipe.path, [data]
+        if len(data) > (size := int(_SEGMENT_SECONDS * path.bytes_per_second)):
+            pieces = [data[at : at + size] for at in range(0, len(data), size)]
+        elif data is not _FIN and len(data) > 1 and self.random.random() < _SEGMENT_SPLIT:
             at = self.random.randrange(1, len(data))
             pieces = [data[:at], data[at:]]
         for piece in pieces:
-            pipe.last_due = max(pipe.last_due, self.loop.now() + self._delay(pipe.path) + len(piece) * 1e-9)
+            pipe.busy_until = max(pipe.busy_until, self.loop.now()) + len(piece) / path.bytes_per_second
+            pipe.last_due = max(pipe.last_due, pipe.busy_until + self._delay(path))
             pipe.queue.append(piece)
             self.loop.happen_at(pipe.last_due, receiver.arrive, context=receiver.process.context)
 
@@ -310,7 +321,7 @@ class Network:
     def unblock(self, source: str, destination: str) -> None:
         """Unblock one direction and deliver the data that was held up."""
         path = self.path(source, destination)
-        path.blocked = False
+        path.blocked, path.max_segment_bytes = False, inf
         stalled, path.stalled = path.stalled, {}
         for pipe in stalled:
             receiver = self.stalled.pop(pipe)

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 from random import Random
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
@@ -16,6 +15,7 @@ from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.arrays import LUNS
 from tests.simulation.clients import Client, reserve_in_cdb, reserve_out_cdb
+from tests.simulation.features import Fencing
 from tests.simulation.journal import Journal
 from tests.simulation.tables import Answer, Tables
 
@@ -24,15 +24,6 @@ _REPORT_BYTES = 1024
 _CLEARING_TRIES = 20
 _TYPES = (*[ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY] * 4, *ReservationType)
 _Out = PersistentReserveOut
-
-
-@dataclass(frozen=True)
-class Fencing:
-    """Parameters of the reservation workload. ``think`` is a mean in seconds, ``preempt`` a probability."""
-
-    pair: str
-    think: float
-    preempt: float
 
 
 class Reserver:

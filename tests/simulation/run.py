@@ -1,21 +1,20 @@
-"""The base of every simulated run: virtual time, network, journal and cleanup."""
+"""The execution of a simulated run: its clocks, logging, cleanup and result."""
 
 import asyncio
 import gc
 import logging
 import random
 import time
-from abc import ABC, abstractmethod
+import traceback
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from random import Random
 from typing import Any
 
-from tests.simulation.event_loop import PROCESS, Stuck, VirtualLoop
+from tests.simulation.event_loop import PROCESS, Stuck
 from tests.simulation.journal import Journal
-from tests.simulation.network import Network
+from tests.simulation.sites import Sites
 
 
 @dataclass
@@ -34,74 +33,45 @@ class Result:
     tail: list[str] = field(default_factory=list)
 
 
-class Run(ABC):
-    """One run. All randomness derives from the seed, so the same seed gives the same run."""
+def run_until_violation(sites: Sites, scenario: Coroutine[None, None, None]) -> None:
+    """Run ``scenario`` until it returns or a violation occurs, then kill all processes and close the loop."""
+    loop, journal = sites.loop, sites.journal
 
-    def __init__(self, seed: int, random: Random) -> None:
-        self.seed = seed
-        self.random = random
-        self.journal = Journal()
-        self.network = Network(random, self.journal)
-        self.loop = VirtualLoop(self.network.connect, self.network.listen)
-        self.network.loop = self.loop
-        self.journal.clock = self.loop.now
-        self.wall_offset = 1.7e9
+    def on_unhandled(_: object, context: dict[str, Any]) -> None:
+        error = context.get("exception")
+        task = context.get("future") or context.get("task")
+        where = getattr(task.get_coro(), "__qualname__", "?") if isinstance(task, asyncio.Task) else ""
+        journal.violated(f"unhandled exception: {context['message']}: {where} {error!r}")
 
-    @abstractmethod
-    async def main(self) -> None:
-        """Run the scenario."""
+    loop.set_exception_handler(on_unhandled)
+    main = loop.create_task(scenario)
+    journal.ended = lambda: _ignore(main.cancel())
+    try:
+        loop.run_until_complete(main)
+    except asyncio.CancelledError:
+        assert journal.violations
+    except Stuck as stuck:
+        journal.violated(str(stuck))
+    except Exception as error:  # as a violation, it is reported with its seed and journal
+        where = traceback.extract_tb(error.__traceback__)[-1]
+        journal.violated(f"the run raised {error!r} at {where.filename}:{where.lineno}")
+    finally:
+        _close(sites)
 
-    def run(self) -> None:
-        """Run :meth:`main` until it returns or a violation occurs, then clean up."""
-        loop = self.loop
 
-        def wrong(_: object, context: dict[str, Any]) -> None:
-            error = context.get("exception")
-            task = context.get("future") or context.get("task")
-            where = getattr(task.get_coro(), "__qualname__", "?") if isinstance(task, asyncio.Task) else ""
-            self.journal.violated(f"unhandled exception: {context['message']}: {where} {error!r}")
-
-        loop.set_exception_handler(wrong)
-        main = loop.create_task(self.main())
-        self.journal.ended = lambda: _ignore(main.cancel())
-        try:
-            loop.run_until_complete(main)
-        except asyncio.CancelledError:
-            assert self.journal.violations
-        except Stuck as stuck:
-            self.journal.violated(str(stuck))
-        except Exception as error:  # as a violation, it is reported with its seed and journal
-            self.journal.violated(f"the run raised an exception: {error!r}")
-        finally:
-            self.close()
-
-    def result(self, checked: int, explained: int, *, digest: bool, tail: int) -> Result:
-        """Return the result after :meth:`run`, with the last ``tail`` lines of the journal."""
-        journal = self.journal
-        return Result(
-            self.seed,
-            journal.violations,
-            self.loop.handled,
-            self.loop.time(),
-            checked,
-            explained,
-            journal.faults,
-            journal.outcomes,
-            journal.digest() if digest else "",
-            journal.tail(tail),
-        )
-
-    def close(self) -> None:
-        self.journal.ended = lambda: None
-        machines = self.network.machines.values()
-        with self.loop.as_running():
-            for process in [process for machine in machines for process in machine.processes]:
-                process.kill()
-            for task in asyncio.all_tasks(self.loop):
-                task._log_destroy_pending = False  # type: ignore[attr-defined]
-                task.get_coro().close()
-        self.loop.set_exception_handler(lambda loop, context: None)
-        self.loop.close()
+def _close(sites: Sites) -> None:
+    loop = sites.loop
+    sites.journal.ended = lambda: None
+    with loop.as_running():
+        for process in [process for machine in sites.network.machines.values() for process in machine.processes]:
+            process.kill()
+        for task in asyncio.all_tasks(loop):
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
+            task.get_coro().close()
+    loop.set_exception_handler(lambda loop, context: None)
+    loop.close()
+    for array in sites.arrays:
+        array.state.close()
 
 
 def _ignore(_: object) -> None:
@@ -122,16 +92,16 @@ class _LogToJournal(logging.Handler):
 
 
 @contextmanager
-def surroundings(run: Run, *, verbose: bool) -> Iterator[None]:
+def surroundings(sites: Sites, seed: int, *, verbose: bool) -> Iterator[None]:
     """Take over logging, the clocks and the global random generator, and disable garbage collection, for a run."""
     root, wall_clock, monotonic, chance = logging.getLogger(), time.time, time.monotonic, random.getstate()
-    handler, level, disabled = _LogToJournal(run.journal), root.level, logging.root.manager.disable
+    handler, level, disabled = _LogToJournal(sites.journal), root.level, logging.root.manager.disable
     root.addHandler(handler)
     root.setLevel(logging.INFO if verbose else logging.ERROR)
     logging.disable(logging.NOTSET)
-    time.time = lambda: run.wall_offset + run.loop.time()
-    time.monotonic = run.loop.time
-    random.seed(run.seed)
+    time.time = lambda: sites.wall_offset + sites.loop.time()
+    time.monotonic = sites.loop.time
+    random.seed(seed)
     gc.disable()
     try:
         yield

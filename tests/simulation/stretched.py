@@ -1,338 +1,348 @@
-"""Simulation of a stretched pair: hosts use both arrays, and their history must be linearizable."""
+"""The hosts, operator and fault schedules of a run with stretched pairs. Its checks use only what clients can see."""
 
 import asyncio
-import itertools
-from contextlib import suppress
-from math import inf
-from random import Random
+from collections.abc import Coroutine, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
 
-from initiator_shim.initiator.session_errors import SessionError
-from storage_model.pair.record import PairRefused
-from storage_model.pair.request import PairRequest
-from storage_model.pair.states import FenceLevel, PairVerb
-from storage_model.pair.tiebreak import is_p_vol_arbiter
-from storage_model.pair.timeouts import MAX_IO_HOLD_SECONDS
-from storage_model.standards.scsi_cdb import OperationCode
-from storage_model.standards.scsi_task import ScsiStatus
-from target.remote_copy.replica import Replica
-from tests.chaos.stretched.history import EMPTY, Kind, Operation, around, first_impossible
-from tests.simulation.arrays import LUNS, PORTAL, SERIALS, SimulatedArray, substituted
-from tests.simulation.clients import Client, read_cdb, write_cdb
-from tests.simulation.disks import BLOCK, Disk, number_of, numbered
-from tests.simulation.event_loop import Process
+from tests.chaos.stretched.history import Kind
+from tests.simulation.arrays import SimulatedArray
 from tests.simulation.faults import Faults
-from tests.simulation.run import Result, Run, surroundings
-from tests.simulation.witness import WITNESS, SimulatedEtcd
+from tests.simulation.features import DATA, QUORUM, Schedule
+from tests.simulation.fencers import Fencers
+from tests.simulation.full_link import saturate_link
+from tests.simulation.multipath import BLOCKS, MultipathHost
+from tests.simulation.oracle import Oracle
+from tests.simulation.pairctl_operator import PairctlOperator
+from tests.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
+from tests.simulation.quorum_disk import release_quorum, win_quorum
+from tests.simulation.sites import Sites
 
-PAIR = "data0"
-BLOCKS = 6
-_HOSTS = (("host-a", "array-a"), ("host-b", "array-a"), ("host-c", "array-b"), ("host-d", "array-b"))
-_HEALING_SECONDS = 120.0
-_ONE_AT_A_TIME = 0.3
-"""Fraction of runs in which each fault is repaired before the next."""
-_SLOWER = ("disk stalls", "link slow")
-_LONGEST_SECONDS = 8.1
-_SILENCE_SECONDS = 6.0
-"""Longest time for which a single fault may stall all hosts: failure detection plus the tiebreak."""
+FAILOVER_SECONDS = 10.0
+"""Time within which the hosts of a healthy array must be served again after a fault."""
+STALL_FAILOVER_SECONDS = 15.0
+"""The same after a stall or a slowdown, which takes longer to detect."""
+_RECOVERY_SECONDS = 150.0
+_DETECTION_SECONDS = 8.0
+"""Time after a fault within which ``pairctl status`` must stop reporting protection that no longer exists."""
 _LATEST_SECONDS = 6.0
 """Time after which all delayed messages have arrived."""
-_MISCOMPARE = 0xE
-_FLUSH = bytes((OperationCode.SYNCHRONIZE_CACHE_10,)) + bytes(9)
+_STORAGE = (Part.VOLUME, Part.STATE_DIRECTORY, Part.DISK)
 
 
-class StretchedHost:
-    """A host with one session to one array, on which it sends three concurrent commands."""
+class StretchedCluster:
+    """Four hosts, an operator and the oracle.
 
-    def __init__(self, name: str, array: str, world: "StretchedWorld") -> None:
-        self.name = name
-        self._array = array
-        self._world = world
-        self._seen = [EMPTY] * BLOCKS
-        self.working = True
-        self.machine = world.network.machine(name)
+    Each site has a cluster node with a path to its own array, and an unregistered host with paths to both arrays.
+    """
 
-    async def run(self) -> None:
-        name = f"iqn.2026-11.org.pairvol:{self.name}"
-        client = Client(name, bytes.fromhex("00023d000001"), self._array, PORTAL)
-        await asyncio.gather(*(self._work(client) for _ in range(3)))
-
-    async def _work(self, client: Client) -> None:
-        random, think = self._world.random, self._world.think
-        while self.working:
-            await asyncio.sleep(think * random.expovariate(1.0))
-            try:
-                await self._one(client)
-            except SessionError:
-                await asyncio.sleep(0.3 * random.random())
-
-    async def _one(self, client: Client) -> None:
-        random = self._world.random
-        lba, chance = random.randrange(BLOCKS), random.random()
-        if chance < 0.03:
-            await client.execute(LUNS[PAIR], _FLUSH, b"", 0, MAX_IO_HOLD_SECONDS + 5)
-        elif chance < 0.45:
-            await self.read(client, lba)
-        elif chance < 0.8:
-            value = next(self._world.numbers)
-            await self._change(client, Kind.WRITE, lba, value, 0, write_cdb(lba, 1), numbered(value, 1))
-        else:
-            value, expected = next(self._world.numbers), self._seen[lba]
-            cdb = bytes((OperationCode.COMPARE_AND_WRITE, 0)) + lba.to_bytes(8) + b"\0\0\0\x01\0\0"
-            await self._change(client, Kind.SWAP, lba, value, expected, cdb, numbered(expected, 1) + numbered(value, 1))
-
-    async def read(self, client: Client, lba: int) -> None:
-        began = self._world.loop.time()
-        outcome = await client.execute(LUNS[PAIR], read_cdb(lba, 1), b"", BLOCK, MAX_IO_HOLD_SECONDS + 5)
-        if outcome.status == ScsiStatus.GOOD:
-            value = self._seen[lba] = number_of(bytes(outcome.data_in))
-            self._note(lba, Operation(self.name, Kind.READ, value, 0, began, self._world.loop.time()))
-
-    async def _change(
-        self, client: Client, kind: Kind, lba: int, value: int, expected: int, cdb: bytes, data: bytes
-    ) -> None:
-        began, ended = self._world.loop.time(), inf
-        try:
-            outcome = await client.execute(LUNS[PAIR], cdb, data, 0, MAX_IO_HOLD_SECONDS + 5)
-            if outcome.status == ScsiStatus.GOOD:
-                ended, self._seen[lba] = self._world.loop.time(), value
-            elif outcome.status == ScsiStatus.CHECK_CONDITION and outcome.sense[2] & 0xF == _MISCOMPARE:
-                kind, ended, self._seen[lba] = Kind.MISCOMPARE, self._world.loop.time(), EMPTY
-        finally:
-            self._note(lba, Operation(self.name, kind, value, expected, began, ended))
-
-    def _note(self, lba: int, operation: Operation) -> None:
-        if operation.ended != inf:
-            self._world.answered.append(operation.ended)
-        self._world.histories[lba].append(operation)
-        self._world.journal.note("host", lba, operation)
-
-
-class _Faults(Faults):
-    """The faults that a stretched pair must survive, including witness faults."""
-
-    def __init__(self, world: "StretchedWorld") -> None:
-        a, b = world.arrays
-        super().__init__(
-            world.random,
-            world.loop,
-            world.network,
-            (a, b),
-            (),
-            lambda seconds: None,
-            lambda serial: None,
-            apart=False,
-            lossy=False,
-        )
-        random = world.random
-        kinds = {
-            "link cut": self._link_cut,
-            "link one-way": self._link_one_way,
-            "link reset": self._link_reset,
-            "link slow": self._link_slow,
-            "array killed": lambda: self._array_down(random.choice((a, b)), power=False),
-            "array lost power": lambda: self._power_lost(random.choice((a, b))),
-            "array paused": self._array_paused,
-            "disk stalls": self._disk_stalls,
-            "witness out of reach": self._witness_cut,
-            "witness down": self._witness_down,
-            "witness restored": self._witness_restored,
-        }
-        if not world.leased:  # leases are unsafe if a clock stops
-            kinds["machine paused"] = self._machine_paused
-        if world.one_at_a_time:  # with other faults, the failing disk could hold the only copy of a write
-            kinds |= {"disk fails": self._disk_fails, "flush fails": self._flush_fails}
-        self._kinds = {kind: kinds[kind] for kind in kinds if random.random() < 0.5}
-        self._witness = world.etcd
-        self._alone = False
-        self._world = world
-
-    def _lasting(self, longest: float) -> float:
-        return _LONGEST_SECONDS - 0.1 if self._alone else super()._lasting(longest)
-
-    async def one_at_a_time(self, count: int) -> None:
-        """Inject ``count`` faults, each after full recovery, and check that none stalls all hosts for too long."""
-        kinds = [kind for kind in self._kinds if kind not in _SLOWER]
-        self._at_decisions, self._alone = 0.0, True
-        for kind in self._random.choices(kinds, k=count) if kinds else ():
-            began = self._loop.time()
-            self._kinds[kind]()
-            await self._undo_until(began + _LONGEST_SECONDS)
-            await self._world.wait_until_mirroring(f"mirroring did not resume after: {kind}")
-            silence = self._world.silence(began)
-            if silence > _SILENCE_SECONDS:
-                self._journal.violated(f"{kind}: no host command completed for {silence:.1f} s")
-
-    def _power_lost(self, array: SimulatedArray) -> None:
-        """Cut an array's power, but only while mirroring, because unmirrored cached writes would be lost."""
-        if self._world.whole:
-            self._array_down(array, power=True)
-
-    def _machine_paused(self) -> None:
-        """Pause an array like a virtual machine, so that its clock stops too."""
-        array = self._random.choice(self._arrays)
-        process, began = array.process, self._loop.now()
-        if array.name in self._busy or process is None:
-            return
-
-        def wake() -> None:
-            process.lag += self._loop.now() - began
-            process.resume()
-
-        process.pause()
-        self._begin("machine paused", array.name, wake, 7.0)
-
-    def _witness_restored(self) -> None:
-        """Restore the witness, once per run: now, or just after a tiebreak, when it does the most harm."""
-
-        def restore() -> None:
-            if not (self._over or self._journal.faults["witness restored"]):
-                self._journal.fault("witness restored")
-                self._witness.restore()
-
-        if self._alone or self._random.random() < 0.3:
-            restore()
-        else:
-            self._witness.named = restore
-
-    def _witness_cut(self) -> None:
-        array = self._random.choice(self._arrays).name
-        if WITNESS + array in self._busy:
-            return
-        directions = [(array, WITNESS), (WITNESS, array)][: self._random.choice((1, 2))]
-        for direction in directions:
-            self._network.block(*direction)
-
-        def undo() -> None:
-            for direction in directions:
-                self._network.unblock(*direction)
-
-        self._begin("witness out of reach", WITNESS + array, undo, 8.0)
-
-    def _witness_down(self) -> None:
-        if WITNESS in self._busy:
-            return
-        self._witness.machine.up = False
-        self._begin("witness down", WITNESS, lambda: setattr(self._witness.machine, "up", True), 8.0)
-
-
-class StretchedWorld(Run):
-    """One run with a stretched pair: two arrays, four hosts, a witness and a fault injector."""
-
-    def __init__(self, seed: int) -> None:
-        random = Random(f"stretched {seed}")
-        super().__init__(seed, random)
-        self.leased = seed % 2 == 1
-        self.one_at_a_time = random.random() < _ONE_AT_A_TIME
-        self.etcd = SimulatedEtcd(self.network, random, self.journal)
-        self.arrays = tuple(
-            SimulatedArray(
-                name,
-                self.network,
-                Disk(name, random, self.journal),
-                FenceLevel.NEVER,
-                0,
-                pairs=(PAIR,),
-                group=(),
-                stretched=True,
-                leased=self.leased,
-            )
-            for name in SERIALS
-        )
-        for path in (self.network.path(*SERIALS), self.network.path(*reversed(SERIALS))):
-            path.delay = random.choice((0.0003, 0.0003, 0.005, 0.05))
-        for array in self.arrays:
-            array.disk.slowness = random.choice((1.0, 1.0, 10.0))
-        self.answered: list[float] = []
-        """The completion times of host commands."""
-        self.think = random.choice((0.1, 0.3) if self.one_at_a_time else (0.03, 0.06, 0.2))  # those runs are longer
-        self.numbers = itertools.count(1)
-        self.histories: list[list[Operation]] = [[] for _ in range(BLOCKS)]
-        self.hosts = [StretchedHost(*host, self) for host in _HOSTS]
-        self.faults = _Faults(self)
-
-    async def main(self) -> None:
-        for array in self.arrays:
-            array.start(self.loop)
-        await self._create()
-        await self.wait_until_mirroring("the new pair did not reach PAIR")
-        working = [Process(host.name, host.machine, self.loop).start(host.run()) for host in self.hosts]
-        await asyncio.sleep(0.5)
-        await self.inject_faults()
-        self.faults.heal()
-        self.journal.note("everything is healed")
-        await self.wait_until_mirroring("mirroring did not resume after all faults were repaired")
-        await asyncio.sleep(1.0)
-        for host in self.hosts:
-            host.working = False
-        await asyncio.gather(*working)
-        await asyncio.sleep(_LATEST_SECONDS)
-        await self.wait_until_mirroring("mirroring stopped again without a fault")
-        self._check()
-
-    async def inject_faults(self) -> None:
-        """Inject faults while the hosts run. The caller repairs all faults afterwards."""
-        if self.one_at_a_time:
-            await self.faults.one_at_a_time(3)
-        else:
-            await self.faults.run(self.random.choice((3.0, 8.0)), self.random.choice((0.3, 1.0, 3.0)))
-
-    async def _create(self) -> None:
-        """Create the pair, retrying for up to 10 seconds."""
-        for _ in range(100):
-            await asyncio.sleep(0.1)
-            array = self.arrays[0]
-            control = array.controls.get(PAIR)
-            if control is not None and control.replica.is_connected and array.process is not None:
-                with suppress(PairRefused):
-                    await array.process.start(control.request(PairRequest(PairVerb.CREATE, control.serial)))
-                    return
-
-    async def wait_until_mirroring(self, otherwise: str) -> None:
-        end = self.loop.time() + _HEALING_SECONDS
-        while not (
-            self.whole and all(not is_p_vol_arbiter(replica.record.committed.arbiter) for replica in self._replicas())
-        ):
-            await asyncio.sleep(0.25)
-            if self.loop.time() > end:
-                replicas = [(array.name, c.replica) for array in self.arrays for c in array.controls.values()]
-                states = [
-                    (name, replica.role.label, replica.state.name, replica.is_connected) for name, replica in replicas
-                ]
-                self.journal.violated(f"{otherwise}: {states}")
+    def __init__(self, sites: Sites) -> None:
+        self.sites = sites
+        self._random, self._journal, self._features = sites.random, sites.journal, sites.features
+        self.oracle = oracle = Oracle(sites.journal)
+        names = tuple(array.name for array in sites.arrays)
+        self._nodes = {name: MultipathHost(f"node-{name[-1]}", name, (name,), sites, oracle) for name in names}
+        self.hosts = [*self._nodes.values(), *(MultipathHost(f"host-{n[-1]}", n, names, sites, oracle) for n in names)]
+        self.operator = PairctlOperator(sites, oracle)
+        self.faults = PersistentFaults(sites, self.hosts)
+        self._fencers = Fencers(self._nodes, oracle, sites.journal)
+        self._pairs = sites.features.data_pairs
+        self._needs_operator = False
+        self._is_redundant = True
+        """Whether at most one thing has happened since the pairs were protected, so that no write may be lost."""
+        sites.lost_power = self._on_cache_lost
+        for array in sites.arrays:
+            array.disk.lost = partial(self._on_cache_lost, array.serial)
 
     @property
-    def whole(self) -> bool:
-        """Whether both replicas are connected, failover-ready and not in doubt."""
-        replicas = self._replicas()
-        return len(replicas) == 2 and all(
-            replica.is_failover_ready and replica.is_connected and not replica.is_in_doubt for replica in replicas
-        )
+    def checked(self) -> tuple[int, int]:
+        """The numbers of checked commands and of results that were checked against the reservation state."""
+        return self.oracle.checked, self.oracle.explained
 
-    def _replicas(self) -> list[Replica]:
-        return [control.replica for array in self.arrays for control in array.controls.values()]
+    def _on_cache_lost(self, serial: str, pair: str = "") -> None:
+        if not self._is_redundant:
+            self.oracle.excuse(f"array {serial} lost unflushed writes, and may have had the only copy")
 
-    def silence(self, since: float) -> float:
-        """Return the longest interval after ``since`` in which no host command completed, in seconds."""
-        times = [since, *(at for at in self.answered if at > since), self.loop.time()]
-        return max(after - before for before, after in itertools.pairwise(times))
+    # ------------------------------------------------------------------------------------------------ start and finish
 
-    def _check(self) -> None:
-        for lba, history in enumerate(self.histories):
-            if impossible := first_impossible(history):
-                lines = "\n    ".join(map(str, around(history, impossible)))
-                self.journal.violated(f"block {lba}: {impossible}; before it:\n    {lines}")
-        one, other = (bytes(array.disk.volumes[PAIR].live) for array in self.arrays)
-        if one != other:
-            self.journal.violated("the replicas differ although the pair is in PAIR")
+    async def start(self) -> None:
+        """Create the pairs, start the hosts, and return as soon as pairctl reports the pairs as protected."""
+        await asyncio.sleep(0.5)
+        self._needs_operator = True
+        await self._within(10.0, "the pairs could not be created", [self._create()])
+        self._needs_operator = False
+        self.set_think_time(1.0)
+        for host in self.hosts:
+            host.start_shim()
+            host.start_cluster()
+        await self.wait_until_protected("the new pairs are not protected")
+
+    async def _create(self) -> None:
+        array = self._random.choice(self.sites.arrays)
+        for name in self.operator.names:
+            while (await self.operator.run(array, f"create {name}")).status:  # noqa: ASYNC110 (time is virtual)
+                await asyncio.sleep(0.5)
+        await asyncio.sleep(0.5)  # until the peer has the new WWID
+
+    async def finish(self) -> None:
+        """Repair all faults, wait for recovery, and check the histories. Then check that both replicas are equal."""
+        self.faults.repair_all()
+        self._journal.note("everything is healed")
+        self.set_think_time(2.0)
+        await self.wait_until_protected("the pairs are not protected again after all faults were repaired")
+        for host in self.hosts:
+            host.working = False
+        await asyncio.sleep(_LATEST_SECONDS)
+        await self.wait_until_protected("the pairs lost their protection without a fault")
+        await self._within(60.0, "hosts are not served after all faults were repaired", [self._read_everything()])
+        self.oracle.check()
+        for pair in self._features.pairs:
+            one, other = (array.disk.volumes[pair].live for array in self.sites.arrays)
+            if one != other:
+                self._journal.violated(f"{pair}: the replicas differ although the pair is protected")
+
+    async def _read_everything(self) -> None:
+        await self._fencers.clear(self.sites.arrays[0].name)
+        for array, node in self._nodes.items():
+            for pair in self._pairs:
+                await asyncio.gather(*(node.complete(Kind.READ, pair, array, lba) for lba in range(BLOCKS)))
+                await node.complete(Kind.WRITE, pair, array)
+        while any(host.in_flight for host in self.hosts):  # noqa: ASYNC110 (time is virtual)
+            await asyncio.sleep(1.0)
+
+    async def wait_until_protected(self, otherwise: str) -> None:
+        """Poll ``pairctl status``. The operator helps only if an earlier command or a restore has made it necessary."""
+        began = self.sites.loop.time()
+        while not await self.operator.is_protected(array := self._random.choice(self.sites.arrays)):
+            waited = self.sites.loop.time() - began
+            if waited > _RECOVERY_SECONDS:
+                self._journal.violated(f"{otherwise}:\n{(await self.operator.run(array, 'status -v')).text}")
+            if self._needs_operator and waited > 1.0:
+                await self.operator.repair(array)
+            await asyncio.sleep(0.5 + waited / 4)
+
+    def set_think_time(self, seconds: float) -> None:
+        """Set the mean pause between the commands of each host's workers."""
+        for host in self.hosts:
+            host.think = seconds
+
+    async def _within(self, seconds: float, otherwise: str, attempts: Iterable[Coroutine[Any, Any, Any]]) -> Any:
+        """Return the result of the first of ``attempts`` to complete. It is a violation if none does in time."""
+        tasks = [asyncio.create_task(attempt) for attempt in attempts]
+        done, pending = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        for task in pending:
+            task.cancel()
+        if not done:
+            self._journal.violated(otherwise)
+        await asyncio.sleep(0)  # a violation cancels the run here
+        return next(task for task in tasks if task in done).result()
+
+    # ------------------------------------------------------------------------------------------------- fault schedules
+
+    async def inject_faults(self) -> None:
+        match self._features.schedule:
+            case Schedule.TRANSIENT:
+                await self._inject_transient_faults()
+            case Schedule.PERSISTENT:
+                await self._inject_persistent_faults()
+            case Schedule.REPLACED_STATE:
+                await self._replace_state(self._random.choice(self.sites.arrays))
+            case Schedule.FULL_LINK:
+                await saturate_link(self.sites, self.operator)
+                self._needs_operator = True
+
+    async def _inject_transient_faults(self) -> None:
+        """Inject overlapping faults while hosts write quickly, nodes fence each other, and the operator interferes."""
+        random, faults = self._random, Faults(self.sites, self.hosts)
+        self.sites.etcd.late_rate = 0.02
+        self.set_think_time(random.choice((0.03, 0.06, 0.2)))
+        storm = asyncio.create_task(faults.run(random.choice((3.0, 8.0)), random.choice((0.3, 1.0, 3.0))))
+        fencing = asyncio.create_task(self._fence_forever()) if self._features.fencing else None
+        while self._features.has_operator and not storm.done():
+            await self._change_pairs(random.choice(("split", "resync", "takeover")), insists=False)
+            await asyncio.sleep(random.expovariate(1.0))
+        await storm
+        faults.heal()
+        self.sites.etcd.late_rate = 0.0
+        if fencing is not None:
+            fencing.cancel()
+
+    async def _fence_forever(self) -> None:
+        while True:
+            holder, other = self._random.sample(tuple(self._nodes), 2)
+            for step in (self._fencers.register, self._fencers.reserve):
+                await step(holder)
+            for step_of_other in (self._fencers.register, self._fencers.preempt, self._fencers.clear):
+                await step_of_other(other)
+                await asyncio.sleep(0.2 * self._random.expovariate(1.0))
+            await asyncio.sleep(self._random.expovariate(1.0))
+
+    async def _inject_persistent_faults(self) -> None:
+        """Check that one persistent fault stops no healthy array. Then add more events, and check their safety."""
+        random = self._random
+        await self._register_nodes()
+        self.set_think_time(random.choice((0.1, 0.5)))
+        await asyncio.sleep(random.choice((0.0, 0.5)))
+        fault = self.faults.draw((*Part, Part.DISK, Part.LINK))
+        await self._win_quorum(fault.array.name, "a free quorum disk cannot be reserved")
+        survivor = await self._fail_over(fault)
+        if await self._win_quorum(survivor, f"{fault}: the node at {survivor} cannot win the quorum disk"):
+            await release_quorum(self._nodes[survivor])
+        self.set_think_time(0.7)
+        if random.random() < 0.3:
+            await self._check_availability(fault, survivor)
+        elif fault.part in (Part.WITNESS, Part.HOST) or fault.mode is Mode.SLOW:
+            await self._test_protection(fault)
+        self._is_redundant = False
+        for _ in range(random.choice((0, 2, 3, 5))):
+            await self._next_event(fault.array)
+            await asyncio.sleep(random.choice((0.1, 1.0, 4.0)))
+
+    async def _register_nodes(self) -> None:
+        """Register both cluster nodes. In runs with fencing, one of them also reserves the volume."""
+
+        async def register() -> None:
+            for array in self._nodes:
+                await self._fencers.register(array)
+            if self._features.fencing:
+                await self._fencers.reserve(self._random.choice(tuple(self._nodes)))
+
+        await self._within(FAILOVER_SECONDS, "the nodes cannot register although the pairs are protected", [register()])
+
+    async def _win_quorum(self, array: str, otherwise: str) -> bool:
+        """Let the node at ``array`` win the quorum disk. Return False if the run has none."""
+        if QUORUM in self._features.pairs:
+            (rival,) = (node for name, node in self._nodes.items() if name != array)
+            await self._within(
+                STALL_FAILOVER_SECONDS, otherwise, [win_quorum(self._nodes[array], rival, self._journal)]
+            )
+        return QUORUM in self._features.pairs
+
+    async def _next_event(self, suspect: SimulatedArray) -> None:
+        """Add or repair a fault, restart an array, or run an operator command, mostly at the site ``suspect``."""
+        random, faults = self._random, self.faults
+        array = suspect if random.random() < 0.6 else self.sites.peer_of(suspect)
+        chance = random.random()
+        if self._features.has_operator and chance < 0.5:
+            await self._change_pairs(random.choice(("split", "takeover", "takeover", "delete")), insists=True)
+        elif (chance := random.random()) < 0.5:
+            faults.inject(replace(faults.draw((*_STORAGE, Part.WITNESS, *[Part.LINK, Part.ARRAY] * 3)), array=array))
+        elif chance < 0.75 and faults.active:
+            faults.repair(next(iter(faults.active)))
+        elif not any(fault.part is Part.ARRAY and fault.array is array for fault in faults.active):
+            is_planned = random.random() < 0.5
+            self._journal.fault("array stopped" if is_planned else "array killed", array.name)
+            if is_planned:
+                await array.stop()
+            array.kill(power=False)
+            array.start()
+
+    async def _change_pairs(self, verb: str, *, insists: bool) -> None:
+        """Run an operator command. After a forced takeover at a healthy array, that array must accept writes."""
+        array, name = self._random.choice(self.sites.arrays), self._random.choice(self.operator.names)
+        self._needs_operator = True
+        if not insists:
+            await self.operator.run(array, f"{verb} {name}")
+            return
+        is_done = await self.operator.insist(array, verb, name)
+        if is_done and verb == "takeover" and all(_spares(fault, array) for fault in self.faults.active):
+            pairs = [pair for pair in self._pairs if name in ("group", pair)]
+            await self._within(
+                STALL_FAILOVER_SECONDS,
+                f"pairctl takeover {name} succeeded at {array.name}, but hosts cannot write there",
+                [self._write_all(array.name, pairs)],
+            )
+
+    async def _write_all(self, array: str, pairs: Sequence[str]) -> None:
+        for pair in pairs:
+            await self._nodes[array].complete(Kind.WRITE, pair, array)
+
+    async def _replace_state(self, array: SimulatedArray) -> None:
+        """Restart an array with an old backup, a copy of an old volume, no state, or a file without ``stretched``."""
+        self.set_think_time(0.3)
+        await asyncio.sleep(1.0)
+        image = array.image()
+        await asyncio.sleep(2.0)
+        kind = self._random.choice(("backup restored", "volume replaced", "state lost", "rebuilt", "reconfigured"))
+        self._journal.fault(f"array {kind}", array.name)
+        self.sites.kill(array, power=kind != "reconfigured")
+        self._needs_operator = True
+        if kind == "backup restored":
+            array.restore(image)
+        elif kind == "volume replaced":
+            array.disk.volumes[DATA].restore(image.volumes[DATA])
+            array.disk.volumes[DATA].volume_id = array.new_volume_id()
+        elif kind == "reconfigured":
+            array.features = replace(array.features, is_stretched=False, uses_leases=False)
+        else:
+            array.state.erase()
+            if kind == "rebuilt":
+                array.disk.volumes.clear()
+        await asyncio.sleep(self._random.choice((0.1, 5.0)))
+        array.start()
+        await asyncio.sleep(8.0)
+        if array.features != self._features:
+            array.kill(power=False)
+            array.features = self._features
+            array.start()
+
+    # -------------------------------------------------------------------------------------------------------- liveness
+
+    async def _fail_over(self, fault: Fault) -> str:
+        """Inject a fault into protected pairs, check that a healthy array serves its hosts, and return its name.
+
+        Its cluster node must complete a write, a read and a PREEMPT AND ABORT in time. The nodes must be registered.
+        """
+        self.faults.inject(fault)
+        candidates = [fault.array.peer]
+        if fault.part is Part.LINK and fault.mode is not Mode.SLOW:
+            candidates.append(fault.array.name)
+        seconds = STALL_FAILOVER_SECONDS if fault.mode in (Mode.STALLED, Mode.SLOW) else FAILOVER_SECONDS
+        problem = f"{fault}: no write, read and PREEMPT AND ABORT at {' or '.join(candidates)} within {seconds:.0f} s"
+        survivor: str = await self._within(seconds, problem, map(self._serve_node, candidates))
+        problem = f"{fault}: {survivor} serves its cluster node, but not its other hosts"
+        await self._within(STALL_FAILOVER_SECONDS, problem, [self._serve_others(survivor)])
+        return survivor
+
+    async def _serve_node(self, array: str) -> str:
+        await self._nodes[array].complete(Kind.WRITE, DATA, array)
+        await self._nodes[array].complete(Kind.READ, DATA, array)
+        if not await self._fencers.preempt(array):
+            await asyncio.Event().wait()  # the other node has won
+        return array
+
+    async def _serve_others(self, array: str) -> None:
+        await self._fencers.clear(array)
+        for host in self.hosts[len(self._nodes) :]:
+            await host.complete(Kind.WRITE, DATA, array)
+            await host.complete(Kind.READ, DATA, array)
+
+    async def _check_availability(self, fault: Fault, array: str) -> None:
+        """Check that attempts at recovery do not block the surviving array's hosts for most of the time."""
+        loop, seconds = self.sites.loop, 20.0
+        end, blocked = loop.time() + seconds, 0.0
+        self.set_think_time(3.0)
+        while (began := loop.time()) < end:
+            write = self._nodes[array].complete(Kind.WRITE, DATA, array)
+            await self._within(STALL_FAILOVER_SECONDS, f"{fault}: {array} has stopped serving its hosts", [write])
+            blocked += elapsed if (elapsed := loop.time() - began) > 1.5 else 0.0
+            await asyncio.sleep(0.5)
+        if blocked > seconds / 2:
+            self._journal.violated(f"{fault}: writes at {array} were blocked for {blocked:.0f} of {seconds:.0f} s")
+
+    async def _test_protection(self, fault: Fault) -> None:
+        """If pairctl reports the pairs as protected in spite of ``fault``, kill an array to test that claim."""
+        self.set_think_time(3.0)
+        await asyncio.sleep(_DETECTION_SECONDS)
+        victim = self._random.choice(self.sites.arrays) if fault.part is Part.WITNESS else fault.array
+        if await self.operator.is_protected(self._random.choice(self.sites.arrays)):
+            self._journal.outcomes["protection tested"] += 1
+            self.faults.inject(Fault(Part.ARRAY, Mode.DEAD, victim))
+            problem = f"{fault}: the pairs were reported as protected, but did not survive the loss of {victim.name}"
+            await self._within(FAILOVER_SECONDS, problem, [self._write_all(victim.peer, self._pairs)])
 
 
-def run_stretched(seed: int, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
-    """Run one seed with a stretched pair. The options are those of ``world.run_seed``."""
-    return run_world(StretchedWorld(seed), verbose=verbose, digest=digest, tail=tail)
-
-
-def run_world(world: StretchedWorld, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
-    """Run an existing world, such as a scripted one, and return its result."""
-    with substituted(world.random, world.etcd), surroundings(world, verbose=verbose):
-        world.run()
-    return world.result(sum(map(len, world.histories)), 0, digest=digest, tail=tail)
+def _spares(fault: Fault, array: SimulatedArray) -> bool:
+    """Return True if ``fault`` leaves the array and its hosts intact."""
+    return fault.part in (Part.LINK, Part.WITNESS) or fault.array is not array

@@ -7,8 +7,8 @@ from typing import Any
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.forwarded_writes import ForwardedWrites
+from target.state.metadata_store import MetadataStore
 from target.witness.registers import WitnessRegisters
-from tests.simulation.disks import SimulatedMetadata
 
 Method = Callable[..., Any]
 Patch = tuple[Any, str, Callable[[Any], Any]]
@@ -53,7 +53,7 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
         (ConfirmedReads, "_queue_confirm", _nobody_asked),
         (ConfirmedReads, "_is_confirmed", _always_counts),
     ),
-    "power-loss-forgotten": ((SimulatedMetadata, "record_startup", _power_never_lost),),
+    "power-loss-forgotten": ((MetadataStore, "record_startup", _power_never_lost),),
     "register-used-again": ((WitnessRegisters, "new_register", _one_register_for_ever),),
     "told-without-an-answer": ((ForwardedWrites, "_on_reply", _told_when_sent),),
 }

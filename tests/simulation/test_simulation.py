@@ -16,100 +16,50 @@ from scripts.harness.processes import ROOT
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side
+from tests.simulation.catching_seeds import candidate_seeds
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume, numbered
 from tests.simulation.event_loop import Process
-from tests.simulation.groups import DATA, LOG, Groups
+from tests.simulation.features import DATA, LOG, Schedule, draw_features
+from tests.simulation.groups import Groups
 from tests.simulation.journal import Journal
 from tests.simulation.ledger import Ledger
 from tests.simulation.mutants import MUTANTS, apply_mutant
 from tests.simulation.registers import Outcome, Registers
-from tests.simulation.run import Result
-from tests.simulation.stretched import run_stretched
-from tests.simulation.stretched_mutants import STRETCHED_MUTANTS
-from tests.simulation.world import World, run_seed
+from tests.simulation.run import run_until_violation
+from tests.simulation.sites import Sites
+from tests.simulation.world import run_seed
 
 CAUGHT_WITHIN = 60
-"""Number of seeds to try from the listed one, because code changes alter the run that a seed produces."""
-
-CAUGHT_BY = {
-    "bitmap-cleared-on-send": 14,
-    "s-vol-acknowledges-early": 0,
-    "burst-written-in-part": 0,
-    "good-before-vote": 0,
-    "vote-told-before-durable": 5,
-    "swap-discards": 5,
-    "marks-not-durable": 8,
-    "marks-forgotten": 6,
-    "suspended-writes-unmarked": 2,
-    "gate-does-not-wait": 27,
-    "resync-succeeds-in-pair": 5,
-    "flush-of-one-copy": 2,
-    "stale-read-after-swap": 50,
-    "entry-told-before-vote": 0,
-    "abort-not-awaited": 136,
-    "table-not-durable": 0,
-    "doubt-forgotten": 20412,
-    "outdated-half-is-good": 2,
-    "takeover-without-outdated": 2,
-    "split-brain-merged": 30120,
-    "split-brain-not-seen": 5,
-    "incomplete-half-taken-over": 200,
-    "fault-suspends-one-of-a-group": 0,
-    "group-saved-one-by-one": 0,
-    "earlier-state-believed": 530,
-    "ready-and-refusing": 0,
-    "flush-error-told-once": 260,
-    "quorum-open-to-all": 16,
-}
+"""Number of seeds to try from the stored one, because code changes alter the run that a seed produces."""
 
 
-@pytest.mark.parametrize("seed", range(114, 121))
+@pytest.mark.parametrize("seed", range(112, 128))
 def test_seed_passes(seed: int) -> None:
     result = run_seed(seed)
     assert not result.violations
-    assert result.events > 1000 and result.checked > 50 and result.faults
+    assert result.events > 1000 and result.checked > 20
 
 
-STRETCHED_CAUGHT_BY = {
-    "goes-on-without-asking": 0,
-    "reads-unconfirmed": 284,  # few seeds catch it; the model checker always does
-    "power-loss-forgotten": 8,
-    "register-used-again": 21,
-    "told-without-an-answer": 0,
-}
-
-
-def test_seeds_of_a_stretched_pair_pass() -> None:
-    """Some seeds inject no fault, and which ones depends on the exact frames that the arrays send."""
-    results = [run_stretched(seed) for seed in range(30, 38)]
-    assert [result for result in results if result.violations or result.checked <= 50] == []
-    assert sum(bool(result.faults) for result in results) >= 6
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", STRETCHED_MUTANTS)
-def test_stretched_mutant_is_caught(name: str) -> None:
-    with apply_mutant(name):
-        first = STRETCHED_CAUGHT_BY[name]
-        assert any(run_stretched(seed).violations for seed in range(first, first + CAUGHT_WITHIN))
+def test_seeds_cover_each_fault_schedule_and_option() -> None:
+    drawn = [draw_features(seed) for seed in range(200)]
+    stretched = [features for features in drawn if features.is_stretched]
+    assert {features.schedule for features in stretched} == set(Schedule)
+    for option in ("group", "has_shims", "has_operator", "fencing", "uses_leases"):
+        assert {bool(getattr(features, option)) for features in stretched} == {False, True}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_mutant_is_caught(name: str) -> None:
-    results: list[Result] = []
     with apply_mutant(name):
-        for seed in range(CAUGHT_BY[name], CAUGHT_BY[name] + CAUGHT_WITHIN):
-            results.append(run_seed(seed))
-            if results[-1].violations:
-                return
-    pytest.fail(f"not caught by {len(results)} seeds")
+        is_caught = any(run_seed(seed).violations for seed in candidate_seeds(name, CAUGHT_WITHIN))
+    assert is_caught, f"run scripts/simulate --refresh-mutants --variant {name}"
 
 
 @pytest.mark.parametrize(("length", "lands"), [(REGION_BYTES, False), (4 * BLOCK, True)])
 async def test_resync_write_torn_by_crash_is_not_reported_as_host_write(length: int, lands: bool) -> None:
     """Seed 1324666027: old data in a torn resync write was reported as a write after PREEMPT AND ABORT."""
-    disk, landed = Disk("array-a", Random(1), Journal()), list[int]()
+    disk, landed = Disk(Random(1), Journal()), list[int]()
     disk.landed = lambda volume, number: landed.append(number)
     volume = SimulatedVolume(disk, "data0", 2 * REGION_BYTES)
     write = asyncio.create_task(volume.write(0, numbered(6, length // BLOCK)))
@@ -376,15 +326,16 @@ def digest_in_subprocess(seed: int, hash_seed: int) -> str:
     return last.removeprefix("digest ")
 
 
-def test_seed_gives_same_digest_in_every_process() -> None:
-    one, other = (digest_in_subprocess(120, hash_seed) for hash_seed in (1, 2))
+@pytest.mark.parametrize("seed", [120, 121])
+def test_seed_gives_same_digest_in_every_process(seed: int) -> None:
+    one, other = (digest_in_subprocess(seed, hash_seed) for hash_seed in (1, 2))
     assert one == other
-    assert run_seed(120, verbose=True, digest=True).digest == one
+    assert run_seed(seed, verbose=True, digest=True).digest == one
 
 
 def test_seed_gives_same_digest_regardless_of_earlier_runs() -> None:
-    digests = [run_seed(seed, digest=True).digest for seed in (110, 111, 110)]
-    assert digests[0] == digests[2] != digests[1]
+    digests = [run_seed(seed, digest=True).digest for seed in (110, 111, 110, 111)]
+    assert digests[:2] == digests[2:] and digests[0] != digests[1]
 
 
 def surroundings() -> tuple[object, ...]:
@@ -404,7 +355,7 @@ def test_process_killed_at_end_of_run_leaves_nothing_to_garbage_collector(
     """Closing its coroutines must leak neither a real event loop nor the tasks started by ``finally`` blocks."""
     left: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: left.append(unraisable.object))
-    world = World(107)
+    sites = Sites(107, draw_features(107))
     ended: list[object] = []
     begun = asyncio.Event()
 
@@ -417,11 +368,9 @@ def test_process_killed_at_end_of_run_leaves_nothing_to_garbage_collector(
             await asyncio.gather(asyncio.sleep(0), asyncio.sleep(0))
 
     async def main() -> None:
-        _ = Process("array", world.network.machine("array"), world.loop).start(stop())
+        _ = Process("array", sites.network.machine("array"), sites.loop).start(stop())
         await begun.wait()
 
-    monkeypatch.setattr(world, "main", main)
-    loop = world.loop
-    world.run()
+    run_until_violation(sites, main())
     gc.collect()
-    assert ended == [loop] and not left
+    assert ended == [sites.loop] and not left

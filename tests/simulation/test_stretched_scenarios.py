@@ -1,22 +1,74 @@
-"""Scripted fault sequences for a stretched pair cause no violation."""
+"""Scripted fault sequences for stretched pairs, which random seeds rarely produce, cause no violation."""
+
+import asyncio
 
 import pytest
 
-from tests.simulation.stories import LosesWrites, PowerFailsInTurn, ResumeAfterWitnessDataLoss
-from tests.simulation.stretched import run_world
+from tests.chaos.stretched.history import Kind
+from tests.simulation.features import DATA, Features
+from tests.simulation.stretched import StretchedCluster
+from tests.simulation.world import Script, run_seed
+
+
+def violations(script: Script, seed: int, *, uses_leases: bool = False) -> list[str]:
+    features = Features((DATA,), is_stretched=True, uses_leases=uses_leases, has_shims=False, has_host_faults=False)
+    return run_seed(seed, features=features, script=script).violations
 
 
 @pytest.mark.parametrize("seed", [0, 2])
 def test_array_does_not_enroll_at_witness_over_link_that_only_seems_up(seed: int) -> None:
-    assert run_world(ResumeAfterWitnessDataLoss(seed)).violations == []
+    """The S-VOL's array is paused during a link loss, the peer's takeover and the loss of the witness's data."""
+
+    async def script(cluster: StretchedCluster) -> None:
+        sites = cluster.sites
+        a, b = sorted(sites.arrays, key=lambda array: array.controls[DATA].replica.role)
+        directions = (a.name, b.name), (b.name, a.name)
+        assert b.process is not None
+        b.process.pause()
+        for direction in directions:
+            sites.network.block(*direction)
+        await asyncio.sleep(8.0)
+        assert a.controls[DATA].replica.is_standalone
+        sites.etcd.data.clear()
+        b.process.lag += 8.0
+        b.process.resume()
+        await asyncio.sleep(3.0)
+        b.kill(power=False)
+        b.start()
+        await asyncio.sleep(8.0)
+        assert not b.controls[DATA].replica.is_standalone
+        for direction in directions:
+            sites.network.unblock(*direction)
+
+    assert violations(script, seed) == []
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_failed_flush_causes_no_stale_read_and_mirroring_resumes(seed: int) -> None:
-    world = LosesWrites(seed)
-    world.think = 0.03
-    assert run_world(world).violations == []
+    async def script(cluster: StretchedCluster) -> None:
+        arrays = cluster.sites.arrays
+        cluster.set_think_time(0.03)
+        for array in (*arrays, *reversed(arrays)):
+            array.disk.flush_fails = True
+            while array.disk.flush_fails or cluster.sites.is_failover_ready:  # noqa: ASYNC110 (time is virtual)
+                await asyncio.sleep(0.005)
+            await cluster.wait_until_protected("mirroring did not resume after the failed flush")
+
+    assert violations(script, seed, uses_leases=seed % 2 == 1) == []
 
 
 def test_startup_grace_period_ends_once_array_has_connected_to_peer() -> None:
-    assert run_world(PowerFailsInTurn(0)).violations == []
+    """Each array loses power in turn. The first self-fences at startup, and has the S-VOL when the second fails."""
+
+    async def script(cluster: StretchedCluster) -> None:
+        sites = cluster.sites
+        for array in sorted(sites.arrays, key=lambda array: array.controls[DATA].replica.role):
+            began = sites.loop.time()
+            array.kill(power=True)
+            node = next(host for host in cluster.hosts if host.array == array.peer)
+            await node.complete(Kind.WRITE, DATA, array.peer)
+            assert sites.loop.time() - began < 3.8, "expected 3.3 s, plus one retry"
+            array.start()
+            await cluster.wait_until_protected("mirroring did not resume after the power loss")
+
+    assert violations(script, 0) == []

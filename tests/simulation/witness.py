@@ -14,7 +14,6 @@ T = TypeVar("T")
 
 WITNESS = "witness"
 _ANSWER_SECONDS = 1.0
-_LATE = 0.02
 _Data = dict[str, str]
 
 
@@ -24,6 +23,8 @@ class SimulatedEtcd:
     def __init__(self, network: Network, random: Random, journal: Journal) -> None:
         self.machine = network.machine(WITNESS)
         self.data: _Data = {}
+        self.late_rate = 0.0
+        """Probability that a request is delayed by up to 5 s."""
         self.named: Callable[[], None] = lambda: None
         """Called after a guarded create has passed its guard, while the reply is in flight."""
         self._network = network
@@ -64,8 +65,11 @@ class SimulatedEtcd:
             if not answer.done():
                 answer.set_result(result)
 
+        if there.refused:
+            await asyncio.sleep(there.delay + back.delay)
+            raise StoreUnreachable("connection refused")
         if not there.blocked:
-            late = 5.0 * random.random() if random.random() < _LATE else 0.0
+            late = 5.0 * random.random() if random.random() < self.late_rate else 0.0
             loop.call_later(late + there.delay * (0.5 + random.random()), arrive, context=Context())
         try:
             return await asyncio.wait_for(answer, _ANSWER_SECONDS)

@@ -1,0 +1,123 @@
+"""The configuration and the kind of faults of a run, as drawn from its seed. Odd seeds have stretched pairs."""
+
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from random import Random
+
+from storage_model.pair.states import FenceLevel
+
+QUORUM, DATA, LOG, BULK = "quorum0", "data0", "log0", "bulk0"
+
+
+class Schedule(Enum):
+    """The kind of faults in a run."""
+
+    TRANSIENT = auto()
+    """Many overlapping faults, each of which ends within seconds."""
+    PERSISTENT = auto()
+    """Faults that last until the end of the run or until they are repaired, and operator commands between them."""
+    REPLACED_STATE = auto()
+    """One array restarts with a restored backup, without its state directory, or with an edited configuration."""
+    FULL_LINK = auto()
+    """The hosts write more than the link can carry."""
+
+
+@dataclass(frozen=True)
+class Fencing:
+    """Parameters of the reservation workload. ``think`` is a mean in seconds, ``preempt`` a probability."""
+
+    pair: str
+    think: float
+    preempt: float
+
+
+@dataclass(frozen=True)
+class Features:
+    """The features of a run. They use their own random generator, so adding one leaves other runs intact."""
+
+    pairs: tuple[str, ...]
+    group: tuple[str, ...] = ()
+    is_stretched: bool = False
+    uses_leases: bool = False
+    fence: FenceLevel = FenceLevel.NEVER
+    copy_rate: int = 0
+    schedule: Schedule = Schedule.TRANSIENT
+    has_shims: bool = True
+    has_host_faults: bool = True
+    has_operator: bool = True
+    """Whether an operator changes the pairs while there are faults."""
+    fencing: Fencing | None = None
+    tardy: float = 0.0
+    """Probability of a delayed write, which PREEMPT AND ABORT must wait for."""
+    # The remaining features apply to active/passive pairs only.
+    force: float = 0.0
+    split_brain: float = 0.0
+    power_loss_during_fetch: bool = False
+    """Whether the source array of a swap often loses power before the fetch is complete."""
+    turned_back: bool = False
+    """Whether an array with only S-VOLs may be restored from a backup."""
+    new_login: float = 0.0
+    """Probability that the cluster software logs in again as a new nexus. With 0, it keeps one nexus."""
+    lossy: bool = False
+    """Whether failed flushes are the only fault, so that no other resync hides the lost writes."""
+
+    @property
+    def data_pairs(self) -> list[str]:
+        """The pairs that have a random workload of small commands."""
+        return [pair for pair in self.pairs if pair in (DATA, LOG)]
+
+
+def is_stretched(seed: int) -> bool:
+    return seed % 2 == 1
+
+
+def draw_features(seed: int) -> Features:
+    random = Random(f"features of {seed}")  # string seeds do not depend on PYTHONHASHSEED
+    return _draw_stretched(random) if is_stretched(seed) else _draw_active_passive(random)
+
+
+def _draw_stretched(random: Random) -> Features:
+    (schedule,) = random.choices(tuple(Schedule), weights=(28, 58, 10, 4))
+    pairs = random.choice(((DATA,), (DATA,), (DATA, LOG), (DATA, LOG), (DATA, QUORUM)))
+    features = Features(
+        pairs,
+        group=pairs if random.random() < 0.6 else (),
+        is_stretched=True,
+        uses_leases=random.random() < 0.5,
+        schedule=schedule,
+        has_shims=random.random() < 0.2,
+        has_host_faults=random.random() < 0.3,
+        has_operator=random.random() < 0.4,
+        fencing=Fencing(DATA, 1.0, 1.0) if random.random() < 0.4 else None,
+    )
+    if schedule is Schedule.FULL_LINK:
+        return replace(features, pairs=(DATA, BULK), group=(), has_shims=False)
+    return features
+
+
+def _draw_active_passive(random: Random) -> Features:
+    fencing = Fencing(DATA, random.choice((0.02, 0.06)), random.choice((0.15, 0.5))) if random.random() < 0.3 else None
+    force = random.choice((0.5, 1.0)) if random.random() < 0.3 else 0.0
+    pairs: tuple[str, ...] = (QUORUM, DATA)
+    group = () if fencing and random.random() < 0.5 else pairs
+    if random.random() < 0.3:
+        pairs = (QUORUM, DATA, LOG)
+        group = random.choice(((DATA, LOG), pairs))
+    power_loss_during_fetch = random.random() < 0.15
+    copy_rate = 0 if LOG in pairs else random.choice((0, 0, 1 << 20, 1 << 18))
+    exclusive = random.random()  # selects at most one of four features
+    return Features(
+        pairs,
+        group,
+        fence=random.choice(tuple(FenceLevel)),
+        copy_rate=1 << 16 if power_loss_during_fetch else copy_rate,
+        schedule=Schedule.PERSISTENT if 0.4 < exclusive < 0.55 else Schedule.TRANSIENT,
+        fencing=fencing,
+        tardy=random.choice((0.02, 0.1, 0.3) if fencing else (0.0, 0.0, 0.02)),
+        force=force,
+        split_brain=random.choice((0.3, 1.0)) if force and not fencing and random.random() < 0.5 else 0.0,
+        power_loss_during_fetch=power_loss_during_fetch,
+        turned_back=exclusive < 0.3 and not (fencing or force or power_loss_during_fetch or LOG in pairs),
+        new_login=0.05 if 0.65 < exclusive < 0.85 else 0.0,
+        lossy=exclusive > 0.9 and not force and not power_loss_during_fetch,
+    )

@@ -1,0 +1,260 @@
+"""A host of stretched pairs, which handles paths and retries like Linux with dm-multipath."""
+
+import asyncio
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from math import inf
+
+from initiator_shim.initiator.command_executor import execute_with_ua_retry, parse_sense
+from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.task import ScsiOutcome
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS, HOST_PATH_TIMEOUT_SECONDS
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_task import ScsiStatus
+from tests.chaos.stretched.history import EMPTY, Kind, Operation
+from tests.simulation.arrays import LUNS, PORTAL
+from tests.simulation.clients import (
+    FLUSH,
+    INQUIRY,
+    UNIT_SERIAL_NUMBER,
+    Client,
+    compare_and_write_cdb,
+    read_cdb,
+    write_cdb,
+)
+from tests.simulation.disks import BLOCK, number_of, numbered
+from tests.simulation.features import DATA
+from tests.simulation.host_machine import SHIM, HostMachine
+from tests.simulation.oracle import Oracle
+from tests.simulation.sites import Sites
+
+BLOCKS = 4
+"""The number of blocks of each volume for which all hosts compete."""
+_RETRY_SECONDS = 0.2
+_PATH_CHECK_SECONDS = 1.0
+_MAX_ATTEMPTS = 30
+
+
+class Verdict(Enum):
+    """A host's interpretation of the result of a command."""
+
+    GOOD = auto()
+    MISCOMPARE = auto()
+    NOT_EXECUTED = auto()
+    """BUSY, TASK SET FULL or a unit attention. The host retries on the same path."""
+    RETRY = auto()
+    """The command may have been executed, and the host retries on the same path."""
+    PATH_FAILED = auto()
+    """The command may have been executed, and the host retries on another path."""
+    RESCAN = auto()
+    """The LUN has another WWID now."""
+    CONFLICT = auto()
+    WRITE_PROTECTED = auto()
+    DISK_ERROR = auto()
+
+
+_FINAL = (Verdict.GOOD, Verdict.MISCOMPARE, Verdict.CONFLICT, Verdict.WRITE_PROTECTED, Verdict.DISK_ERROR)
+"""The verdicts that reach the application. Multipath software does not retry them on another path."""
+
+
+def judge(outcome: ScsiOutcome) -> Verdict:
+    """Return the verdict of Linux's SCSI layer and dm-multipath on a result."""
+    sense = parse_sense(outcome)
+    if sense is None:
+        verdicts = {ScsiStatus.GOOD: Verdict.GOOD, ScsiStatus.RESERVATION_CONFLICT: Verdict.CONFLICT}
+        is_busy = outcome.status in (ScsiStatus.BUSY, ScsiStatus.TASK_SET_FULL)
+        return Verdict.NOT_EXECUTED if is_busy else verdicts.get(ScsiStatus(outcome.status), Verdict.RETRY)
+    match sense.sense_key, sense.asc_ascq:
+        case SenseKey.MISCOMPARE, _:
+            return Verdict.MISCOMPARE
+        case SenseKey.UNIT_ATTENTION, _:
+            return Verdict.NOT_EXECUTED
+        case (SenseKey.ABORTED_COMMAND, _) | (SenseKey.NOT_READY, 0x040A):
+            return Verdict.RETRY
+        case SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED:
+            return Verdict.RESCAN
+        case SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED:
+            return Verdict.WRITE_PROTECTED
+        case SenseKey.DATA_PROTECT | SenseKey.MEDIUM_ERROR, _:
+            return Verdict.DISK_ERROR
+    return Verdict.PATH_FAILED
+
+
+@dataclass
+class HostPath:
+    """A host's session with one array, and the WWID that the host found there for each pair."""
+
+    array: str
+    client: Client
+    wwids: dict[str, str] = field(default_factory=dict)
+    failed_until: float = 0.0
+    _session: IscsiSession | None = None
+
+    async def open(self, pair: str) -> tuple[IscsiSession, str]:
+        """Return the session and the pair's WWID, which is read again after each login. Raises SessionError."""
+        session = await self.client.session()
+        if session is not self._session:
+            self._session, self.wwids = session, {}
+        wwids = self.wwids
+        if pair not in wwids:
+            for cdb in (INQUIRY, UNIT_SERIAL_NUMBER):
+                outcome = await execute_with_ua_retry(session, LUNS[pair], cdb, b"", 255, HOST_PATH_TIMEOUT_SECONDS)
+                if outcome.status != ScsiStatus.GOOD:
+                    raise SessionError("INQUIRY failed")
+            wwids[pair] = bytes(outcome.data_in[4:]).decode()
+        return session, wwids[pair]
+
+
+@dataclass
+class _Command:
+    """An application's command. ``wwid`` is set by the first attempt; ``failed`` has the values of failed attempts."""
+
+    pair: str
+    lba: int
+    kind: Kind
+    wwid: str = ""
+    failed: list[int] = field(default_factory=list)
+
+
+class MultipathHost(HostMachine):
+    """A host at the site of ``array``, with a path to each of ``arrays``. All its results go to the oracle."""
+
+    def __init__(self, name: str, array: str, arrays: tuple[str, ...], sites: Sites, oracle: Oracle) -> None:
+        super().__init__(name, array, sites.network, has_shim=sites.features.has_shims)
+        self.paths: dict[str, HostPath] = {}
+        self.think = 1.0
+        self.may_be_registered = False
+        self.in_flight = 0
+        self._arrays = arrays
+        self._features = sites.features
+        self._oracle = oracle
+        self._seen: dict[tuple[str, int], int] = {}
+
+    def start_cluster(self) -> None:
+        initiator = f"iqn.2026-11.org.pairvol:{self.name}"
+        for array in self._arrays:
+            portal = (self.name, SHIM) if self.has_shim and array == self.array else (array, PORTAL)
+            self.paths[array] = HostPath(array, Client(initiator, bytes.fromhex("00023d000001"), *portal))
+        super().start_cluster()
+
+    async def _run_cluster(self) -> None:
+        await asyncio.gather(*(self._work() for _ in range(2)))
+
+    async def _work(self) -> None:
+        random, pairs = self._random, self._features.data_pairs
+        while True:
+            await asyncio.sleep(self.think * random.expovariate(1.0))
+            if not self.working:
+                return
+            pair, path = random.choice(pairs), self._choose_path()
+            if random.random() < 0.03:
+                await self._flush(pair, path)
+            else:
+                (kind,) = random.choices((Kind.READ, Kind.WRITE, Kind.SWAP), weights=(4, 4, 2))
+                await self._run(_Command(pair, random.randrange(BLOCKS), kind), path)
+
+    def _choose_path(self) -> HostPath:
+        """Return a random working path, or else the path that the path checker tries next."""
+        paths = list(self.paths.values())
+        working = [path for path in paths if path.failed_until <= self._journal.clock()]
+        return self._random.choice(working) if working else min(paths, key=lambda path: path.failed_until)
+
+    async def _flush(self, pair: str, path: HostPath) -> None:
+        try:
+            await path.client.execute(LUNS[pair], FLUSH, timeout=HOST_COMMAND_TIMEOUT_SECONDS)
+        except SessionError:
+            path.failed_until = self._journal.clock() + _PATH_CHECK_SECONDS
+
+    async def _run(self, command: _Command, path: HostPath) -> None:
+        """Send a command until it has a final result, changing the path after a path failure."""
+        for _ in range(_MAX_ATTEMPTS):
+            await asyncio.sleep(max(0.0, path.failed_until - self._journal.clock()))
+            verdict = await self._attempt(command, path)
+            if verdict in _FINAL or verdict is Verdict.RESCAN or not self.working:
+                return
+            if verdict is Verdict.PATH_FAILED:
+                path.failed_until = self._journal.clock() + _PATH_CHECK_SECONDS
+                path = self._choose_path()
+            else:
+                await asyncio.sleep(_RETRY_SECONDS)
+
+    async def complete(self, kind: Kind, pair: str, array: str, lba: int = 0) -> None:
+        """Send a read or a write on the path to ``array`` until it succeeds. Any process may call this."""
+        await self.call(lambda: self._complete(_Command(pair, lba, kind), array))
+
+    async def _complete(self, command: _Command, array: str) -> None:
+        while (verdict := await self._attempt(command, self.paths[array], may_change_path=False)) is not Verdict.GOOD:
+            if verdict is Verdict.RESCAN:
+                command = _Command(command.pair, command.lba, command.kind)
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _attempt(self, command: _Command, path: HostPath, *, may_change_path: bool = True) -> Verdict:
+        """Send a command once. Each attempt of a write has its own value, so that the oracle can tell them apart."""
+        try:
+            session, wwid = await path.open(command.pair)
+        except SessionError:
+            return Verdict.PATH_FAILED
+        command.wwid = command.wwid or wwid
+        if wwid != command.wwid:
+            return Verdict.RESCAN
+        value, began = self._oracle.new_value(), self._journal.clock()
+        expected = self._seen.get((wwid, command.lba), EMPTY) if command.kind is Kind.SWAP else EMPTY
+        unknown = Operation(f"{self.name} via {path.array}", command.kind, value, expected, began, inf)
+        outcome = None
+        self.in_flight += 1
+        try:
+            outcome = await session.execute(*_encode(command, unknown), HOST_COMMAND_TIMEOUT_SECONDS)
+        except SessionError:
+            session.close()
+        finally:  # also if the host loses power
+            self.in_flight -= 1
+            verdict = self._record(command, unknown, outcome)
+        if verdict is Verdict.RESCAN:
+            path.wwids.pop(command.pair, None)
+        if outcome is None and may_change_path:
+            await asyncio.sleep(HOST_PATH_TIMEOUT_SECONDS)  # open-iscsi's replacement_timeout
+            # A write that is stuck in the host's own shim or SAN can arrive at any time, at any array.
+            if not (self._features.has_host_faults or self.has_shim):
+                command.failed.append(value)
+        return verdict
+
+    def _record(self, command: _Command, sent: Operation, outcome: ScsiOutcome | None) -> Verdict:
+        """Report the result of an attempt to the oracle, and return its verdict."""
+        oracle, now = self._oracle, self._journal.clock()
+        verdict = Verdict.PATH_FAILED if outcome is None else judge(outcome)
+        self._journal.outcomes[f"host {verdict.name}"] += 1
+        kind, value, ended = sent.kind, sent.value, now if verdict in (Verdict.GOOD, Verdict.MISCOMPARE) else inf
+        if verdict is Verdict.WRITE_PROTECTED:
+            self._journal.violated(f"{sent.who} got DATA PROTECT, write protected, for a stretched volume")
+        shows_admission = verdict is Verdict.CONFLICT or (verdict is Verdict.GOOD and kind is not Kind.READ)
+        if shows_admission and command.pair == DATA and not self.may_be_registered:
+            oracle.check_admission(sent.who, sent.began, is_conflict=verdict is Verdict.CONFLICT)
+        if outcome is not None and verdict is Verdict.GOOD:
+            value = number_of(bytes(outcome.data_in[:8])) if kind is Kind.READ else value
+            self._seen[command.wwid, command.lba] = value
+            for failed in command.failed:
+                oracle.retried(failed)
+        elif verdict is Verdict.MISCOMPARE:
+            kind = Kind.MISCOMPARE
+        elif outcome is not None:
+            sense = parse_sense(outcome)
+            result = ScsiStatus(outcome.status).name if sense is None else f"{sense.sense_key:X}/{sense.asc_ascq:04X}"
+            self._journal.note(sent.who, kind.name, command.pair, value, "fails with", result)
+            if verdict in (Verdict.NOT_EXECUTED, Verdict.CONFLICT):
+                oracle.not_executed(value, result)
+                return verdict
+            command.failed.append(value)
+        if kind is not Kind.READ or verdict is Verdict.GOOD:
+            oracle.add(command.wwid, command.lba, Operation(sent.who, kind, value, sent.expected, sent.began, ended))
+        return verdict
+
+
+def _encode(command: _Command, operation: Operation) -> tuple[int, bytes, bytes, int]:
+    """Return the LUN, the CDB, the data to send and the number of bytes to receive."""
+    lun, data = LUNS[command.pair], numbered(operation.value, 1)
+    if command.kind is Kind.READ:
+        return lun, read_cdb(command.lba, 1), b"", BLOCK
+    if command.kind is Kind.WRITE:
+        return lun, write_cdb(command.lba, 1, fua=operation.value % 10 == 0), data, 0
+    return lun, compare_and_write_cdb(command.lba), numbered(operation.expected, 1) + data, 0

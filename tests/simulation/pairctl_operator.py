@@ -1,0 +1,122 @@
+"""An operator of stretched pairs, who runs the real ``pairctl``, knows only its output, and follows its advice."""
+
+import argparse
+import functools
+import re
+from dataclasses import dataclass
+from typing import Any
+from unittest.mock import patch
+
+import initiator_shim.pairctl.__main__ as pairctl
+from initiator_shim.pairctl.arguments import parse_arguments
+from storage_model.errors import PairvolError
+from tests.simulation.arrays import IQN, PORTAL, SimulatedArray
+from tests.simulation.oracle import Oracle
+from tests.simulation.sites import Sites
+
+_UNREACHABLE = 242
+_TAKEOVER_SUCCEEDED = (0, 1, 2, 4)
+_PROTECTED = "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues"
+_ADVISED_OPTION = re.compile(r"\buse (?:takeover )?(--force|--incomplete)\b")
+_ADVISED_RESYNC = re.compile(r"resync (?:--force with )?--good [ps](?: --force)?")
+_KNOWN_STALE = re.compile(r": stale: |: superseded: |: rolled back: |\(L\).*SSUS")
+
+
+@dataclass(frozen=True)
+class Reply:
+    """The exit status and the output of one ``pairctl`` command."""
+
+    status: int
+    text: str
+
+
+@functools.cache
+def _parse(array: str, command: str) -> argparse.Namespace:
+    return parse_arguments(["--array", f"iscsi://{array}:{PORTAL}/{IQN}", *command.split()], "pairctl")
+
+
+class PairctlOperator:
+    """The operator. ``names`` are the group, or else the pairs. Only one command may run at a time."""
+
+    def __init__(self, sites: Sites, oracle: Oracle) -> None:
+        self._sites = sites
+        self._oracle = oracle
+        self._journal = sites.journal
+        features = sites.features
+        self.names = ("group",) if len(features.group) > 1 else features.pairs
+
+    async def run(self, array: SimulatedArray, command: str) -> Reply:
+        """Run ``pairctl COMMAND`` at an array."""
+        lines: list[str] = []
+
+        async def main() -> int:
+            try:
+                return await pairctl._run(_parse(array.name, command))
+            except PairvolError as error:
+                lines.append(str(error))
+                return _UNREACHABLE
+
+        def collect(text: str = "", **_: Any) -> None:
+            lines.extend(text.splitlines())
+
+        with patch.object(pairctl, "print", collect, create=True):
+            status = await self._sites.operator.start(main())
+        self._journal.note("operator", array.name, f"pairctl {command}: exit status {status}")
+        self._journal.outcomes[f"pairctl {command.split()[0]}"] += 1
+        for line in lines:
+            self._journal.note("log", "pairctl", line)
+        return Reply(status, "\n".join(lines))
+
+    async def is_protected(self, array: SimulatedArray) -> bool:
+        """Return True if the array's status says that all pairs survive the loss of either array."""
+        reply = await self.run(array, "status -v")
+        return reply.text.count(_PROTECTED) == len(self._sites.features.pairs)
+
+    async def insist(self, array: SimulatedArray, verb: str, name: str) -> bool:
+        """Run a command, and add each option that a refusal advises. Return True if pairctl reports success."""
+        options: list[str] = []
+        while True:
+            if verb == "delete":
+                self._oracle.on_release_sent()
+            if verb == "takeover" and options == ["--force"]:
+                await self._accept_risk_of_takeover(array, name)
+            reply = await self.run(array, " ".join((verb, name, *options)))
+            if reply.status in (_TAKEOVER_SUCCEEDED if verb == "takeover" else (0,)):
+                return True
+            advice = _ADVISED_OPTION.search(reply.text)
+            if advice is None or advice[1] in options:
+                return False
+            options.append(advice[1])
+
+    async def _accept_risk_of_takeover(self, array: SimulatedArray, name: str) -> None:
+        """Excuse lost writes if a replica only may be stale. One that is known to be stale must get a new WWID."""
+        if not _KNOWN_STALE.search((await self.run(array, f"status {name}")).text):
+            self._oracle.excuse("forced takeover of a replica that may be stale")
+
+    async def repair(self, array: SimulatedArray) -> None:
+        """Do what the array's status advises, and create or resync the pairs that were deleted or split."""
+        for name in self.names:
+            text = (await self.run(array, f"status {name}")).text
+            if "state directory was lost or replaced" in text and "(L)" in text and "SMPL" not in text:
+                await self.insist(array, "delete", name)  # the procedure for a lost state directory
+            elif advice := _ADVISED_RESYNC.search(text):
+                await self._resync(array, name, advice[0], text)
+            elif re.search(r"\(L\).*SMPL", text):
+                await self._for_each_pair(array, "create", name)
+            elif re.search(r"\(L\).*P-VOL PSUS", text):
+                await self._for_each_pair(array, "resync", name)
+
+    async def _resync(self, array: SimulatedArray, name: str, advice: str, text: str) -> None:
+        if "SPLIT BRAIN" in text or "--force" in advice:
+            self._oracle.excuse("pairctl has announced that the resync discards data")
+        options = advice.removeprefix("resync ").replace("with ", "")
+        if "also changed by force" in text:
+            await self.insist(array, "delete", name)
+        else:
+            await self._for_each_pair(array, "resync", name, options)
+
+    async def _for_each_pair(self, array: SimulatedArray, verb: str, name: str, options: str = "") -> None:
+        """Run a command on a pair or a group. If a group rejects it, run it on each of the group's pairs."""
+        if (await self.run(array, f"{verb} {name} {options}")).status and name == "group":
+            for pair in self._sites.features.group:
+                await self.run(array, f"{verb} {pair} {options}")

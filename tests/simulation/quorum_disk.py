@@ -1,0 +1,54 @@
+"""Two cluster nodes that compete for a stretched quorum disk with SCSI-2 RESERVE, like MSCS."""
+
+import asyncio
+from contextlib import suppress
+
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.session_errors import SessionError
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from tests.simulation.arrays import LUNS
+from tests.simulation.clients import RELEASE, RESERVE
+from tests.simulation.features import QUORUM
+from tests.simulation.journal import Journal
+from tests.simulation.multipath import MultipathHost
+
+_TIMEOUT_SECONDS = 5.0
+_RETRY_SECONDS = 1.0
+
+
+async def win_quorum(node: MultipathHost, rival: MultipathHost, journal: Journal) -> None:
+    """Make ``node`` the owner, with a reset if the disk is reserved. Then check that ``rival`` is excluded."""
+    if not await _send(node, RESERVE):
+        await node.call(lambda: _reset(node))
+        while not await _send(node, RESERVE):  # noqa: ASYNC110 (time is virtual)
+            await asyncio.sleep(_RETRY_SECONDS)
+    journal.note(node.name, "owns the quorum disk")
+    journal.outcomes["quorum disk won"] += 1
+    challenge = asyncio.create_task(_send(rival, RESERVE))
+    await asyncio.wait([challenge], timeout=_RETRY_SECONDS)  # the rival may be dead
+    if challenge.done() and challenge.result():
+        journal.violated(f"{rival.name} reserved the quorum disk while {node.name} owned it")
+    challenge.cancel()
+
+
+async def release_quorum(node: MultipathHost) -> None:
+    await _send(node, RELEASE)
+
+
+async def _send(node: MultipathHost, cdb: bytes) -> bool:
+    """Send a command once, and return True if its status is GOOD."""
+
+    async def send() -> bool:
+        with suppress(SessionError):
+            client = node.paths[node.array].client
+            outcome = await execute_with_ua_retry(client, LUNS[QUORUM], cdb, b"", 0, _TIMEOUT_SECONDS)
+            return outcome.status == ScsiStatus.GOOD
+        return False
+
+    return await node.call(send)
+
+
+async def _reset(node: MultipathHost) -> None:
+    with suppress(SessionError):
+        session = await node.paths[node.array].client.session()
+        await session.task_management(TaskFunction.LOGICAL_UNIT_RESET, LUNS[QUORUM], timeout=_TIMEOUT_SECONDS)

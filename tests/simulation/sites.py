@@ -1,0 +1,54 @@
+"""The infrastructure of a run: two arrays, the witness, the operator's machine and the network between them."""
+
+from collections.abc import Callable
+from random import Random
+
+from tests.simulation.arrays import SERIALS, SimulatedArray
+from tests.simulation.event_loop import Process, VirtualLoop
+from tests.simulation.features import Features
+from tests.simulation.journal import Journal
+from tests.simulation.network import Network
+from tests.simulation.witness import SimulatedEtcd
+
+
+class Sites:
+    """The machines of one run. All randomness derives from the seed, so the same seed gives the same run."""
+
+    def __init__(self, seed: int, features: Features) -> None:
+        self.features = features
+        self.random = random = Random(seed)
+        self.journal = Journal()
+        self.network = Network(random, self.journal)
+        self.network.loop = self.loop = VirtualLoop(self.network.connect, self.network.listen)
+        self.journal.clock = self.loop.now
+        self.wall_offset = 1.7e9
+        self.etcd = SimulatedEtcd(self.network, random, self.journal)
+        a, b = (SimulatedArray(name, self.network, features) for name in SERIALS)
+        self.arrays = a, b
+        self.link = self.network.path(a.name, b.name), self.network.path(b.name, a.name)
+        self.operator = Process("operator", self.network.machine("operator"), self.loop)
+        self.lost_power: Callable[[str], None] = lambda serial: None
+        """Called with the serial number of an array that has lost power."""
+        for path in self.link:  # higher latencies widen the race windows
+            path.delay = random.choice((0.0003, 0.0003, 0.005, 0.05))
+        for array in self.arrays:
+            slowness = random.choice((1.0, 1.0, 10.0) if features.is_stretched else (1.0, 1.0, 10.0, 40.0))
+            array.disk.device.slowness = array.state.device.slowness = slowness
+            array.disk.tardy = features.tardy
+
+    def peer_of(self, array: SimulatedArray) -> SimulatedArray:
+        return next(other for other in self.arrays if other is not array)
+
+    def kill(self, array: SimulatedArray, *, power: bool) -> None:
+        """Kill an array's process, or cut its power and inform the checkers."""
+        array.kill(power=power)
+        if power:
+            self.lost_power(array.serial)
+
+    @property
+    def is_failover_ready(self) -> bool:
+        """Whether all replicas are connected, failover-ready and not in doubt. Used only to select faults."""
+        replicas = [control.replica for array in self.arrays for control in array.controls.values()]
+        return len(replicas) == 2 * len(self.features.pairs) and all(
+            replica.is_failover_ready and replica.is_connected and not replica.is_in_doubt for replica in replicas
+        )
