@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 import initiator_shim.portal
 import target.array
+import target.iscsi.transport
 import target.pair_factory
 import target.peer
 import target.runtime.memory_tuning

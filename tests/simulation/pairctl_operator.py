@@ -19,7 +19,6 @@ _TAKEOVER_SUCCEEDED = (0, 1, 2, 4)
 _PROTECTED = "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues"
 _ADVISED_OPTION = re.compile(r"\buse (?:takeover )?(--force|--incomplete)\b")
 _ADVISED_RESYNC = re.compile(r"resync (?:--force with )?--good [ps](?: --force)?")
-_KNOWN_STALE = re.compile(r": stale: |: superseded: |: rolled back: |\(L\).*SSUS")
 
 
 @dataclass(frozen=True)
@@ -90,7 +89,7 @@ class PairctlOperator:
 
     async def _accept_risk_of_takeover(self, array: SimulatedArray, name: str) -> None:
         """Excuse lost writes if a replica only may be stale. One that is known to be stale must get a new WWID."""
-        if not _KNOWN_STALE.search((await self.run(array, f"status {name}")).text):
+        if "may be stale" in (await self.run(array, f"status {name}")).text:
             self._oracle.excuse("forced takeover of a replica that may be stale")
 
     async def repair(self, array: SimulatedArray) -> None:

@@ -7,11 +7,12 @@ import random
 import time
 import traceback
 from collections import Counter
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+import target.iscsi.transport
 from tests.simulation.event_loop import PROCESS, Stuck
 from tests.simulation.journal import Journal
 from tests.simulation.sites import Sites
@@ -91,6 +92,11 @@ class _LogToJournal(logging.Handler):
         self._journal.note("log", name, record.levelname, record.getMessage())
 
 
+def _set_clocks(wall_clock: Callable[[], float], monotonic: Callable[[], float]) -> None:
+    for module in (time, target.iscsi.transport):  # the latter imports the functions by name
+        vars(module).update(time=wall_clock, monotonic=monotonic)
+
+
 @contextmanager
 def surroundings(sites: Sites, seed: int, *, verbose: bool) -> Iterator[None]:
     """Take over logging, the clocks and the global random generator, and disable garbage collection, for a run."""
@@ -99,8 +105,7 @@ def surroundings(sites: Sites, seed: int, *, verbose: bool) -> Iterator[None]:
     root.addHandler(handler)
     root.setLevel(logging.INFO if verbose else logging.ERROR)
     logging.disable(logging.NOTSET)
-    time.time = lambda: sites.wall_offset + sites.loop.time()
-    time.monotonic = sites.loop.time
+    _set_clocks(lambda: sites.wall_offset + sites.loop.time(), sites.loop.time)
     random.seed(seed)
     gc.disable()
     try:
@@ -108,7 +113,7 @@ def surroundings(sites: Sites, seed: int, *, verbose: bool) -> Iterator[None]:
     finally:
         gc.enable()
         random.setstate(chance)
-        time.time, time.monotonic = wall_clock, monotonic
+        _set_clocks(wall_clock, monotonic)
         logging.disable(disabled)
         root.setLevel(level)
         root.removeHandler(handler)
