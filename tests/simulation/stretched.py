@@ -112,13 +112,13 @@ class StretchedCluster:
             await asyncio.sleep(1.0)
 
     async def wait_until_protected(self, otherwise: str) -> None:
-        """Poll ``pairctl status``. The operator helps only if an earlier command or a restore has made it necessary."""
+        """Poll ``pairctl status``. The operator helps only after a command, a restore or a permitted data loss."""
         began = self.sites.loop.time()
         while not await self.operator.is_protected(array := self._random.choice(self.sites.arrays)):
             waited = self.sites.loop.time() - began
             if waited > _RECOVERY_SECONDS:
                 self._journal.violated(f"{otherwise}:\n{(await self.operator.run(array, 'status -v')).text}")
-            if self._needs_operator and waited > 1.0:
+            if (self._needs_operator or self.oracle.is_excused) and waited > 1.0:
                 await self.operator.repair(array)
             await asyncio.sleep(0.5 + waited / 4)
 
