@@ -29,15 +29,15 @@ class BackgroundTasks:
     def __init__(self, label: str) -> None:
         self.label = label
         """The pair names to show in log lines."""
-        self._tasks: set[Task[Any]] = set()
+        self._tasks: dict[Task[Any], None] = {}  # ordered, so that simulated runs are repeatable
 
     def add(self, task: Task[Any]) -> None:
         """Keep the task until it ends, and log its exception. PairRefused is not logged: the requester receives it."""
-        self._tasks.add(task)
+        self._tasks[task] = None
         task.add_done_callback(self._on_done)
 
     def _on_done(self, task: Task[Any]) -> None:
-        self._tasks.discard(task)
+        self._tasks.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, PairRefused):
             log.error("pair %s: %s", self.label, error if isinstance(error, VolumeError) else repr(error))

@@ -29,8 +29,11 @@ from target.configuration.portals import PortalGroupConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
+from target.iscsi.transport import PortalConnection
 from target.pairs.control import PairControl
 from target.remote_copy import copy_task, dirty_regions
+from target.remote_copy.disk_watchdog import WatchedIo
+from target.scsi.unit.block_range_lock import BlockRange
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.witness.endpoint import Endpoint
@@ -84,6 +87,8 @@ def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
         (secrets, "token_bytes", random.randbytes),
     ]
+    # Sets of these objects would be ordered by address, which differs between runs.
+    parts += [(kind, "__hash__", lambda self: 0) for kind in (BlockRange, PortalConnection, WatchedIo)]
     parts += [limit for together in _LIMITS if random.random() < 0.5 for limit in together]
     with ExitStack() as undo:
         for owner, name, part in parts:
