@@ -197,7 +197,7 @@ class PairFactory:
             is_busy=lambda: (
                 unit.operation is not None or _may_have_lost_writes(replica) or self._is_reloading(pair.name)
             ),
-            has_peer_paths=lambda: self._server.peer_port_groups.has_groups_outside(self._server.port_groups),
+            has_peer_paths=self._has_peer_paths,
             on_changed=self._on_changed,
             on_access_changed=unit.on_access_state_changed,
             on_wwid_changed=lambda: self._server.set_identity(unit, UnitIdentity(replica.wwid)),
@@ -215,6 +215,11 @@ class PairFactory:
         )
         reservations = PairReservations(replica, self._store.load_pair_reservation(pair.name), self._store)
         return PairControl(replica, group, reservations), reservations
+
+    def _has_peer_paths(self) -> bool:
+        """Return True if the peer has port groups of its own, or has not reported them since this array started."""
+        peer_groups = self._server.peer_port_groups
+        return not peer_groups or peer_groups.has_groups_outside(self._server.port_groups)
 
     def _find_or_create_group(self, array: ArrayConfig, pair: PairConfig, peer: Peer) -> PairGroup:
         """Return the pair's consistency group if ``peer`` already has it, or else a new group."""

@@ -133,7 +133,7 @@ def compute_replica_state(
         read = ReadMode.LEASE if (may_lease or wins_by_default) and not has_lost_writes else ReadMode.CONFIRM
     elif identity.is_stretched and role is PairRole.S_VOL:
         read = ReadMode.FORWARD
-    elif role is PairRole.P_VOL and _is_copy_target(record, role):
+    elif role is PairRole.P_VOL and is_copy_target(record, role):
         read = ReadMode.FETCH
     else:
         read = ReadMode.RECHECK if record.prepared is not None or has_group_disk_fault else ReadMode.LOCAL
@@ -154,7 +154,7 @@ def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
         return DataState.ROLLED_BACK
     if serial in record.disk_failed:
         return DataState.FAILED
-    if _is_copy_target(record, role):
+    if is_copy_target(record, role):
         return DataState.INCONSISTENT
     if record.committed.superseded == serial:
         return DataState.STALE
@@ -183,7 +183,7 @@ def _arbiter(record: PairRecord) -> Arbiter:
     return Arbiter.P_VOL if is_p_vol_arbiter(record.committed.arbiter) else Arbiter.WITNESS
 
 
-def _is_copy_target(record: PairRecord, role: PairRole) -> bool:
+def is_copy_target(record: PairRecord, role: PairRole) -> bool:
     """Return True if the replica with this role is the target of a copy that is running or was interrupted."""
     target = PairRole.P_VOL if record.committed.source is Side.S_VOL else PairRole.S_VOL
     return role is target and not record.was_in_sync and record.state in (PairState.COPY, PairState.PSUE)

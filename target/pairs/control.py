@@ -33,6 +33,7 @@ from target.remote_copy.replica_group import ClosedGates
 from target.remote_copy.status_report import build_pair_status
 from target.remote_copy.throttle import VerifyProgress
 from target.remote_copy.verify_task import VerifyTask
+from target.scsi.unit.command_row import MediumAccess
 
 log = logging.getLogger("pairvol.pair")
 
@@ -91,7 +92,21 @@ class PairControl:
     @property
     def allows_all_access(self) -> bool:
         """True while the pair's state lets every host read and write, so that commands skip the access check."""
-        return self.replica.allows_all_access
+        return self.replica.allows_all_access and not self.replica.group.is_isolated
+
+    def check_current(self, access: MediumAccess) -> None:
+        """Raise a path failure if the local replica is known not to be current."""
+        host_access.check_current(self.replica, access)
+
+    async def confirm_rejection(self) -> None:
+        """Raise a path failure unless the local state is current enough for RESERVATION CONFLICT or DATA PROTECT."""
+        replica = self.replica
+        if replica.identity.is_won_by_claim:
+            host_access.check_current(replica, MediumAccess.NONE)  # the loser of a race must get a conflict
+            return
+        await host_access.check_ready(replica)
+        if self.reservations is not None and self.reservations.is_in_use and self.reservations.may_be_stale:
+            raise host_access.path_unavailable()
 
     def access_status(self, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
         """Return GOOD if the pair admits a read or write from ``nexus``; else return or raise the command's error."""
@@ -136,8 +151,16 @@ class PairControl:
         return await self.forwarding.forward(command, writes=writes, beat=beat)
 
     async def check_ready(self) -> None:
-        """Raise the error that TEST UNIT READY reports if the replica cannot serve hosts."""
+        """Raise the error that TEST UNIT READY reports if the replica cannot serve reads or report its reservations.
+
+        multipathd registers a returning path only once, right after GOOD.
+        """
         await host_access.check_ready(self.replica)
+        if self.reservations is not None and self.reservations.record.prepared is not None:
+            try:
+                await self.reservations.wait_until_current()
+            except PairRefused as refused:
+                raise host_access.unconfirmed_path_error(refused) from None
 
     def status(self) -> PairStatus:
         """Return the data for REPORT PAIR STATUS."""

@@ -149,6 +149,11 @@ class PairReservations:
         """True if the committed or the in-doubt state has a registration or a SCSI-2 reservation."""
         return self.record.is_in_use
 
+    @property
+    def may_be_stale(self) -> bool:
+        """True at a disconnected S-VOL, because the P-VOL's array may change the reservations alone."""
+        return self._replica.role is PairRole.S_VOL and not self._replica.is_connected
+
     def is_holder_gone(self, update: ReservationUpdate) -> bool:
         """Return True if ``update`` contains a SCSI-2 reservation whose holder's session has ended.
 
@@ -201,13 +206,11 @@ class PairReservations:
         """Answer a PR OUT request without contacting the peer, if it would not change the reservation state.
 
         Return False for RESERVATION CONFLICT, True for GOOD, and None if the request needs a commit. This is safe
-        because the peer cannot change the state without this array's vote, unless the peer has taken over.
+        because a connected peer cannot change the state without this array's vote.
         """
-        replica = self._replica
         if self.unit.is_reserved:
             return False
-        is_superseded = replica.record.committed.superseded == replica.identity.serial
-        if self.record.prepared is not None or (is_superseded and not replica.is_connected):
+        if self.record.prepared is not None or self.may_be_stale:
             return None
         change = self._evaluate(request)
         if change is None:

@@ -52,7 +52,7 @@ class ReplicaHooks:
     """Returns True while mirroring must not start: SANITIZE or FORMAT UNIT is running or has failed, a reload is
     changing the pair, or it is not yet known whether a crash of the array lost writes."""
     has_peer_paths: Callable[[], bool] = lambda: False
-    """Returns True if REPORT TARGET PORT GROUPS lists ports of the peer."""
+    """Returns True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
     on_changed: Callable[["Replica"], None] = lambda replica: None
     """Called after the committed epoch or the pair state has changed."""
     on_access_changed: Callable[[], None] = lambda: None

@@ -1,26 +1,17 @@
-"""The SCSI device server: admission checks, command dispatch and task management (SAM-5 5 to 7). [C]
+"""The SCSI device server: command dispatch, task management and I_T nexuses (SAM-5 5 to 7). [C]
 
-The order of the checks follows the status precedence of SAM-5 5.3.3 and the exemptions in each standard:
+A command reaches its handler if these conditions hold, in this order:
 
- 1. The LU exists (SAM-5 4.7). INQUIRY, REPORT LUNS and REQUEST SENSE also work without one (SPC-4 6.4.1).
- 2. The task set is not full, older ORDERED tasks have ended (SAM-5 8), and the LUN mapping of the nexus is not stale.
- 3. No reset unit attention is pending. It takes precedence over RESERVATION CONFLICT.
- 4. The command has a row in the command table (SPC-4 4.2.5). The row controls the remaining checks.
- 5. No SCSI-2 or persistent reservation conflicts. A conflict takes precedence over all remaining errors.
- 6. No other unit attention is pending. MODE PARAMETERS CHANGED does not block MODE SENSE.
- 7. The ALUA state of the target port allows the command (SPC-4 5.15.2).
- 8. No forbidden CDB bit is set.
- 9. The medium is ready and, for a write, not write-protected.
-10. The pair or gateway of the LU allows the access.
-
-The handler runs if all checks pass.
+1. The LU exists (SAM-5 4.7). INQUIRY, REPORT LUNS and REQUEST SENSE also work without one (SPC-4 6.4.1).
+2. The task set is not full, older ORDERED tasks have ended (SAM-5 8), and the LUN mapping of the nexus is not stale.
+3. No reset unit attention is pending, and the command has a row in the command table (SPC-4 4.2.5).
+4. The command passes the admission check (``target.scsi.admission``), which the row controls.
 """
 
 import logging
 from asyncio import Event, create_task, gather
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from struct import Struct
 from typing import Any, Final
 
 from storage_model.errors import CheckCondition
@@ -28,7 +19,7 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.standards import scsi_pages as pages
-from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
@@ -42,25 +33,23 @@ from storage_model.volume import (
 )
 from target.runtime.completion import Completion
 from target.scsi.absent_unit import execute_without_unit
+from target.scsi.admission import Admission
 from target.scsi.check_condition import build_check_condition, map_volume_error
-from target.scsi.commands.primary import check_ready
-from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE
+from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.alua import TargetPortGroups
-from target.scsi.unit.command_context import CommandContext, ScsiTransport, invalid_field, unsupported_command
+from target.scsi.unit.command_context import CommandContext, ScsiTransport, unsupported_command
 from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow
 from target.scsi.unit.fast_path_unit import FastPathUnit
 from target.scsi.unit.fault_injection import CallLater, FaultInjector
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
 from target.scsi.unit.lun_identity import LunIdentities
 from target.scsi.unit.lun_mask import LunMask, MaskedUnits
-from target.scsi.unit.reservation_check import is_conflict
 from target.scsi.unit.task import CopyManagerTask, ScsiTask, TaskBatch, TaskOutcome, TaskResult
 from target.scsi.unit.task_set import abort
 from target.scsi.unit.unit_attention import RESET_CONDITIONS
 
 _CDB_LENGTH: Final = 16
-_CDB_WORDS: Final = Struct(">QQ")
 _ALLOWED_WITH_STALE_LUN = (
     OperationCode.INQUIRY,
     OperationCode.REPORT_LUNS,
@@ -68,9 +57,9 @@ _ALLOWED_WITH_STALE_LUN = (
     OperationCode.PAIR_CONTROL_OUT,
 )
 """Commands allowed despite a stale LUN mapping: discovery, and the pair control that a shim sends for its hosts."""
-_PARAMETERS_CHANGED = AscAscq.MODE_PARAMETERS_CHANGED
-_MODE_SENSE = (OperationCode.MODE_SENSE_6, OperationCode.MODE_SENSE_10)
-"""The MODE SENSE opcodes. They run despite a pending MODE PARAMETERS CHANGED, which the next command reports."""
+_READ_CDB, _WRITE_CDB = (encode_block_cdb(code, 0, 1) for code in (OperationCode.READ_16, OperationCode.WRITE_16))
+_READ_ROW, _WRITE_ROW = (next(row for row in COMMAND_ROWS if row.usage[0] == cdb[0]) for cdb in (_READ_CDB, _WRITE_CDB))
+"""The commands that stand for a fast-path batch in the admission check."""
 
 # Cached, because each access to an enum member costs a function call (0.1 µs) in Python 3.11.
 _GOOD, _SIMPLE, _TEST_UNIT_READY = ScsiStatus.GOOD, TaskAttribute.SIMPLE, OperationCode.TEST_UNIT_READY
@@ -99,7 +88,7 @@ class DeviceServer:
         """The target port groups that the peer array has reported."""
         self.target_iqn = target_iqn
         self._masks: dict[ITNexus, LunMask] = {}  # a nexus without an entry has full access
-        self._inaccessible_groups = self.port_groups.inaccessible
+        self._admission = Admission(self.port_groups, self._masks)
         self._nexuses: set[ITNexus] = set()
         self.lun_identities = LunIdentities()
         self.fault_timer: CallLater | None = None
@@ -214,8 +203,7 @@ class DeviceServer:
         if tasks.ordered or task.attribute is not _SIMPLE:
             return self._begin_ordered(lu, task)
         try:
-            admitted = self._admit(lu, task)
-            outcome = admitted if isinstance(admitted, TaskOutcome) else self._dispatch(admitted)
+            outcome = self._admit_and_dispatch(lu, task)
         except CheckCondition as error:
             outcome = build_check_condition(error, lu)
         except VolumeError as error:
@@ -235,28 +223,28 @@ class DeviceServer:
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
         """Return the LU state for one fast-path batch from ``nexus``, or None if the general path is required.
 
-        This runs the admission checks of READ and WRITE once for the whole batch instead of once per command.
+        This runs the admission check of WRITE or READ once for the whole batch instead of once per command.
         """
         lu = self.visible_units(nexus).get(lun)
         if (
             lu is None
             or lu.batch_volume is None
-            or not lu.is_accessible
             or lu.tasks.is_full
             or lu.tasks.ordered
             or (lu.stale_nexuses and nexus in lu.stale_nexuses)
             or nexus in lu.unit_attentions.pending
-            or lu.reservation.is_reserved
-            or self._inaccessible_groups
+            or lu.reservation.is_reserved  # a forwarded batch does not name the reservation state that admitted it
             or lu.range_lock.exclusive
             or lu.range_lock.read_locking is not None
         ):
             return None
-        writable = not (lu.is_write_protected or lu.is_write_through or (self._masks and self.is_read_only(nexus)))
-        if lu.pair is not None and not lu.pair.allows_all_access:
-            if not _allows_read(lu.pair, nexus):
-                return None
-            writable = False  # a write may make its host the owner of the pair
+        writable = (
+            not lu.is_write_through
+            and (lu.pair is None or lu.pair.allows_all_access)  # otherwise, a write may make its host the owner
+            and self._admission.admits(lu, nexus, _WRITE_ROW, _WRITE_CDB)
+        )
+        if not (writable or self._admission.admits(lu, nexus, _READ_ROW, _READ_CDB)):
+            return None
         mirror, readable = None, lu.mirrored_volume is None or lu.mirrored_volume.can_read_locally
         if lu.mirrored_volume is not None and writable:
             mirrors = lu.mirrored_volume.is_mirroring
@@ -357,8 +345,7 @@ class DeviceServer:
 
     async def _execute_in_order(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
         await self._wait_until_enabled(lu, task)
-        admitted = self._admit(lu, task)
-        outcome = admitted if isinstance(admitted, TaskOutcome) else self._dispatch(admitted)
+        outcome = self._admit_and_dispatch(lu, task)
         return outcome if isinstance(outcome, TaskOutcome) else await outcome
 
     def _dispatch(
@@ -386,6 +373,8 @@ class DeviceServer:
         lu, task, writes = context.lu, context.task, context.row.writes
         while pair.must_forward(writes=writes):
             outcome = await forward_command(context, pair, self.transports, partial(self._admit, lu, task))
+            if outcome is not None and outcome.status is ScsiStatus.RESERVATION_CONFLICT:  # it arose during the wait
+                return await self._confirm_and_readmit(lu, task, pair)
             if outcome is not None:
                 return outcome
         return await self._execute_in_order(lu, task)  # the pair has changed; repeat the checks locally
@@ -398,77 +387,77 @@ class DeviceServer:
         return await self._finish(lu, task, self._dispatch_forwarded(lu, task))
 
     async def _dispatch_forwarded(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
-        entry = ROWS_BY_OPCODE[task.cdb[0]]
-        row = entry if isinstance(entry, CommandRow) else None if entry is None else entry.get(task.cdb[1] & 0x1F)
+        row = find_row(task.cdb)
         if row is None or not row.touches_medium:
-            raise unsupported_command(entry is not None)
-        _check_accessible(lu, row)
-        if row.writes and lu.is_write_protected:  # the peer may not have received this setting yet
-            raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
-        outcome = row.handler(CommandContext(self, lu, task, task.cdb, row))
+            raise unsupported_command(ROWS_BY_OPCODE[task.cdb[0]] is not None)
+        status = self._admission.check(lu, task.nexus, row, task.cdb.ljust(_CDB_LENGTH, b"\0"), None)
+        outcome = row.handler(CommandContext(self, lu, task, task.cdb, row)) if status is _GOOD else TaskOutcome(status)
         outcome = outcome if isinstance(outcome, TaskOutcome) else await outcome
         return TaskOutcome(ScsiStatus.BUSY) if task.is_aborted else outcome
 
-    def _admit(self, lu: LogicalUnit, task: ScsiTask) -> CommandContext | TaskOutcome:
-        """Check whether a command may run on the logical unit, and return the context for its handler if so.
+    def _admit_and_dispatch(
+        self, lu: LogicalUnit, task: ScsiTask, *, is_confirmed: bool = False
+    ) -> Awaitable[TaskOutcome] | TaskOutcome:
+        """Start a host's command if it passes the admission check. Raises CheckCondition or VolumeError.
 
-        The checks are, in order: stale LUN mapping, reset unit attention, unsupported command, reservation conflict,
-        other unit attentions, ALUA state, forbidden CDB bits, medium readiness, write protection, and access to the
-        pair or gateway. The first check that fails ends the command, by raising ``CheckCondition`` or by returning a
-        ``TaskOutcome`` such as RESERVATION CONFLICT.
+        ``is_confirmed`` is True if the LU's pair has just confirmed that this path works.
+        """
+        try:
+            admitted = self._admit(lu, task)
+        except CheckCondition as error:
+            if error.sense_key != SenseKey.DATA_PROTECT or lu.pair is None or is_confirmed:
+                raise
+            return self._confirm_and_readmit(lu, task, lu.pair)
+        if not isinstance(admitted, TaskOutcome):
+            return self._dispatch(admitted)
+        if admitted.status is not ScsiStatus.RESERVATION_CONFLICT:
+            return admitted
+        if lu.pair is None or is_confirmed:
+            return self.report_conflict(lu, task)
+        return self._confirm_and_readmit(lu, task, lu.pair)
+
+    def _admit(self, lu: LogicalUnit, task: ScsiTask) -> CommandContext | TaskOutcome:
+        """Look up a host's command and run the admission check. Return the context for its handler, or its outcome.
+
+        A unit attention that is raised is also cleared. Raises CheckCondition or VolumeError.
         """
         nexus, cdb = task.nexus, task.cdb
         if len(cdb) < _CDB_LENGTH:
             cdb = cdb.ljust(_CDB_LENGTH, b"\0")
-        entry = ROWS_BY_OPCODE[cdb[0]]
-        row = entry if isinstance(entry, CommandRow) else None if entry is None else entry.get(cdb[1] & 0x1F)
-        # Each rare condition is guarded by one cheap test, to keep the data path fast.
+        row = find_row(cdb)
         if lu.stale_nexuses and nexus in lu.stale_nexuses and cdb[0] not in _ALLOWED_WITH_STALE_LUN:
             lu.stale_nexuses[nexus] = None
-            return execute_without_unit(task, self.visible_units(task.nexus))
+            return execute_without_unit(task, self.visible_units(nexus))
         if cdb[0] == _TEST_UNIT_READY:
             (lu.omits_lun_in_cdb.discard if cdb[1] & SCSI_2_LUN else lu.omits_lun_in_cdb.add)(nexus)
         attention = None
         if lu.unit_attentions.pending and (row is None or row.reports_unit_attention):
-            attention = _peek_unit_attention(lu, task)
-            if attention in RESET_CONDITIONS:
-                raise self._take_unit_attention(lu, task)
-        if row is None:
-            raise unsupported_command(entry is not None)
-        if lu.reservation.is_reserved and is_conflict(lu.reservation.exclusion_for(nexus), row, cdb):
-            return self.report_conflict(lu, task)
-        if attention is not None and not (attention is _PARAMETERS_CHANGED and cdb[0] in _MODE_SENSE):
-            raise self._take_unit_attention(lu, task)
-        if self._inaccessible_groups:
-            self.port_groups.check_command(nexus.target_port, row, cdb)
-        first, second = _CDB_WORDS.unpack_from(cdb)
-        if first & row.forbidden_words[0] or second & row.forbidden_words[1]:
-            pointers = row.find_invalid_bit(cdb, 0 if nexus in lu.omits_lun_in_cdb else task.lun)
-            if pointers is not None:
-                raise invalid_field(*pointers)
-        if not lu.is_accessible:
-            _check_accessible(lu, row)
-        if row.touches_medium:
-            if row.writes:
-                if lu.is_write_protected:
-                    raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
-                if self._masks and self.is_read_only(nexus):
-                    raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
-            if (coordinator := lu.pair or lu.gateway) is not None:
-                status = coordinator.access_status(nexus, writes=row.writes)
-                if status is not _GOOD:
-                    return TaskOutcome(status)
-        return CommandContext(self, lu, task, cdb, row)
+            attention = None if isinstance(task, CopyManagerTask) else lu.unit_attentions.peek(nexus)
+        try:
+            if attention is not None and attention in RESET_CONDITIONS:
+                raise CheckCondition(SenseKey.UNIT_ATTENTION, attention)
+            if row is None:
+                raise unsupported_command(ROWS_BY_OPCODE[cdb[0]] is not None)
+            status = self._admission.check(lu, nexus, row, cdb, attention)
+        except CheckCondition as error:
+            if error.sense_key == SenseKey.UNIT_ATTENTION:
+                lu.unit_attentions.take(nexus)
+                self.lun_identities.record_use(nexus, lu)  # the first use of an LU always gets a unit attention
+            raise
+        return CommandContext(self, lu, task, cdb, row) if status is _GOOD else TaskOutcome(status)
 
-    def _take_unit_attention(self, lu: LogicalUnit, task: ScsiTask) -> CheckCondition:
-        """Remove the oldest unit attention of the task's nexus and return it as a ``CheckCondition``.
+    async def _confirm_and_readmit(self, lu: LogicalUnit, task: ScsiTask, pair: PairCoordinator) -> TaskOutcome:
+        """Repeat an admission check that ended with RESERVATION CONFLICT or DATA PROTECT, once the path is confirmed.
 
-        Also record which WWID the nexus sees at this LUN, because its first use of an LU always gets a unit attention.
+        Hosts try no other path after either, so neither may come from a replica that the peer has left behind.
         """
-        self.lun_identities.record_use(task.nexus, lu)
-        condition = lu.unit_attentions.take(task.nexus)
-        assert condition is not None
-        return CheckCondition(SenseKey.UNIT_ATTENTION, condition)
+        if task.peer_heartbeat is None:
+            task.peer_heartbeat = pair.peer_heartbeat
+        await pair.confirm_rejection()
+        if task.is_aborted:
+            return TaskOutcome(ScsiStatus.BUSY)  # never sent to the initiator
+        outcome = self._admit_and_dispatch(lu, task, is_confirmed=True)
+        return outcome if isinstance(outcome, TaskOutcome) else await outcome
 
     async def _wait_until_enabled(self, lu: LogicalUnit, task: ScsiTask) -> None:
         """Wait until the task attributes allow the task to start (SAM-5 8.7).
@@ -663,22 +652,3 @@ async def _abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus
         lu.tasks.call_when_ended(tasks, ended.set)
         await ended.wait()
     return nexuses
-
-
-def _peek_unit_attention(lu: LogicalUnit, task: ScsiTask) -> AscAscq | None:
-    """Return the unit attention that the command must report, or None. Copy manager tasks report none."""
-    return None if isinstance(task, CopyManagerTask) else lu.unit_attentions.peek(task.nexus)
-
-
-def _allows_read(pair: PairCoordinator, nexus: ITNexus) -> bool:
-    try:
-        return pair.access_status(nexus, writes=False) is _GOOD
-    except (CheckCondition, VolumeError):
-        return False
-
-
-def _check_accessible(lu: LogicalUnit, row: CommandRow) -> None:
-    if lu.operation is not None:
-        lu.operation.check_command(row)
-    if row.touches_medium:
-        check_ready(lu)

@@ -36,6 +36,7 @@ from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.active_nexuses import ActiveNexuses
+from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.volumes.memory_volume import MemoryVolume
@@ -285,6 +286,7 @@ class Site(Station):
 
     async def write(self, lba: int, text: str, host: str = "host") -> bool:
         """Write one block. Return False on RESERVATION CONFLICT; raise CheckCondition or VolumeError on failure."""
+        self.control.check_current(MediumAccess.WRITE)
         if self.control.access_status(self.nexus(host), writes=True) is not ScsiStatus.GOOD:
             return False
         completion = self.volume.submit_write(lba * BLOCK, block(text), True)
@@ -294,6 +296,7 @@ class Site(Station):
         return True
 
     async def read(self, lba: int) -> str:
+        self.control.check_current(MediumAccess.READ)
         self.control.access_status(self.nexus(), writes=False)
         return bytes(await self.volume.read(lba * BLOCK, BLOCK)).rstrip(b"\0").decode()
 

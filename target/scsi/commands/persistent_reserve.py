@@ -37,13 +37,13 @@ log = logging.getLogger("pairvol.scsi")
 async def persistent_reserve_in(context: CommandContext) -> TaskOutcome:
     """Execute PERSISTENT RESERVE IN. Under a SCSI-2 reservation it conflicts, even for the holder (SPC-2 5.5.1)."""
     lu, cdb = context.lu, context.cdb
-    if lu.reservation.scsi2_holder is not None:
-        return reservation_conflict(context)
     if lu.coordinator is not None:
         try:
             await lu.coordinator.wait_reservations_settled()
         except PairRefused as refused:
             raise map_pair_refusal(refused) from None
+    if lu.reservation.scsi2_holder is not None:
+        return reservation_conflict(context)
     return context.data_in(_build_report(context, PersistentReserveIn(cdb[1] & 0x1F)), cdb[7] << 8 | cdb[8])
 
 

@@ -6,7 +6,7 @@ from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_copy import third_party_copy_page
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense, to_sense_data
-from storage_model.volume import AtomicVolume, EncryptingVolume
+from storage_model.volume import AtomicVolume, EncryptingVolume, InTransition
 from target.scsi.commands.supported import supported_rows
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.command_row import CommandRow
@@ -38,7 +38,11 @@ async def _check_usable(lu: LogicalUnit) -> None:
         raise lu.operation.build_sense()
     check_ready(lu)
     if lu.coordinator is not None:
-        await lu.coordinator.check_ready()
+        try:
+            await lu.coordinator.check_ready()
+        except InTransition:
+            transition = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION
+            raise CheckCondition(SenseKey.NOT_READY, transition) from None
 
 
 async def test_unit_ready(context: CommandContext) -> TaskOutcome:

@@ -1,7 +1,7 @@
 """The command table: one row per supported operation code and service action. [C]
 
-The rows drive dispatch, the admission checks in ``device_server`` and REPORT SUPPORTED OPERATION CODES (SPC-4 6.34). A
-command without a row is rejected.
+The rows drive dispatch, the admission check and REPORT SUPPORTED OPERATION CODES (SPC-4 6.34). A command
+without a row is rejected.
 """
 
 from collections.abc import Sequence
@@ -349,3 +349,9 @@ def _index_rows(rows: Sequence[CommandRow]) -> tuple[OpcodeEntry, ...]:
 
 
 ROWS_BY_OPCODE = _index_rows(COMMAND_ROWS)
+
+
+def find_row(cdb: bytes) -> CommandRow | None:
+    """Return the row for the operation code and service action of a CDB, or None if the command is unsupported."""
+    entry = ROWS_BY_OPCODE[cdb[0]]
+    return entry.get(cdb[1] & 0x1F) if isinstance(entry, dict) else entry

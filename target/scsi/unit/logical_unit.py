@@ -28,6 +28,7 @@ from target.scsi.unit.background_operation import (
     no_throttle,
 )
 from target.scsi.unit.block_range_lock import BlockRangeLock
+from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.copy_operations import CopyOperations
 from target.scsi.unit.diagnostic_buffers import DiagnosticBuffers
 from target.scsi.unit.error_counters import ErrorCounters
@@ -70,7 +71,7 @@ class UnitCoordinator(Protocol):
         ...
 
     async def check_ready(self) -> None:
-        """Raise ``CheckCondition`` if a READ could currently fail because of the state of another array."""
+        """Raise ``CheckCondition`` if a READ or PERSISTENT RESERVE could fail because of another array's state."""
         ...
 
     async def persistent_reserve_out(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
@@ -143,7 +144,15 @@ class PairCoordinator(UnitCoordinator, Protocol):
 
     @property
     def allows_all_access(self) -> bool:
-        """True while :meth:`access_status` returns GOOD for every nexus."""
+        """True while :meth:`check_current` and :meth:`access_status` admit every command."""
+        ...
+
+    def check_current(self, access: MediumAccess) -> None:
+        """Raise a path failure (``CheckCondition`` or ``VolumeError``) if the local replica is known to be stale."""
+        ...
+
+    async def confirm_rejection(self) -> None:
+        """Raise a path failure unless the local state is current enough for RESERVATION CONFLICT or DATA PROTECT."""
         ...
 
     def must_forward(self, *, writes: bool) -> bool:

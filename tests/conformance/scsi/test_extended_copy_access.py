@@ -7,6 +7,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.lun_mask import LunMask
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, CopyBench, segment, segment_error
+from tests.support.fake_pair import FakePair
 
 WRITE_EXCLUSIVE, EXCLUSIVE_ACCESS, WRITE_EXCLUSIVE_REGISTRANTS = 1, 3, 5
 TO_1, FROM_1 = segment(0, 1, 8), segment(1, 0, 8)
@@ -109,9 +110,7 @@ async def test_stopped_source_or_destination_aborts_the_copy():
     assert str(decode_sense((await copy_error(bench, FROM_1)).sense)) == "2h 04h/02h"
 
 
-class Pair:
-    peer_heartbeat = None
-
+class Pair(FakePair):
     def __init__(self):
         self.access_checks = []
 
@@ -127,7 +126,7 @@ async def test_copy_is_subject_to_the_pair_access_check(one_segment, writes):
     bench.units[1].pair = pair  # type: ignore[assignment]
     error = await copy_error(bench, one_segment)
     assert error.status == ScsiStatus.RESERVATION_CONFLICT
-    assert pair.access_checks == [(NEXUS_A, writes)]
+    assert pair.access_checks == [(NEXUS_A, writes)] * 2, "checked again once the path is confirmed"
 
 
 async def test_copy_does_not_consume_the_unit_attention_of_the_host():

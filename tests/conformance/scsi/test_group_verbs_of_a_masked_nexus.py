@@ -16,6 +16,7 @@ from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK
+from tests.support.fake_pair import FakePair
 
 GUEST = ITNexus("iqn.2026-11.org.example:guest", b"\x80\0\0\0\0\x01")
 OPERATOR = ITNexus("iqn.2026-11.org.example:operator", b"\x80\0\0\0\0\x02")
@@ -23,7 +24,7 @@ GROUPS = {0: "db", 1: "db", 2: "db", 3: "web"}
 GROUP_VERBS = (PairOut.CREATE, PairOut.SPLIT, PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.DELETE, PairOut.TAKEOVER)
 
 
-class Pair:
+class Pair(FakePair):
     """A fake pair that only records its requests."""
 
     epoch = 0

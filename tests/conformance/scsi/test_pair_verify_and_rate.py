@@ -4,23 +4,20 @@ import pytest
 
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, Refusal
-from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import make_bench
+from tests.support.fake_pair import FakePair
 
 VERIFY = "c1 07 00 00 00000000 0000 00000000 0000"
 RATE = "c1 08 00 00 00000000 0000 00000008 0000"
 
 
-class Pair:
+class Pair(FakePair):
     role = PairRole.P_VOL
 
     def __init__(self):
         self.refusal = None
         self.verified = 0
         self.rates = []
-
-    def access_status(self, nexus, *, writes):
-        return ScsiStatus.GOOD
 
     def verify(self):
         if self.refusal is not None:

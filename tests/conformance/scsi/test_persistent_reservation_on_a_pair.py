@@ -13,29 +13,20 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition, MediumFailure
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, make_bench
 from tests.conformance.scsi.persistent_reserve import EA, KEY_A, REGISTER, RESERVE, out_cdb
+from tests.support.fake_pair import FakePair
 
 IN = "5e 00 00 00 00 00 00 00 ff"
 
 
-class Pair:
+class Pair(FakePair):
     """A fake pair that records PR OUT requests and returns or raises ``answer``."""
 
     role = PairRole.P_VOL
-    replicates_reserve = False
 
     def __init__(self):
         self.answer = True
         self.unsettled = None
         self.requests = []
-
-    def must_forward(self, *, writes):
-        return False
-
-    def access_status(self, nexus, *, writes):
-        return ScsiStatus.GOOD
-
-    def is_releasing_reserve(self):
-        return False
 
     async def persistent_reserve_out(self, request, aborted):
         assert not aborted()

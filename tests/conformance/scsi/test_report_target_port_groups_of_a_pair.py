@@ -5,11 +5,12 @@ import pytest
 from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode
 from tests.conformance.scsi.bench import make_bench
 from tests.conformance.scsi.target_ports import REPORT, report, set_states, with_two_ports
+from tests.support.fake_pair import FakePair
 
 OPTIMIZED, NON_OPTIMIZED, _, UNAVAILABLE = (AccessState(state) for state in range(4))
 
 
-class Pair:
+class Pair(FakePair):
     """A fake pair. ``states`` holds the best ALUA state that it allows on this array and on the peer."""
 
     def __init__(self):

@@ -6,6 +6,7 @@ from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure, NotReady, ReplicationRefused, SpaceExhausted
+from tests.support.fake_pair import FakePair
 
 READ, WRITE = "28 00 00000000 00 0001", "2a 00 00000000 00 0001"
 
@@ -34,16 +35,11 @@ async def test_volume_error_maps_to_sense_data(bench, monkeypatch, error, cdb, e
     bench.lu.range_lock.release(held)
 
 
-class _Pair:
-    replicates_reserve = False
-
+class _Pair(FakePair):
     def __init__(self):
         self.answer: ScsiStatus | CheckCondition = ScsiStatus.GOOD
         self.access_checks = []
         self.releases = []
-
-    def must_forward(self, *, writes):
-        return False
 
     def access_status(self, nexus, *, writes):
         self.access_checks.append(writes)

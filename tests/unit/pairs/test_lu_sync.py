@@ -93,6 +93,7 @@ async def test_mode_pages_of_p_vol_are_shared_only_while_pair_exists() -> None:
 
 
 async def test_mode_pages_of_p_vol_prevail_on_reconnect(pair: Pair) -> None:
+    await pair.a.do(PairVerb.SPLIT)  # a disconnected S-VOL in PSUE would reject MODE SELECT
     pair.wire.cut()
     await pair.quiet()
     await protect(host(pair.b, "setter", 0))

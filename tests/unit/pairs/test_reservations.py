@@ -22,6 +22,7 @@ from tests.support.reserving_hosts import (
     GOOD,
     IN_DOUBT,
     NO_VOTE,
+    PATH_UNAVAILABLE,
     PREEMPT_AND_ABORT,
     READ,
     REGISTER,
@@ -269,14 +270,16 @@ async def test_pr_out_sent_after_preemption_is_not_aborted(at: Setting) -> None:
 
 async def test_disconnected_s_vol_rejects_reservation_changes(at: Setting) -> None:
     await at.holds(at.b)
+    await at.pair.a.do(PairVerb.SPLIT)
     at.pair.wire.cut()
     await at.pair.quiet()
     unregistered = host(at.pair.b, "x", 0xF)
     assert await unregistered.register() == UNREACHABLE
     assert await at.b.out(CLEAR) == UNREACHABLE
     assert await at.b.keys() == (2, [0xA, 0xB])
-    assert await unregistered.reserve() is CONFLICT  # valid regardless of the peer's state
-    assert await at.b.reserve() is GOOD  # already the holder
+    assert await unregistered.reserve() == UNREACHABLE  # A may have changed the reservations alone
+    assert await at.b.reserve() == UNREACHABLE
+    assert await unregistered.answer(READ) == PATH_UNAVAILABLE
     await at.pair.connect()
     assert await at.a.preempt(at.b) is GOOD
 
@@ -450,7 +453,7 @@ async def test_split_swap_and_restart_keep_reservations(at: Setting) -> None:
     after = equal_tables(at.pair)
     assert after.holder == before.holder and after.generation == before.generation + 1
     assert await at.b.preempt(at.a) is GOOD  # B is now the leader, and the restart left the pair in PSUE
-    assert await at.a.answer(READ) is CONFLICT
+    assert not at.a.let_in and await at.a.answer(READ) == PATH_UNAVAILABLE
     equal_tables(at.pair)
 
 
@@ -607,6 +610,7 @@ async def test_scsi2_reserve_at_one_array_blocks_registrations_at_both(at: Setti
 
 async def test_scsi2_reserve_conflicts_at_leader_while_registration_is_in_doubt(at: Setting) -> None:
     """B has not voted, so it may still accept a RESERVE. The in-doubt registration is then aborted."""
+    await at.pair.a.do(PairVerb.SPLIT)
     at.pair.wire.cut_at(is_type(FrameType.RESERVATION), delivered=False)
     assert await at.b.register() == NO_VOTE
     await at.pair.quiet()

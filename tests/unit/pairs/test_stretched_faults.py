@@ -9,7 +9,7 @@ from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.pair_in_memory import Condition, Site, answers_proposal, block, refusal
-from tests.support.reserving_hosts import GOOD, UNREACHABLE, host
+from tests.support.reserving_hosts import GOOD, NOT_CURRENT, host
 from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
 
 _SWAP_5 = "89000000000000000005000000010000"
@@ -242,5 +242,5 @@ async def test_fenced_array_rejects_registrations() -> None:
         await wait_until(lambda: pair.b.replica.is_standalone, what="B takes over")
         pair.registers.reach(pair.a, pair.b)
         await wait_until(lambda: pair.a.replica.is_fenced, what="A self-fences")
-        assert await here.register() == UNREACHABLE
+        assert await here.register() == NOT_CURRENT
         assert await there.register() is GOOD and await there.reserve() is GOOD

@@ -9,7 +9,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.pair_in_memory import Site, block
-from tests.support.reserving_hosts import CONFLICT, GOOD, PREEMPT_AND_ABORT, UNREACHABLE, WRITE, Host, host
+from tests.support.reserving_hosts import CONFLICT, GOOD, NOT_CURRENT, PREEMPT_AND_ABORT, WRITE, Host, host
 from tests.support.stretched_in_memory import Stretched, read, reserve, stretched_pair, write
 
 
@@ -65,7 +65,7 @@ async def test_repeated_reserve_waits_for_peer_or_tiebreak(quorum: Stretched, wi
 async def test_fenced_array_does_not_report_stale_reservations(pair: Stretched, sites: str) -> None:
     challenger, holder = await rivals(pair, *(getattr(pair, name) for name in sites))
     assert await challenger.preempt(holder) == GOOD
-    assert await holder.reserve() == await holder.keys() == UNREACHABLE
+    assert await holder.reserve() == await holder.keys() == NOT_CURRENT
 
 
 async def test_host_preempted_during_handshake_cannot_write(pair: Stretched) -> None:

@@ -8,13 +8,13 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import decode_sense
-from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit import background_operation
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
 from target.state.metadata_store import MetadataStore
 from target.state.sanitize_store import SanitizeStore
 from tests.conformance.scsi.sanitize_bench import READ_ONE, SIZE, STEPS, SanitizeBench
+from tests.support.fake_pair import FakePair
 
 STEP = 1 << 20
 VOLUME_ID, OTHER_VOLUME_ID = "0123456789abcdef" * 2, "fedcba9876543210" * 2
@@ -88,16 +88,10 @@ async def test_failed_operation_stays_failed_after_resume(unit: SanitizeBench) -
     assert await unit.content() == b"k" * SIZE
 
 
-class Pair:
+class Pair(FakePair):
     def __init__(self, role: PairRole, *, is_change_pending: bool = False) -> None:
         self.role = role
         self.is_change_pending = is_change_pending
-
-    def access_status(self, nexus: object, *, writes: bool) -> ScsiStatus:
-        return ScsiStatus.GOOD
-
-    def must_forward(self, *, writes: bool) -> bool:
-        return False
 
     def status(self) -> "Pair":
         return self

@@ -1,0 +1,123 @@
+"""The admission check, which decides whether a command may run on a logical unit (SAM-5 5.3.3).
+
+Every command passes :meth:`Admission.check`, whether a host, the copy manager or the peer array sent it. The fast path
+runs it once per batch. The order follows the status precedence of SAM-5 5.3.3 and the exemptions in each standard:
+
+1. No SCSI-2 or persistent reservation conflicts.
+2. No unit attention is pending.
+3. The ALUA state of the target port allows the command (SPC-4 5.15.2).
+4. The replica of a paired LU is current, unless the command only describes the LU or manages its pair.
+5. No forbidden CDB bit is set.
+6. The medium is ready and, for a write, not write-protected.
+7. The pair or gateway of the LU allows the access.
+
+RESERVATION CONFLICT and DATA PROTECT are *final*: hosts do not retry them on another path. The device server reports
+them for a paired LU only after the pair has confirmed that this path works.
+"""
+
+from collections.abc import Mapping
+from struct import Struct
+from typing import Final
+
+from storage_model.errors import CheckCondition
+from storage_model.nexus import ITNexus
+from storage_model.standards.scsi_cdb import MaintenanceOut, OperationCode
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import VolumeError
+from target.scsi.commands.primary import check_ready
+from target.scsi.commands.table import COMMAND_ROWS
+from target.scsi.unit.alua import TargetPortGroups
+from target.scsi.unit.command_context import invalid_field
+from target.scsi.unit.command_row import CommandRow, ReservationRule
+from target.scsi.unit.logical_unit import LogicalUnit, UnitCoordinator
+from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.reservation_check import is_conflict
+from target.scsi.unit.task import PEER_NEXUS
+
+_CDB_WORDS: Final = Struct(">QQ")
+_GOOD: Final = ScsiStatus.GOOD  # cached, because each access to an enum member costs a function call in Python 3.11
+_MODE_SENSE: Final = (OperationCode.MODE_SENSE_6, OperationCode.MODE_SENSE_10)
+"""The MODE SENSE opcodes. They run despite a pending MODE PARAMETERS CHANGED, which the next command reports."""
+
+
+def _runs_on_any_replica(row: CommandRow) -> bool:
+    """Return True for the commands that a host needs to discover and monitor a path, and for pair control.
+
+    Linux reads the capacity and the mode pages only once, so they must work on a path that is down at that time. The
+    handler of TEST UNIT READY reports the state of the path itself.
+    """
+    if row.operation_code in (OperationCode.RELEASE_6, OperationCode.RELEASE_10):
+        return False
+    return (
+        row.reservation_rule in (ReservationRule.ALLOWED, ReservationRule.MODE_PAGES)
+        or row.operation_code == OperationCode.TEST_UNIT_READY
+        or (row.operation_code, row.service_action)
+        == (OperationCode.MAINTENANCE_OUT, MaintenanceOut.SET_TARGET_PORT_GROUPS)
+    )
+
+
+_ANY_REPLICA: Final = frozenset(
+    (row.operation_code, row.service_action) for row in COMMAND_ROWS if _runs_on_any_replica(row)
+)
+
+
+class Admission:
+    """The admission check of one array. ``masks`` is the live mapping of LUN masks, by nexus."""
+
+    def __init__(self, port_groups: TargetPortGroups, masks: Mapping[ITNexus, LunMask]) -> None:
+        self._port_groups = port_groups
+        self._masks = masks
+
+    def check(
+        self, lu: LogicalUnit, nexus: ITNexus, row: CommandRow, cdb: bytes, attention: AscAscq | None
+    ) -> ScsiStatus:
+        """Return GOOD if the command may run. Otherwise return its status, or raise CheckCondition or VolumeError.
+
+        ``cdb`` has at least 16 bytes. ``attention`` is the unit attention that the command would report; if it is
+        raised, the caller must clear it. Each rare condition is guarded by one cheap test, to keep the data path fast.
+        """
+        if (
+            lu.reservation.is_reserved
+            and nexus is not PEER_NEXUS
+            and is_conflict(lu.reservation.exclusion_for(nexus), row, cdb)
+        ):
+            return ScsiStatus.RESERVATION_CONFLICT
+        if attention is not None and not (attention is AscAscq.MODE_PARAMETERS_CHANGED and cdb[0] in _MODE_SENSE):
+            raise CheckCondition(SenseKey.UNIT_ATTENTION, attention)
+        if self._port_groups.inaccessible:
+            self._port_groups.check_command(nexus.target_port, row, cdb)
+        coordinator: UnitCoordinator | None = lu.gateway
+        if lu.pair is not None and not lu.pair.allows_all_access:
+            coordinator = lu.pair
+            if (row.operation_code, row.service_action) not in _ANY_REPLICA:
+                lu.pair.check_current(row.medium)
+        first, second = _CDB_WORDS.unpack_from(cdb)
+        if (first & row.forbidden_words[0] or second & row.forbidden_words[1]) and nexus is not PEER_NEXUS:
+            pointers = row.find_invalid_bit(cdb, 0 if nexus in lu.omits_lun_in_cdb else lu.lun)
+            if pointers is not None:
+                raise invalid_field(*pointers)
+        if not lu.is_accessible:
+            _check_accessible(lu, row)
+        if row.writes:
+            if lu.is_write_protected:
+                raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
+            if self._masks and nexus in self._masks and self._masks[nexus].read_only:
+                raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+        if coordinator is not None and row.touches_medium and nexus is not PEER_NEXUS:
+            return coordinator.access_status(nexus, writes=row.writes)
+        return _GOOD
+
+    def admits(self, lu: LogicalUnit, nexus: ITNexus, row: CommandRow, cdb: bytes) -> bool:
+        """Return True if :meth:`check` admits the command from a nexus that has no unit attention pending."""
+        try:
+            return self.check(lu, nexus, row, cdb, None) is _GOOD
+        except (CheckCondition, VolumeError):
+            return False
+
+
+def _check_accessible(lu: LogicalUnit, row: CommandRow) -> None:
+    if lu.operation is not None:
+        lu.operation.check_command(row)
+    if row.touches_medium:
+        check_ready(lu)
