@@ -37,6 +37,7 @@ from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.replica import Replica, ReplicaHooks
 from target.remote_copy.throttle import Throttle
 from target.scsi.device_server import DeviceServer
+from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.state.metadata_store import MetadataStore
 from target.state.wwid_store import reset_if_other_volume
@@ -199,7 +200,7 @@ class PairFactory:
             ),
             has_peer_paths=self._has_peer_paths,
             on_changed=self._on_changed,
-            on_access_changed=unit.on_access_state_changed,
+            on_access_changed=lambda: announce_changes(self._server, unit),
             on_wwid_changed=lambda: self._server.set_identity(unit, UnitIdentity(replica.wwid)),
         )
         replica: Replica = Replica(

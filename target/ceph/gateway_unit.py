@@ -25,6 +25,7 @@ from target.ceph.membership import Membership
 from target.ceph.record import GatewayRecord
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import PeerCommands
+from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.reservation_effects import LocalReservations
@@ -51,6 +52,7 @@ class GatewayUnit:
     def __init__(self, gateway: Gateway, server: DeviceServer, lu: LogicalUnit) -> None:
         self.epoch = 0
         self._gateway = gateway
+        self._server = server
         self._lu = lu
         self._reservation, self._unit = LocalReservations(server, lu), PeerCommands(server, lu)
         self._record = gateway.membership.record
@@ -242,8 +244,7 @@ class GatewayUnit:
         """
         before, self._record = self._record, record
         effects: list[Callable[[], Awaitable[object]]] = []
-        if record.active not in ("", before.active):
-            self._lu.on_access_state_changed()
+        announce_changes(self._server, self._lu)
         if record.reservation_update != before.reservation_update:
             effects += self._apply_reservation_state(before, record)
         _, origin, condition = record.reset

@@ -90,6 +90,11 @@ class PairControl:
         return self.replica.identity.is_stretched
 
     @property
+    def is_quorum(self) -> bool:
+        """True for a quorum volume."""
+        return self.replica.identity.is_quorum
+
+    @property
     def allows_all_access(self) -> bool:
         """True while the pair's state lets every host read and write, so that commands skip the access check."""
         return self.replica.allows_all_access and not self.replica.group.is_isolated

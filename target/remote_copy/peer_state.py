@@ -1,5 +1,7 @@
 """A replica's in-memory knowledge of the replica at the peer. [C]"""
 
+from collections.abc import Callable
+
 from storage_model.pair.states import PairState
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame
@@ -10,7 +12,8 @@ from target.remote_copy.throttle import Clock
 class PeerState:
     """The connection to the peer's replica of one pair. Other modules read the attributes but do not assign them."""
 
-    def __init__(self, clock: Clock, grace_seconds: float) -> None:
+    def __init__(self, clock: Clock, grace_seconds: float, on_connection_changed: Callable[[], None]) -> None:
+        self._on_connection_changed = on_connection_changed
         self.clock = clock
         self.grace_seconds = grace_seconds
         """The time after a link loss during which writes that the fence level blocks get a retryable error.
@@ -51,10 +54,12 @@ class PeerState:
         """Record a completed handshake, in which the peer reported ``state``."""
         self.pair = pair
         self.note_state(state)
+        self._on_connection_changed()
 
     def on_disconnected(self) -> None:
         """Record that the peer's replica is unreachable."""
         self.pair = None
+        self._on_connection_changed()
 
     def note_state(self, state: PairState) -> None:
         """Record that the peer shows the pair in ``state``."""
@@ -66,8 +71,9 @@ class PeerState:
 
     def on_diverged(self, epoch: int) -> None:
         """Record a split brain, in which the peer reported ``epoch``, and treat the pair as disconnected."""
-        self.saw_split_brain, self.pair = True, None
+        self.saw_split_brain = True
         self.diverged_epoch = max(self.diverged_epoch, epoch)
+        self.on_disconnected()
 
     def on_takeover_published(self, epoch: int) -> None:
         """Record that this array's forced takeover, epoch number ``epoch``, has been written to the witness."""

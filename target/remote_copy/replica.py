@@ -56,7 +56,7 @@ class ReplicaHooks:
     on_changed: Callable[["Replica"], None] = lambda replica: None
     """Called after the committed epoch or the pair state has changed."""
     on_access_changed: Callable[[], None] = lambda: None
-    """Called after the ALUA state of this array's ports has changed for the volume."""
+    """Called after the record or the connection has changed, either of which may change the reported ALUA states."""
     on_wwid_changed: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.wwid` has changed."""
 
@@ -120,7 +120,7 @@ class Replica:
         self.disk_health = DiskHealth(volume)
         self.owner = OwnerNexus(identity.name)
         self.copy = CopyControl(throttle or Throttle())
-        self.peer = PeerState(self.copy.throttle.clock, grace_seconds)
+        self.peer = PeerState(self.copy.throttle.clock, grace_seconds, lambda: self.hooks.on_access_changed())
         self.saving = SaveState(record, self._save)
         self.reservation_seq = 0
         """The sequence number of the committed reservation state at this array. The peer's can lag behind."""
@@ -185,11 +185,7 @@ class Replica:
             log.log(logging.WARNING if fault else logging.INFO, "pair %s: %s", self.identity.name, change)
         if (before.committed, before.state) != (record.committed, record.state):
             self.hooks.on_changed(self)
-            serial = self.identity.serial
-            # A quorum volume gets no unit attention. It would replace GOOD for a RESERVE at a failover, or when the
-            # owner repeats its RESERVE, and cluster software may treat CHECK CONDITION as the loss of its disk.
-            if before.alua_state_at(serial) is not record.alua_state_at(serial) and not self.identity.is_quorum:
-                self.hooks.on_access_changed()
+        self.hooks.on_access_changed()
         if self.wwid != wwid:
             self.hooks.on_wwid_changed()
 

@@ -38,6 +38,7 @@ from target.scsi.check_condition import build_check_condition, map_volume_error
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.alua import TargetPortGroups
+from target.scsi.unit.alua_report import announce_change, announce_changes
 from target.scsi.unit.command_context import CommandContext, ScsiTransport, unsupported_command
 from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow
 from target.scsi.unit.fast_path_unit import FastPathUnit
@@ -86,6 +87,7 @@ class DeviceServer:
         self.port_groups = port_groups or TargetPortGroups()
         self.peer_port_groups = TargetPortGroups(())
         """The target port groups that the peer array has reported."""
+        self.peer_port_groups.on_change = self._announce_access_changes
         self.target_iqn = target_iqn
         self._masks: dict[ITNexus, LunMask] = {}  # a nexus without an entry has full access
         self._admission = Admission(self.port_groups, self._masks)
@@ -146,8 +148,14 @@ class DeviceServer:
         cause = "implicit transition" if by is None else f"SET TARGET PORT GROUPS from {by}"
         for group, state in changed.items():
             log.info("target port group %d: %s -> %s: %s", group, previous[group], state, cause)
+        if by is not None:
+            for lu in self.logical_units.values():
+                lu.announced_groups.pop(by, None)  # the requester knows the new states
+        self._announce_access_changes()
+
+    def _announce_access_changes(self) -> None:
         for lu in self.logical_units.values():
-            lu.unit_attentions.establish(AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED, but=by)
+            announce_changes(self, lu)
 
     def abort_in_transports(self, nexuses: Collection[ITNexus], lun: int) -> None:
         """Abort the commands from ``nexuses`` for ``lun`` that still wait in a transport for data or buffer space."""
@@ -430,6 +438,8 @@ class DeviceServer:
             return execute_without_unit(task, self.visible_units(nexus))
         if cdb[0] == _TEST_UNIT_READY:
             (lu.omits_lun_in_cdb.discard if cdb[1] & SCSI_2_LUN else lu.omits_lun_in_cdb.add)(nexus)
+            if nexus in lu.announced_groups:  # some changes have no event, such as the expiry of a gateway's lease
+                announce_change(self, lu, nexus)
         attention = None
         if lu.unit_attentions.pending and (row is None or row.reports_unit_attention):
             attention = None if isinstance(task, CopyManagerTask) else lu.unit_attentions.peek(nexus)
@@ -550,8 +560,8 @@ class DeviceServer:
     def set_lun_mask(self, nexus: ITNexus, mask: LunMask | None) -> None:
         """Replace the LUN mask of a logged-in nexus.
 
-        If the number of visible LUs grows, those that were already visible report the unit attention REPORTED LUNS DATA
-        HAS CHANGED (SPC-4 6.35).
+        If the set of visible LUs changes, those that stay visible report the unit attention REPORTED LUNS DATA HAS
+        CHANGED (SPC-4 6.35).
         """
         before = set(self.visible_units(nexus))
         self._masks.pop(nexus, None)
@@ -563,10 +573,12 @@ class DeviceServer:
         for lun, lu in now.items():
             if lun not in before:
                 self._attach_nexus(lu, nexus)
-            elif len(now) > len(before):
+            elif now.keys() != before:
                 lu.unit_attentions.establish(AscAscq.REPORTED_LUNS_DATA_HAS_CHANGED, only=nexus)
+            announce_change(self, lu, nexus)  # the mask also has the site of the host
 
     def _attach_nexus(self, lu: LogicalUnit, nexus: ITNexus) -> None:
+        announce_change(self, lu, nexus)
         lu.unit_attentions.add_nexus(nexus)
         self._check_lun_identity(lu, nexus)
 
@@ -589,6 +601,7 @@ class DeviceServer:
     def _detach_nexus(self, lu: LogicalUnit, nexus: ITNexus) -> None:
         lu.unit_attentions.remove_nexus(nexus)
         lu.stale_nexuses.pop(nexus, None)
+        lu.announced_groups.pop(nexus, None)
         lu.omits_lun_in_cdb.discard(nexus)
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:

@@ -81,9 +81,9 @@ class Host:
         return await self.out(action, victim.key, kind)
 
     async def hears(self) -> list[int]:
-        """Drain the pending unit attentions with TEST UNIT READY and return their ASC/ASCQ values."""
+        """Drain the pending unit attentions with READ CAPACITY and return their ASC/ASCQ values."""
         attentions = []
-        while isinstance(answer := await self.answer(bytes(6)), tuple) and answer[0] == UNIT_ATTENTION:
+        while isinstance(answer := await self.answer(b"\x25"), tuple) and answer[0] == UNIT_ATTENTION:
             attentions.append(answer[1])
         return attentions
 

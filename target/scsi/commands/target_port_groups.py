@@ -11,7 +11,7 @@ from storage_model.standards.scsi_target_port_groups import (
     decode_set_descriptors,
     encode_target_port_groups,
 )
-from target.scsi.unit.alua import merge_gateway_groups, merge_pair_groups
+from target.scsi.unit.alua_report import report_groups
 from target.scsi.unit.command_context import CommandContext, invalid_field, invalid_parameter
 from target.scsi.unit.logical_unit import GatewayCoordinator
 from target.scsi.unit.task import TaskOutcome
@@ -19,14 +19,8 @@ from target.scsi.unit.task import TaskOutcome
 
 async def report_target_port_groups(context: CommandContext) -> TaskOutcome:
     """Execute REPORT TARGET PORT GROUPS, including the groups of the peer or of other gateways."""
-    cdb, server, pair = context.cdb, context.server, context.lu.pair
+    cdb, groups = context.cdb, report_groups(context.server, context.lu, context.task.nexus)
     extended = cdb[1] >> 5 == EXTENDED_HEADER
-    groups = server.port_groups.descriptors()
-    if pair is not None:
-        states = pair.access_states(server.is_local_host(context.task.nexus))
-        groups = merge_pair_groups(server.port_groups, server.peer_port_groups, *states)
-    elif context.lu.gateway is not None:
-        groups = merge_gateway_groups(server.port_groups, context.lu.gateway.group_states())
     data = encode_target_port_groups(groups, extended_header=extended)
     return context.data_in(data, int.from_bytes(cdb[6:10], "big"))
 

@@ -16,7 +16,7 @@ from storage_model.reservations.unit import Reservation
 from storage_model.standards.scsi_mode import CACHING_WCE, CONTROL_D_SENSE, CONTROL_SWP, MODE_PAGES, ModePage
 from storage_model.standards.scsi_pages import Designator, unit_designators
 from storage_model.standards.scsi_sense import AscAscq
-from storage_model.standards.scsi_target_port_groups import AccessState
+from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import CallbackVolume, DirectVolume, MirroredVolume, VectoredVolume, Volume
 from target.scsi.unit.aptpl import Aptpl, ReservationStore
@@ -140,6 +140,11 @@ class PairCoordinator(UnitCoordinator, Protocol):
     @property
     def group_name(self) -> str:
         """The consistency group that the pair belongs to."""
+        ...
+
+    @property
+    def is_quorum(self) -> bool:
+        """True for a quorum volume."""
         ...
 
     @property
@@ -288,6 +293,8 @@ class LogicalUnit:
         self.aptpl = Aptpl(self.reservation, reservation_store)
         self.conflict_log = ConflictLog(self.reservation)
         self.unit_attentions = UnitAttentions()
+        self.announced_groups: dict[ITNexus, list[TargetPortGroup]] = {}
+        """The target port groups that each nexus knows or has a unit attention for (``alua_report``)."""
         self.tasks = TaskSet()
         self.range_lock = BlockRangeLock()
         self.copies = CopyOperations()
@@ -418,10 +425,6 @@ class LogicalUnit:
         """Update the block count after the volume has grown, and notify every nexus by unit attention (SBC-3 4.7)."""
         self.block_count = self.volume.size_bytes // self.block_length
         self.unit_attentions.establish(AscAscq.CAPACITY_DATA_HAS_CHANGED)
-
-    def on_access_state_changed(self) -> None:
-        """Establish the unit attention ASYMMETRIC ACCESS STATE CHANGED for every nexus (SPC-4 5.15.2.6)."""
-        self.unit_attentions.establish(AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED)
 
     def reset(self, condition: AscAscq) -> None:
         """Reset the LU and establish the unit attention ``condition``. Its tasks must have ended (SAM-5 6.3.3)."""

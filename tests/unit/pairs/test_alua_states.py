@@ -1,15 +1,26 @@
 """The ALUA access states that both arrays of a pair report (SPC-4 5.15.2, 6.37)."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 
 import pytest
 
 from storage_model.pair.states import PairState, PairVerb, Side
+from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
-from storage_model.standards.scsi_target_port_groups import AccessState, decode_target_port_groups
+from storage_model.standards.scsi_target_port_groups import (
+    AccessState,
+    TargetPortGroup,
+    decode_target_port_groups,
+    encode_target_port_groups,
+)
 from storage_model.standards.scsi_task import ScsiStatus
+from target.pairs.alua_sync import AluaSync
+from target.scsi.unit.alua_report import announce_changes
+from target.scsi.unit.lun_mask import LunMask
 from tests.support.pair_in_memory import Pair, Site
 from tests.support.reserving_hosts import Host, host
+from tests.support.stretched_in_memory import stretched_pair
 
 REPORT = bytes.fromhex("a30a00000000000010000000")
 STATE_CHANGED = 0x2A06
@@ -25,13 +36,17 @@ async def copying(pair: Pair) -> None:
     await pair.until(PairState.COPY)
 
 
+def give_each_array_a_port_group(pair: Pair) -> None:
+    for site, other in ((pair.a, pair.b), (pair.b, pair.a)):
+        site.replica.hooks.on_access_changed = partial(announce_changes, site.server, site.lu)  # as in a real array
+        site.server.port_groups.replace({TAGS[site.name]: OPTIMIZED})
+        site.server.peer_port_groups.replace({TAGS[other.name]: OPTIMIZED})
+
+
 async def started(*, quorum: bool) -> AsyncIterator[Pair]:
     pair = Pair(quorum=quorum)
     await pair.start()
-    for site, other in ((pair.a, pair.b), (pair.b, pair.a)):
-        site.replica.hooks.on_access_changed = site.lu.on_access_state_changed  # wired as in a real array
-        site.server.port_groups.replace({TAGS[site.name]: OPTIMIZED})
-        site.server.peer_port_groups.replace({TAGS[other.name]: OPTIMIZED})
+    give_each_array_a_port_group(pair)
     yield pair
     await pair.stop()
 
@@ -122,6 +137,46 @@ async def test_state_change_raises_one_unit_attention_on_all_but_requesting_nexu
     assert [await each.hears() for each in (at_a, at_b, requester)] == [[], [], []], "PAIR is as good as COPY"
     await send_verb(requester, PairOut.SPLIT)
     assert [await each.hears() for each in (at_a, at_b, requester)] == [[], [], []], "PSUS is as good as PAIR"
+
+
+@pytest.mark.parametrize("near", [True, False, None])
+async def test_unit_attention_is_raised_exactly_if_the_report_has_changed(near: bool | None) -> None:
+    async with stretched_pair() as pair:
+        give_each_array_a_port_group(pair)
+        server, client = pair.b.server, host(pair.b, "client", 0, port=2)
+        sync = AluaSync(server.port_groups, server.peer_port_groups, lambda frame: None)
+        peer_standby = encode_target_port_groups([TargetPortGroup(1, AccessState.STANDBY, (1,))])
+
+        async def resync() -> None:
+            await pair.a.do(PairVerb.RESYNC)
+            await pair.armed()
+
+        steps: dict[str, Callable[[], Awaitable[object] | None]] = {
+            "site of the host": lambda: server.set_lun_mask(client.nexus, LunMask(is_local_host=near)),
+            "split": lambda: pair.a.do(PairVerb.SPLIT),
+            "link loss": pair.wire.cut,
+            "reconnection": pair.connect,
+            "resync": resync,
+            "port group of the peer": lambda: sync.receive(Frame(FrameType.PORT_GROUPS, payload=peer_standby)),
+            "same port group again": lambda: sync.receive(Frame(FrameType.PORT_GROUPS, payload=peer_standby)),
+        }
+        before, changes = bytes((await client.run(REPORT)).data_in), 0
+        for name, step in steps.items():
+            if (pending := step()) is not None:
+                await pending
+            await pair.quiet()
+            is_raised = await client.answer(REPORT) == (6, STATE_CHANGED)
+            now = bytes((await client.run(REPORT)).data_in)
+            assert is_raised is (now != before), name
+            before, changes = now, changes + is_raised
+        assert changes == (6 if near else 3)
+
+
+async def test_test_unit_ready_reports_a_change_that_had_no_event(pair: Pair) -> None:
+    await pair.mirror()
+    client = host(pair.a, "client", 0)
+    pair.a.server.peer_port_groups.replace({2: AccessState.STANDBY})
+    assert await client.answer(bytes(6)) == (6, STATE_CHANGED)
 
 
 async def test_quorum_claim_raises_no_unit_attention(quorum: Pair) -> None:
