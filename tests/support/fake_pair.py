@@ -26,6 +26,9 @@ class FakePair:
     def access_states(self, near: bool | None) -> tuple[AccessState, AccessState | None]:
         return AccessState.ACTIVE_OPTIMIZED, None
 
+    def try_admit_write(self, length_bytes: int) -> bool:
+        return True
+
     def must_forward(self, *, writes: bool) -> bool:
         return False
 

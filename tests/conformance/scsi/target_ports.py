@@ -8,6 +8,7 @@ from storage_model.standards.scsi_target_port_groups import (
     decode_target_port_groups,
     set_target_port_groups,
 )
+from target.scsi.unit.alua_report import report_groups
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench
 
 REPORT = "a3 0a 00 00 00 00 00 00 10 00 00 00"
@@ -19,6 +20,8 @@ def with_two_ports(bench: Bench, **states: AccessState) -> Bench:
     """Add port 2 to the bench. Both ports are active/optimized unless ``port_1`` or ``port_2`` gives another state."""
     optimized = AccessState.ACTIVE_OPTIMIZED
     bench.server.port_groups.replace({1: states.get("port_1", optimized), 2: states.get("port_2", optimized)})
+    for nexus in bench.lu.announced_groups:  # as if the groups had been configured before the first login
+        bench.lu.announced_groups[nexus] = report_groups(bench.server, bench.lu, nexus)
     for nexus in (PORT_2_A, PORT_2_B):
         bench.server.nexus_established(nexus)
         bench.lu.unit_attentions.take(nexus)

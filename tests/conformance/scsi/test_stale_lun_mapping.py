@@ -184,6 +184,7 @@ async def test_replacement_while_masked_makes_the_mapping_stale(bench: Bench) ->
     replace_lu(bench, OLD)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""
     bench.server.set_lun_mask(NEXUS_A, LunMask(frozenset({0})))
+    assert (await bench.run("00")).sense[12:14] == b"\x3f\x0e"
     replace_lu(bench, NEW)
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
     bench.server.set_lun_mask(NEXUS_A, None)

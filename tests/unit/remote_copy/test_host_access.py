@@ -186,7 +186,7 @@ async def test_command_results_match_pair_state(
     pair = await pairs(fence, both_known)
     await step(pair)
     for site, expected in ((pair.a, at_a), (pair.b, at_b)):
-        if not both_known:  # without another path, a write gets DATA PROTECT instead of standby
+        if not both_known and expected[0] is GOOD:  # a readable S-VOL without another path is write-protected
             expected = tuple(PROTECTED if answer == STANDBY else answer for answer in expected)
         assert await answers(site) == expected, site.name
         if both_known and expected[0] is GOOD:
