@@ -70,7 +70,7 @@ class EventBus:
             "epoch": status.epoch,
             "owner": status.owner.initiator_name if status.owner else None,
             "owner_array": status.owner_serial or None,
-            "differing_bytes": status.differing_bytes,
+            "differing_bytes": status.differing_bytes if status.is_progress_known else None,
             "link_up": StatusFlag.LINK_UP in status.flags,
             "time": round(time.time(), 3),
         }

@@ -6,7 +6,7 @@ The source is the CCI command reference from Hitachi and HP.
 import re
 from collections.abc import Sequence
 
-from initiator_shim.pairctl.display import PairUnit, state_label
+from initiator_shim.pairctl.display import PairUnit, format_percent, state_label
 from initiator_shim.pairctl.exit_codes import EX_VOLCUR, OK
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -73,7 +73,7 @@ def _row(status: PairStatus, side: str, lun: int, ldev_format: str) -> list[str]
         return [*row, "-", "-", "-", "-", "-"]
     writable = status.role is PairRole.S_VOL and StatusFlag.S_VOL_WRITABLE in status.flags
     other = ldev_format.format(status.peer_ldev) if StatusFlag.LINK_UP in status.flags else "-"
-    state, percent = state_label(status.role, status.state), str(status.copy_percent)
+    state, percent = state_label(status.role, status.state), format_percent(status)
     return [*row, state, status.fence.name, percent, other, "W" if writable else "-"]
 
 

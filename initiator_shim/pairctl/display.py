@@ -6,7 +6,7 @@ The table has the layout of CCI's ``pairdisplay``.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from initiator_shim.pairctl.hints import format_suspended_since, host_service_hints, recovery_hints
+from initiator_shim.pairctl.hints import data_hints, format_suspended_since, host_service_hints, recovery_hints
 from storage_model.errors import UserError
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
@@ -127,10 +127,15 @@ def _trailing_columns(status: PairStatus, is_s_vol: bool, partner_ldev: str) -> 
     writable = is_s_vol and bool(status.flags & StatusFlag.S_VOL_WRITABLE)
     return (
         status.fence.name if paired else "----",
-        str(status.copy_percent) if paired else "-",
+        format_percent(status) if paired else "-",
         partner_ldev if paired else "-",
         "W" if writable else "-",
     )
+
+
+def format_percent(status: PairStatus) -> str:
+    """Return the percentage of the volume that is in sync, or a dash if the array does not know it."""
+    return str(status.copy_percent) if status.is_progress_known else "-"
 
 
 def _port_column(lun: int) -> str:
@@ -168,7 +173,7 @@ def format_remarks(
         elif not _is_peer_connected(unit.status):
             lines.append(_disconnected_remark(unit, unit.status.peer_serial in connected_peers, problems))
         lines += host_service_hints(unit.status)
-        lines += _standalone_remarks(unit.status, unit.peer) + recovery_hints(unit.status)
+        lines += _standalone_remarks(unit.status, unit.peer) + recovery_hints(unit.status) + data_hints(unit.status)
         lines += [
             _stale_lun_remark(replica)
             for replica in (unit.status, unit.peer)

@@ -2,6 +2,7 @@
 
 from datetime import datetime
 
+from storage_model.pair.extents import Extents
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, good_side, sides_needing_force
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
@@ -44,6 +45,7 @@ _SERVICE_TEXTS = {
     HostService.HELD: "hosts are not served here until the tiebreak is decided",
     HostService.NONE: "hosts are not served here",
 }
+_MAX_SHOWN_EXTENTS = 8
 _SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
 
 
@@ -159,3 +161,24 @@ def recovery_hints(status: PairStatus) -> list[str]:
                 f" complete data; {resync}"
             )
     return lines
+
+
+def data_hints(status: PairStatus) -> list[str]:
+    """Return a line for the blocks that a copy cannot read, and one for the regions that a verify found to differ."""
+    name, lines = status.pair_name, []
+    if status.unreadable:
+        lines.append(
+            f"{name}: unreadable: the copy source cannot read {_format_extents(status.unreadable)}; the pair reaches"
+            " PAIR once a host has rewritten these blocks or the disk is repaired"
+        )
+    if status.mismatches:
+        lines.append(
+            f"{name}: mismatch: verify found different data in {_format_extents(status.mismatches)}; to repair, split,"
+            " then resync --good p (the P-VOL is correct) or --good s"
+        )
+    return lines
+
+
+def _format_extents(extents: Extents) -> str:
+    shown = ", ".join(f"{end - start} bytes at offset {start}" for start, end in extents[:_MAX_SHOWN_EXTENTS])
+    return shown + (", and more (see --json)" if len(extents) > _MAX_SHOWN_EXTENTS else "")

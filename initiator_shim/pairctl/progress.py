@@ -43,6 +43,8 @@ class CopyProgress:
         text = f"{status.pair_name:<12} {status.role.label:<5} {state_label(status.role, status.state):<4}"
         if status.state is PairState.SMPL:
             return text.rstrip()
+        if not status.is_progress_known:
+            return f"{text} amount to copy unknown here"
         done = status.copy_percent * _BAR_WIDTH // 100
         text += f" [{'#' * done}{'.' * (_BAR_WIDTH - done)}] {status.copy_percent:>3} %"
         if status.differing_bytes:
@@ -73,7 +75,9 @@ def format_copy_details(units: Sequence[PairUnit]) -> str:
         status = unit.status
         limit = f"copy_rate {format_bytes(status.copy_rate)}/s" if status.copy_rate else "copy_rate unlimited"
         parts = [limit]
-        if status.state is PairState.COPY:
+        if not status.is_progress_known:
+            parts.append(f"amount to copy unknown here; see the status at array {status.peer_serial}")
+        elif status.state is PairState.COPY:
             parts.append(f"{format_bytes(status.differing_bytes)} to copy{_format_rate_and_eta(status)}")
         if status.verify is not VerifyState.NONE:
             parts.append(

@@ -79,5 +79,6 @@ def verify_outcome(status: PairStatus) -> tuple[int, str]:
     differing = format_bytes(status.verify_differing_bytes)
     return (
         EX_VOLCUR,
-        f"{name}: {compared} compared, {differing} in regions that differ{busy}; repair with split, then resync",
+        f"{name}: {compared} compared, {differing} in regions that differ{busy};"
+        " repair with split, then resync --good p or s",
     )

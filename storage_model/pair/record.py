@@ -13,6 +13,7 @@ from hashlib import sha256
 from typing import Any
 
 from storage_model.nexus import ITNexus, check_uint32, nexus_from_json, nexus_to_json
+from storage_model.pair.extents import Extents, decode_extents
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal, Side
 from storage_model.standards.scsi_target_port_groups import AccessState
 
@@ -76,6 +77,8 @@ class PairEpoch:
     """The serial number of the array whose volume keeps the pair's WWID after a delete: the one that had the P-VOL."""
     arbiter: str = ""
     """The arbiter of a stretched pair, which selects the survivor of a partition (``storage_model.pair.tiebreak``)."""
+    is_repair: bool = False
+    """True if this resync also copies the regions in which a verify has found different data."""
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -123,6 +126,7 @@ class PairEpoch:
                 **({"wwid": self.wwid} if self.wwid else {}),
                 **({"wwid_holder": self.wwid_holder} if self.wwid_holder else {}),
                 **({"arbiter": self.arbiter} if self.arbiter else {}),
+                **({"is_repair": True} if self.is_repair else {}),
             }
         )
 
@@ -150,6 +154,7 @@ class PairEpoch:
                 str(fields.get("wwid", "")),
                 str(fields.get("wwid_holder", "")),
                 str(fields.get("arbiter", "")),
+                is_repair=bool(fields.get("is_repair")),
             )
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
             raise ValueError(f"not a pair epoch: {text[:80]!r}: {error!r}") from None
@@ -208,6 +213,11 @@ class PairRecord:
     """True for a stretched replica in PAIR whose disk has no unflushed writes, so that a power loss loses none."""
     is_peer_ahead_assumed: bool = False
     """True if the peer is in ``ahead`` only because it may continue alone. No write of the peer is known."""
+    mismatches: Extents = ()
+    """The regions in which a verify has found different data.
+
+    They are not dirty, because either replica may be the correct one. Only an operator's resync copies them.
+    """
 
     def is_stale(self, serial: str) -> bool:
         """Return True if the replica at the array ``serial`` is known or assumed to lack acknowledged writes."""
@@ -245,6 +255,7 @@ class PairRecord:
             "suspended_at": self.suspended_at,
             "is_clean": self.is_clean,
             "is_peer_ahead_assumed": self.is_peer_ahead_assumed,
+            "mismatches": self.mismatches,
         }
         return json.dumps({name: value for name, value in fields.items() if value})
 
@@ -336,6 +347,7 @@ _RECORD_FIELDS: dict[str, Callable[[Any], Any]] = {
     "disk_failed": _decode_strings,
     "ahead": _decode_strings,
     "suspended_at": int,
+    "mismatches": decode_extents,
     "is_clean": bool,
     "is_peer_ahead_assumed": bool,
 }
@@ -417,6 +429,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         disk_failed=_remaining_disk_failures(record, value),
         ahead=() if is_handover(record.committed, value) else tuple(ahead),  # no write precedes a handover
         suspended_at=record.suspended_at if is_psue else 0,
+        mismatches=() if value.state is PairState.SMPL or value.is_repair else record.mismatches,
         is_clean=record.is_clean and value.state is PairState.PAIR,
         is_peer_ahead_assumed=record.is_peer_ahead_assumed and is_psue and not value.superseded,
     )

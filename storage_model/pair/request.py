@@ -42,6 +42,8 @@ class PairRequest:
     """True if the operator accepts that acknowledged writes are discarded."""
     group: bool = False
     """True if the request applies to all pairs of the consistency group."""
+    is_repair: bool = False
+    """True if an operator has chosen the direction of this resync, so that it also copies the mismatches."""
     arbiter: str = ""
     """The new arbiter, for SELECT_ARBITER."""
 
@@ -129,6 +131,7 @@ def next_epoch(
         should_arm=False,
         group="",
         is_forced=False,
+        is_repair=False,
         arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
     if request.verb is PairVerb.SELECT_ARBITER:
@@ -232,7 +235,7 @@ def _resync_epoch(
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
     arm = committed.should_arm and request.claim is None  # a fault delayed the split after a release
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
-    return replace(base, s_vol_writable=False, superseded="")
+    return replace(base, s_vol_writable=False, superseded="", is_repair=request.is_repair)
 
 
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
@@ -308,7 +311,8 @@ def proposed_epochs(
             if request.verb in SWAP_VERBS and pair_request.claim is None and needs_split:
                 record = replace(record, state=PairState.PSUS)  # one epoch both splits and swaps
             if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
-                pair_request = replace(pair_request, good_side=record.committed.source)
+                is_repair = request.is_repair and request.good_side is record.committed.source
+                pair_request = replace(pair_request, good_side=record.committed.source, is_repair=is_repair)
         try:
             values[name] = next_epoch(name, record, pair_request)
         except PairRefused as refused:

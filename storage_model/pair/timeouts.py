@@ -52,6 +52,11 @@ FORWARD_MARGIN_SECONDS: Final = 0.3
 QUORUM_DEFENCE_SECONDS: Final = 4.0
 """Time after a reset in which the owner of a stretched quorum disk must repeat its RESERVE to keep the disk. Microsoft
 Cluster Server repeats it every 3 s, and its challenger waits at least 7 s after the reset."""
+UNREADABLE_POLL_SECONDS: Final = 1.0
+"""Time after which a copy first retries the blocks that its source could not read. The delay then doubles, unless a
+host writes near such a block."""
+UNREADABLE_MAX_BACKOFF_SECONDS: Final = 30.0
+"""Maximum delay between the retries of unreadable blocks."""
 
 # Heartbeats and read leases (stretched pairs)
 

@@ -76,7 +76,10 @@ class FrameType(IntEnum):
     Payload: ``proposal_frames``.
     """
     STATE = 21
-    """A change of ``pair_state`` within an epoch, sent by the P-VOL's array. ``flags``: :class:`StateFlag`."""
+    """A change of ``pair_state`` within an epoch, sent by the P-VOL's array. ``flags``: :class:`StateFlag`.
+
+    For COPY, it also carries ``regions_left``.
+    """
     PAIR_STATUS = 22
     """The sender's view of a pair, sent by both arrays when the link comes up. Payload: the committed epoch, the dirty
     bitmap and the reservation state. ``flags``: :class:`PeerStatusFlag`.
@@ -88,6 +91,8 @@ class FrameType(IntEnum):
     """
     DIGEST = 24
     """Request the BLAKE2b digests of a byte range, 16 bytes per region."""
+    COPY_REPORT = 25
+    """Notification of the copy progress, unreadable blocks and verify mismatches. Payload: ``copy_report``."""
     RESERVE_OUT = 27
     """A PERSISTENT RESERVE OUT or RESERVE, sent to the array that serialises the pair. Payload: PrOutRequest."""
     RESERVATION = 28
@@ -220,6 +225,8 @@ class Answer(IntEnum):
     NO_SUCH_PAIR = 5
     DISK_STALLED = 6
     """The peer's disk I/O is stalled. The request may still take effect later."""
+    UNREADABLE = 7
+    """The range that a copy wants to READ has a medium error."""
 
 
 _ANSWER_CODES = frozenset(map(int, Answer))
@@ -247,6 +254,11 @@ class Frame:
     def pair_state(self) -> int:
         """STATE, PAIR_STATUS: the sender's ``PairState`` value, not yet validated."""
         return self.length_bytes
+
+    @property
+    def regions_left(self) -> int:
+        """STATE: the number of regions that are out of sync."""
+        return self.offset_bytes
 
     @property
     def write_count(self) -> int:
@@ -542,9 +554,9 @@ def forwarded_frame(pair: int, epoch: int, write_numbers: Sequence[Buffer]) -> F
     return Frame(FrameType.FORWARDED, pair, 0, epoch, 0, len(write_numbers), 0, b"".join(write_numbers))
 
 
-def state_frame(pair: int, epoch: int, pair_state: int) -> Frame:
+def state_frame(pair: int, epoch: int, pair_state: int, regions_left: int = 0) -> Frame:
     """Build a STATE frame that announces ``pair_state`` within ``epoch``."""
-    return Frame(FrameType.STATE, pair, epoch=epoch, length_bytes=pair_state)
+    return Frame(FrameType.STATE, pair, epoch=epoch, offset_bytes=regions_left, length_bytes=pair_state)
 
 
 def pair_status_frame(pair: int, pair_state: int, flags: PeerStatusFlag, payload: bytes) -> Frame:

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from storage_model.pair.extents import Extents
 from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
 
@@ -27,8 +28,10 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "role": status.role.label,
         "state": status.state.name,
         "fence": status.fence.name.lower(),
-        "copy_percent": status.copy_percent,
-        "differing_bytes": status.differing_bytes,
+        "copy_percent": status.copy_percent if status.is_progress_known else None,
+        "differing_bytes": status.differing_bytes if status.is_progress_known else None,
+        "unreadable": _extents_as_json(status.unreadable),
+        "mismatches": _extents_as_json(status.mismatches),
         "size_bytes": status.size_bytes,
         "epoch": status.epoch,
         "owner": owner,
@@ -59,6 +62,10 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "verify": _verify_as_json(status),
         "arbiter": status.arbiter.name.lower().replace("_", "-") if status.arbiter else None,
     }
+
+
+def _extents_as_json(extents: Extents) -> list[dict[str, int]]:
+    return [{"offset_bytes": start, "length_bytes": end - start} for start, end in extents]
 
 
 def _verify_as_json(status: PairStatus) -> dict[str, object] | None:

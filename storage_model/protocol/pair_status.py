@@ -6,6 +6,7 @@ from enum import IntEnum, IntFlag
 import construct as c
 
 from storage_model.nexus import ITNexus
+from storage_model.pair.extents import Extents, decode_extents
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
 from storage_model.volume import Buffer
 
@@ -68,6 +69,7 @@ class VerifyState(IntEnum):
     """The verify ended early because the pair changed state, the link went down or a disk failed."""
 
 
+_EXTENTS = c.PrefixedArray(c.Byte, c.Array(2, c.Int64ub))
 _STATUS = c.Struct(
     "length" / c.Int32ub,
     "version" / c.Const(1, c.Byte),
@@ -102,6 +104,9 @@ _STATUS = c.Struct(
     "verify_busy_bytes" / c.Int64ub,
     "suspended_at" / c.Int64ub,
     "is_stretched" / c.Flag,
+    "is_progress_known" / c.Flag,
+    "unreadable" / _EXTENTS,
+    "mismatches" / _EXTENTS,
 )
 
 
@@ -111,6 +116,8 @@ class PairStatus:
 
     - ``owner``, ``owner_serial``: the I_T nexus that owns a quorum volume, and its array; None and "" without an owner.
     - ``copy_percent``: the share of the volume that is in sync, 0-100. ``differing_bytes``: the amount left to copy.
+      Unless ``is_progress_known``, they assume that the whole volume differs.
+    - ``unreadable``: the blocks that a copy has skipped. ``mismatches``: the regions that a verify found to differ.
     - ``copy_rate``: the limit on copies and verifies that this array drives, in bytes per second; 0 is unlimited.
     - ``bytes_per_second``: the speed of the running copy or verify, in bytes of the volume.
     - ``verify_busy_bytes``: the size of the regions that verify skipped because hosts kept writing to them.
@@ -147,6 +154,9 @@ class PairStatus:
     arbiter: Arbiter = Arbiter.NONE
     is_stretched: bool = False
     host_service: HostService = HostService.READ_WRITE
+    is_progress_known: bool = True
+    unreadable: Extents = ()
+    mismatches: Extents = ()
 
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""
@@ -176,10 +186,14 @@ class PairStatus:
                 arbiter=Arbiter(fields.arbiter),
                 host_service=HostService(fields.host_service),
                 owner=owner,
+                unreadable=decode_extents(fields.unreadable),
+                mismatches=decode_extents(fields.mismatches),
                 **plain,
             )
         except (c.ConstructError, UnicodeDecodeError):  # their messages may span several lines
             raise ValueError("pair status data is truncated or has an unsupported version") from None
 
 
-_CONVERTED_FIELDS = frozenset({"role", "state", "fence", "flags", "verify", "arbiter", "host_service", "owner"})
+_CONVERTED_FIELDS = frozenset(
+    {"role", "state", "fence", "flags", "verify", "arbiter", "host_service", "owner", "unreadable", "mismatches"}
+)

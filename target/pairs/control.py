@@ -28,6 +28,7 @@ from target.pairs.quorum_owner import QuorumOwner
 from target.pairs.reservations import RESERVATION_FRAMES, PairReservations
 from target.remote_copy import host_access
 from target.remote_copy.confirmed_reads import handle_confirm
+from target.remote_copy.copy_report import handle_report
 from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ClosedGates
 from target.remote_copy.status_report import build_pair_status
@@ -251,7 +252,7 @@ class PairControl:
     def verify(self) -> VerifyProgress:
         """Start comparing the replicas in the background, and return the live progress.
 
-        Regions that differ are marked dirty for the next resync. Raises PairRefused unless this array has the P-VOL,
+        Regions that differ are stored for an operator's resync. Raises PairRefused unless this array has the P-VOL,
         the pair is in PAIR, and no other verify is running.
         """
         replica = self.replica
@@ -261,7 +262,7 @@ class PairControl:
             raise PairRefused(_VERIFY_REFUSALS[replica.state])
         if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:
             raise PairRefused(Refusal.BUSY, "a verify is already running")
-        task = VerifyTask(replica)
+        task = VerifyTask(replica, self.pair.p_vol)
         self.pair.tasks.add(create_task(task.run()))
         return task.progress
 
@@ -299,6 +300,9 @@ class PairControl:
             return
         if frame.type is FrameType.PAIR_STATUS:
             await self.group.handle_status(replica.identity.name, frame)
+            return
+        if frame.type is FrameType.COPY_REPORT:
+            await handle_report(replica, frame)
             return
         if frame.type is FrameType.UNIT_STATE:
             await self.lu_sync.handle_state(frame)

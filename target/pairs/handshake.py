@@ -12,6 +12,7 @@ from storage_model.protocol.link_frames import PeerStatusFlag, encode_parts, pai
 from target.pairs.lu_sync import LuSync
 from target.pairs.messages import PeerStatus
 from target.pairs.reservations import PairReservations
+from target.remote_copy.copy_report import share_mismatches
 from target.remote_copy.replica import Replica
 from target.remote_copy.resync import Resync
 
@@ -225,6 +226,7 @@ class Handshake:
         self._replica.peer.on_connected(self.peer_pair, status.state)
         self._peer_superseded_serial = status.committed.superseded
         self._lu_sync.on_connected()
+        share_mismatches(self._replica)
 
     @property
     def may_peer_still_write(self) -> bool:

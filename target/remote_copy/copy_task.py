@@ -6,6 +6,8 @@ the S-VOL or fetches them from it. Dirty bits are cleared as the copy proceeds, 
 The target disk is flushed repeatedly in parallel with the copy, which keeps it busy and keeps each flush short. About
 once a second, the flush is a checkpoint: it also flushes the source, then clears the dirty bits and saves the bitmap.
 Both disks must be flushed, or a power loss could remove data from the P-VOL that is durable on the S-VOL.
+
+Blocks that the source cannot read are skipped (``unreadable``). Further passes retry them until none is left.
 """
 
 from asyncio import Event, TaskGroup, wait
@@ -13,13 +15,16 @@ from collections.abc import Awaitable
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
+from storage_model.pair.timeouts import UNREADABLE_MAX_BACKOFF_SECONDS, UNREADABLE_POLL_SECONDS
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
-from storage_model.volume import Buffer, DirectVolume, VolumeError
+from storage_model.volume import Buffer, DirectVolume, MediumFailure, VolumeError
 from target.link.interface import LinkDown
 from target.link.scheduler import Traffic
+from target.remote_copy.copy_report import send_report
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
 from target.remote_copy.throttle import CopyWindow
+from target.remote_copy.unreadable import SourceUnreadable, complete_regions
 
 CHUNK_REGIONS = 16
 """The maximum number of adjacent regions in a chunk (1 MiB). A host write waits for at most one such chunk."""
@@ -49,7 +54,7 @@ Chunks are kept this small so that host writes do not queue for long behind them
 
 
 class CopyTask:
-    """An initial copy or resync: one pass that copies every out-of-sync region from one replica to the other."""
+    """An initial copy or resync, which copies every out-of-sync region from one replica to the other."""
 
     def __init__(self, replica: Replica, primary: PrimaryVolume) -> None:
         self._replica = replica
@@ -62,12 +67,38 @@ class CopyTask:
         self._below_flush_limit = Event()  # set below MAX_UNFLUSHED_REGIONS, or when the flush loop has ended
         self._below_flush_limit.set()
         self._is_done = False
+        self._has_skipped = False
         self._window = CopyWindow(MAX_CHUNKS_IN_FLIGHT, CHUNK_REGIONS)
         self.progress = replica.copy.begin_copy(len(replica.dirty))
         self._checkpoint_at = self.progress.started_at + CHECKPOINT_SECONDS
 
     async def run(self) -> bool:
         """Copy all out-of-sync regions. Return True if none is left and the pair is still in COPY."""
+        replica, delay = self._replica, UNREADABLE_POLL_SECONDS
+        await self._run_pass()
+        while self._has_skipped and self._is_unfinished:
+            await self._flush(is_checkpoint=True)
+            await self._wait_for_retry(delay)
+            delay = min(2 * delay, UNREADABLE_MAX_BACKOFF_SECONDS)
+            await self._run_pass()
+        return replica.state is PairState.COPY and not len(replica.dirty)
+
+    @property
+    def _is_unfinished(self) -> bool:
+        return self._replica.state is PairState.COPY and len(self._replica.dirty) > 0
+
+    async def _wait_for_retry(self, seconds: float) -> None:
+        """Wait for ``seconds``, or until a host has written a region that has unreadable blocks."""
+        dirty = self._replica.dirty
+        while seconds > 0 and self._is_unfinished:
+            await self._replica.copy.throttle.sleep(UNREADABLE_POLL_SECONDS)
+            seconds = 0 if dirty.take_rewritten() else seconds - UNREADABLE_POLL_SECONDS
+            if dirty.needs_checkpoint:
+                await self._flush(is_checkpoint=True)
+
+    async def _run_pass(self) -> None:
+        self._next_region = 0
+        self._is_done = self._has_skipped = False
         async with TaskGroup() as group:
             workers = [group.create_task(self._copy_loop()) for _ in range(MAX_CHUNKS_IN_FLIGHT)]
             flushes = group.create_task(self._flush_loop())
@@ -75,7 +106,6 @@ class CopyTask:
             self._is_done = True
             self._flush_due.set()
             await flushes
-        return self._replica.state is PairState.COPY and not len(self._replica.dirty)
 
     async def _copy_loop(self) -> None:
         replica = self._replica
@@ -99,15 +129,16 @@ class CopyTask:
             if self._is_done or replica.state is not PairState.COPY:
                 return
 
-    async def _flush(self) -> None:
+    async def _flush(self, *, is_checkpoint: bool = False) -> None:
         replica = self._replica
         await self._enter_gate()
         try:
             if replica.state is not PairState.COPY:
                 return
             now = replica.copy.throttle.clock()
-            if now >= self._checkpoint_at:
+            if is_checkpoint or now >= self._checkpoint_at:
                 self._checkpoint_at = now + CHECKPOINT_SECONDS
+                send_report(replica)
                 await self._primary.checkpoint()
                 await replica.dirty.save()
             elif replica.is_fetching:
@@ -236,10 +267,12 @@ class CopyTask:
         replica = self._replica
         start, length = self._byte_range(chunk)
         if replica.is_fetching:
-            await self._primary.fetch(start, length)
+            if await self._primary.fetch(start, length):
+                self._has_skipped = True
             self.progress.speed.add(length, replica.copy.throttle.clock())
             self._count_unflushed(len(chunk))
             return
+        skipped: list[int] = []
         held = await replica.range_lock.acquire_exclusive(start, start + length)
         was_hole = hole
         try:
@@ -247,17 +280,19 @@ class CopyTask:
                 hole = False  # a host has written there since the scan
             if hole:
                 _check_reply(await self._request(FrameType.WRITE, start, length, WriteFlag.ZEROS))
+                replica.copy.unreadable.forget(start, start + length)
                 self.progress.hole_regions += len(chunk)
             else:
                 left = chunk
                 while left:
                     part = self._next_chunk(left) if was_hole else left
-                    await self._send(*self._byte_range(part))
+                    skipped += await replica.copy.unreadable.copy_readable(*self._byte_range(part), self._send)
                     left = left[len(part) :]
                 self._count_unflushed(len(chunk))
-            for region in chunk:
+            self._has_skipped = self._has_skipped or bool(skipped)
+            for region in complete_regions(chunk, skipped):
                 replica.dirty.on_copied(region)
-            self.progress.copied_regions += len(chunk)
+                self.progress.copied_regions += 1
             self.progress.speed.add(length, replica.copy.throttle.clock())
         finally:
             replica.range_lock.release(held)
@@ -267,9 +302,12 @@ class CopyTask:
         return start, min(regions.stop * REGION_BYTES, self._replica.volume.size_bytes) - start
 
     async def _send(self, start: int, length: int) -> None:
-        data = self._direct.read_now(start, length) if self._direct is not None else None
-        if data is None:
-            data = await self._replica.volume.read(start, length)
+        try:
+            data = self._direct.read_now(start, length) if self._direct is not None else None
+            if data is None:
+                data = await self._replica.volume.read(start, length)
+        except MediumFailure as error:
+            raise error if self._replica.has_lost_writes else SourceUnreadable(error) from None
         await self._replica.rewrite_if_lost(start, data)
         self.progress.sent_bytes += length
         _check_reply(await self._request(FrameType.WRITE, start, length, payload=data))

@@ -64,6 +64,7 @@ class DirtyRegions:
 
         :meth:`premark` should then be called.
         """
+        self._was_rewritten = False
 
     def __len__(self) -> int:
         """Return the number of regions that are out of sync. Write intents are not counted."""
@@ -162,11 +163,16 @@ class DirtyRegions:
         for region in regions:
             count = intents.get(region)
             if count is None:
-                continue  # already out of sync
-            if equal:
+                self._was_rewritten = True  # the region stays out of sync
+            elif equal:
                 intents[region] = count - 1
             else:
                 del intents[region]
+
+    def take_rewritten(self) -> bool:
+        """Return True if a mirrored write to an out-of-sync region has ended since the last call."""
+        was_rewritten, self._was_rewritten = self._was_rewritten, False
+        return was_rewritten
 
     @property
     def needs_checkpoint(self) -> bool:

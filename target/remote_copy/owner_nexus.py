@@ -9,6 +9,7 @@ import logging
 from typing import Protocol
 
 from storage_model.nexus import ITNexus
+from storage_model.pair.record import Owner
 from storage_model.standards.scsi_task import ScsiStatus
 
 log = logging.getLogger("pairvol.pair")
@@ -66,6 +67,8 @@ class OwnerNexus:
     def __init__(self, pair: str) -> None:
         self.recorded: ITNexus | None = None
         self.current: ITNexus | None = None
+        self.reserve_holder: Owner | None = None
+        """The owner of a stretched quorum volume, at either array. Its ownership ends with its session."""
         self._nexuses: UnitNexuses = _NoNexuses()
         self._pair_name = pair
 

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.extents import merge_extents
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.forward_frames import ForwardedWrite
@@ -24,6 +25,7 @@ from storage_model.volume import Buffer, DirectVolume, MediumFailure, NotReady, 
 from target.link.interface import LinkDown
 from target.remote_copy.host_access import check_read, check_unmirrored_write, check_write
 from target.remote_copy.replica import Replica
+from target.remote_copy.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
 from target.remote_copy.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, WriteBatch, describe_mirror_failure
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.completion import Completion
@@ -32,6 +34,8 @@ T = TypeVar("T")
 
 # Enum operations are slow in Python 3.11.
 _ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
+
+_PEER_CANNOT_READ = "the block is only on the S-VOL, which has a medium error there"
 
 
 class PrimaryVolume:
@@ -51,18 +55,22 @@ class PrimaryVolume:
         """
         replica = self._replica
         while replica.is_fetching or replica.record.is_role_in_doubt:
+            skipped: list[int] = []
             await replica.host_gate.enter()  # a fetch writes the local volume, so it must exclude pair changes
             try:
                 if replica.role is not PairRole.P_VOL:
                     raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
                 check_read(replica)
                 if replica.is_fetching:
-                    await self.fetch(offset_bytes, length_bytes)
+                    skipped = await self.fetch(offset_bytes, length_bytes)
             finally:
                 replica.host_gate.leave()
+            for start in skipped:
+                if offset_bytes - SKIP_BYTES < start < offset_bytes + length_bytes:
+                    raise MediumFailure(_PEER_CANNOT_READ, offset_bytes=max(start, offset_bytes))
             if not (replica.is_fetching and replica.identity.is_stretched):
                 break
-            data = await self._read_fetched(offset_bytes, length_bytes)
+            data = await self._read_fetched(offset_bytes, length_bytes, skipped)
             if data is not None:
                 return data
         try:
@@ -71,17 +79,18 @@ class PrimaryVolume:
             replica.raise_if_failing_over(error)
             raise
 
-    async def _read_fetched(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+    async def _read_fetched(self, offset_bytes: int, length_bytes: int, skipped: list[int]) -> Buffer | None:
         """Read a byte range that was just copied from the S-VOL, holding the range lock.
 
         Return None if a failed write has put the range out of sync again; the caller must then fetch it again.
+        The regions of the ``skipped`` blocks are always out of sync; there, only the suspension shows a failed write.
         """
         replica = self._replica
         held = await replica.range_lock.acquire_exclusive(offset_bytes, offset_bytes + length_bytes)
         try:
             regions = replica.dirty.bitmap.regions(offset_bytes, length_bytes)
-            first = replica.dirty.next_out_of_sync(regions.start)
-            if replica.is_fetching and first is not None and first < regions.stop:
+            checked = complete_regions(regions, skipped if replica.state is PairState.COPY else ())
+            if replica.is_fetching and any(map(replica.dirty.is_out_of_sync, checked)):
                 return None
             return await replica.volume.read(offset_bytes, length_bytes)
         finally:
@@ -354,44 +363,43 @@ class PrimaryVolume:
         if self._replica.is_fetching:
             raise NotReady("the copy to the P-VOL was interrupted; resync the pair first")
 
-    async def fetch(self, offset_bytes: int, length_bytes: int) -> None:
+    async def fetch(self, offset_bytes: int, length_bytes: int) -> list[int]:
         """Copy the out-of-sync regions of a byte range from the S-VOL to the P-VOL, during a resync in that direction.
 
-        Raises NotReady if the S-VOL cannot be read.
+        Return the offsets of the blocks that the S-VOL cannot read. Their regions stay out of sync, so each access
+        fetches them again. Raises NotReady if the S-VOL is unavailable.
         """
         dirty = self._replica.dirty
         regions = dirty.bitmap.regions(offset_bytes, length_bytes)
         first = dirty.next_out_of_sync(regions.start)
+        skipped: list[int] = []
         while first is not None and first < regions.stop:
             end = first + 1
             while end < regions.stop and dirty.is_out_of_sync(end):
                 end += 1
-            await self._fetch_regions(range(first, end))
+            skipped += await self._fetch_regions(range(first, end))
             first = dirty.next_out_of_sync(end)
+        return skipped
 
-    async def _fetch_regions(self, run: range) -> None:
+    async def _fetch_regions(self, run: range) -> list[int]:
         """Copy the adjacent regions ``run`` from the S-VOL to the P-VOL, holding the range lock.
 
-        Regions that another task has already copied are skipped.
+        Regions that another task has already copied are left alone. Return the offsets of the unreadable blocks.
         """
         replica, dirty = self._replica, self._replica.dirty
         held = await replica.range_lock.acquire_exclusive(run.start * REGION_BYTES, run.stop * REGION_BYTES)
         try:
             missing = [region for region in run if dirty.is_out_of_sync(region)]
-            if not missing:
-                return
-            start = missing[0] * REGION_BYTES
-            length = min((missing[-1] + 1) * REGION_BYTES, replica.volume.size_bytes) - start
-            if len(missing) == missing[-1] + 1 - missing[0]:
-                for at in range(start, start + length, MAX_READ_LENGTH):
-                    await self._fetch_bytes(at, min(MAX_READ_LENGTH, start + length - at))
-            else:  # a region in between is in sync and may be newer here
-                for region in missing:
-                    at = region * REGION_BYTES
-                    await self._fetch_bytes(at, min(REGION_BYTES, replica.volume.size_bytes - at))
-            for region in missing:
+            skipped: list[int] = []
+            # A region in between is in sync and may be newer here.
+            for start, end in merge_extents((each * REGION_BYTES, (each + 1) * REGION_BYTES) for each in missing):
+                for at in range(start, end, MAX_READ_LENGTH):
+                    length = min(at + MAX_READ_LENGTH, end, replica.volume.size_bytes) - at
+                    skipped += await replica.copy.unreadable.copy_readable(at, length, self._fetch_bytes)
+            for region in complete_regions(missing, skipped):
                 dirty.on_copied(region)
-            replica.copy.count_fetched(regions=len(missing))
+                replica.copy.count_fetched(regions=1)
+            return skipped
         finally:
             replica.range_lock.release(held)
 
@@ -407,6 +415,8 @@ class PrimaryVolume:
         if reply.flags == Answer.DONE and not len(reply.payload):
             await replica.volume.unmap(start, length)
             return
+        if reply.flags == Answer.UNREADABLE:
+            raise SourceUnreadable(_PEER_CANNOT_READ)
         if reply.flags != Answer.DONE or len(reply.payload) != length:
             await replica.suspend(f"the peer failed a read ({reply.answer_name})")
             raise NotReady("the region is only on the S-VOL, and the peer cannot read it")

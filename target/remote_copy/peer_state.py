@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from storage_model.pair.states import PairState
+from storage_model.protocol.copy_report import CopyReport
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame
 from target.link.heartbeat import Heartbeat
@@ -45,6 +46,7 @@ class PeerState:
         One of them may be a swap that can still commit, so ``swap_in_doubt`` is not cleared until this is 0.
         """
         self._link_lost_at = float("-inf")
+        self._report: tuple[int, CopyReport] | None = None
 
     def use_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Attach the link's heartbeat when failover is enabled for the pair."""
@@ -64,6 +66,14 @@ class PeerState:
     def note_state(self, state: PairState) -> None:
         """Record that the peer shows the pair in ``state``."""
         self.is_suspended = state in (PairState.PSUS, PairState.PSUE)
+
+    def note_report(self, epoch: int, report: CopyReport) -> None:
+        """Record the copy progress that the peer has reported in ``epoch``."""
+        self._report = epoch, report
+
+    def find_report(self, epoch: int) -> CopyReport | None:
+        """Return the peer's latest report if it belongs to ``epoch``; otherwise None."""
+        return self._report[1] if self._report is not None and self._report[0] == epoch else None
 
     def note_superseded_writes(self, *, has_any: bool) -> None:
         """Record whether the peer accepted writes of its own although this array took over. That is a split brain."""

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair
 from storage_model.pair.change_log import describe_change
+from storage_model.pair.extents import Extents
 from storage_model.pair.record import (
     MIRRORED_STATES,
     Owner,
@@ -34,6 +35,7 @@ from target.remote_copy.owner_nexus import OwnerNexus
 from target.remote_copy.peer_state import PeerState
 from target.remote_copy.save_state import SaveState
 from target.remote_copy.throttle import CopyControl, Throttle
+from target.remote_copy.unreadable import UnreadableBlocks
 from target.remote_copy.write_gate import WriteGate
 from target.scsi.unit.block_range_lock import BlockRangeLock
 
@@ -119,12 +121,11 @@ class Replica:
         """
         self.disk_health = DiskHealth(volume)
         self.owner = OwnerNexus(identity.name)
-        self.copy = CopyControl(throttle or Throttle())
+        self.copy = CopyControl(throttle or Throttle(), UnreadableBlocks(identity.name, volume.size_bytes))
         self.peer = PeerState(self.copy.throttle.clock, grace_seconds, lambda: self.hooks.on_access_changed())
         self.saving = SaveState(record, self._save)
         self.reservation_seq = 0
         """The sequence number of the committed reservation state at this array. The peer's can lag behind."""
-        self._reserve_holder: Owner | None = None
         self.change_lock = Lock()
         """Held for the duration of a change of the pair, so that changes run one at a time."""
         self.host_gate = WriteGate()
@@ -192,13 +193,13 @@ class Replica:
     @property
     def quorum_owner(self) -> Owner | None:
         """The host that owns the quorum volume: by a committed claim or, if stretched, by its SCSI-2 reservation."""
-        return self.record.committed.owner or self._reserve_holder
+        return self.record.committed.owner or self.owner.reserve_holder
 
     def set_reserve_holder(self, holder: Owner | None) -> None:
         """Note the holder of the replicated SCSI-2 reservation, and report a quorum volume's change of owner."""
-        before = self._reserve_holder
+        before = self.owner.reserve_holder
         if self.identity.is_quorum and holder != before:
-            self._reserve_holder = holder
+            self.owner.reserve_holder = holder
             cause = "a host won the quorum volume" if holder else "the reservation was released or has expired"
             log.info("pair %s: owner %s -> %s: %s", self.identity.name, before or "none", holder or "none", cause)
             self.hooks.on_changed(self)
@@ -431,6 +432,10 @@ class Replica:
                 record, rolled_back=rolled_back, was_in_sync=record.was_in_sync if equal is None else equal
             )
         )
+
+    async def save_mismatches(self, compute: Callable[[PairRecord], Extents], *, must_be_durable: bool = True) -> None:
+        """Replace the stored list of regions that differ with the result of ``compute`` for the current record."""
+        await self._save(lambda record: replace(record, mismatches=compute(record)), must_be_durable=must_be_durable)
 
     async def save_withdrawn(self, *, must_be_durable: bool = True) -> None:
         """Save the list of nexuses that have withdrawn their claim to own the quorum volume, if the list has changed.

@@ -11,6 +11,7 @@ from storage_model.pair.states import PairRole, PairState, Side
 from storage_model.protocol.link_frames import Answer, state_frame
 from storage_model.volume import VolumeError
 from target.link.interface import LinkDown
+from target.remote_copy.copy_report import share_mismatches
 from target.remote_copy.copy_task import CopyTask
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
@@ -60,6 +61,9 @@ class Resync:
         elif value.state is PairState.COPY:
             if peer_bitmap is not None:
                 await replica.dirty.merge(_decompress_bitmap(peer_bitmap, replica))
+            for start, end in replica.record.mismatches if value.is_repair else ():
+                length = min(end, replica.volume.size_bytes) - start
+                await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(start, length))
         elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
             await replica.volume.flush()  # clean regions must be equal on disk, not only in the page cache
             await replica.dirty.reset(marked=False)
@@ -70,6 +74,8 @@ class Resync:
     def start(self, value: PairEpoch) -> None:
         """Start the copy for the newly applied epoch ``value``, if the replica is a P-VOL in COPY."""
         replica = self._replica
+        replica.copy.unreadable.clear()
+        share_mismatches(replica)
         if replica.state is PairState.COPY and replica.role is PairRole.P_VOL:
             self.task = create_task(self._copy(value))
             self._tasks.add(self.task)
@@ -114,7 +120,7 @@ class Resync:
         replica = self._replica
         if replica.peer.pair is None:
             return
-        frame = state_frame(replica.peer.pair.ldev, epoch, state)
+        frame = state_frame(replica.peer.pair.ldev, epoch, state, len(replica.dirty))
         try:
             reply = await replica.link.request(frame)
         except LinkDown:

@@ -9,6 +9,7 @@ from storage_model.errors import RemoteProtocolError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.copy_report import CopyReport
 from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
     Answer,
@@ -194,6 +195,8 @@ class SecondaryVolume:
     async def _execute(self, frame: Frame) -> Frame:
         replica = self._replica
         if frame.type is FrameType.STATE:
+            if frame.pair_state == PairState.COPY:
+                replica.peer.note_report(frame.epoch, CopyReport(frame.regions_left))
             followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
             return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
         if frame.type is FrameType.FLUSH:
@@ -245,7 +248,12 @@ class SecondaryVolume:
             extent.is_mapped for extent in await replica.volume.block_status(frame.offset_bytes, frame.length_bytes)
         ):
             return Frame(FrameType.ANSWER)
-        data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
+        try:
+            data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
+        except MediumFailure:
+            if not frame.flags & _ZEROS or replica.has_lost_writes:
+                raise
+            return Frame(FrameType.ANSWER, flags=Answer.UNREADABLE)
         await replica.rewrite_if_lost(frame.offset_bytes, data)
         return Frame(FrameType.ANSWER, payload=data)
 

@@ -3,7 +3,9 @@
 from typing import TypedDict
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.extents import count_bytes
 from storage_model.pair.states import PairRole, PairState, Side
+from storage_model.protocol.copy_report import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
 from target.remote_copy.host_access import ACCESS_TABLE, Verdict, classify_access
 from target.remote_copy.replica import Replica
@@ -46,19 +48,21 @@ def build_pair_status(replica: Replica) -> PairStatus:
     ):
         if holds:
             flags |= flag
-    regions = replica.dirty.bitmap.region_count
-    differing = 0 if replica.role is PairRole.SMPL else len(replica.dirty)
+    size, report = replica.volume.size_bytes, _find_differences(replica)
+    differing = size
+    if report is not None:
+        differing = min(size, report.regions_left * REGION_BYTES + count_bytes(replica.record.mismatches))
     return PairStatus(
         role=replica.role,
         state=replica.state,
         fence=identity.fence if replica.role is PairRole.SMPL else committed.effective_fence,
         flags=flags,
-        copy_percent=100 if not differing else min(99, 100 * (regions - differing) // regions),
+        copy_percent=100 * (size - differing) // size,
         epoch=committed.epoch,
         ldev=identity.ldev,
         peer_ldev=replica.peer.pair.ldev if replica.peer.pair is not None else 0,
-        differing_bytes=min(differing * REGION_BYTES, replica.volume.size_bytes),
-        size_bytes=replica.volume.size_bytes,
+        differing_bytes=differing,
+        size_bytes=size,
         serial=identity.serial,
         peer_serial=identity.peer_serial,
         owner_serial=owner.serial if owner else "",
@@ -71,6 +75,9 @@ def build_pair_status(replica: Replica) -> PairStatus:
         arbiter=replica.current.arbiter,
         is_stretched=identity.is_stretched,
         host_service=_host_service(replica),
+        is_progress_known=report is not None,
+        unreadable=() if report is None else report.unreadable,
+        mismatches=replica.record.mismatches,
         **_progress_fields(replica),
     )
 
@@ -82,6 +89,21 @@ def _host_service(replica: Replica) -> HostService:
     if replica.is_failover_ready and replica.group.is_partitioned:
         return HostService.HELD
     return HostService.READ_WRITE if rule.writes is Verdict.ALLOW else HostService.READ_ONLY
+
+
+def _find_differences(replica: Replica) -> CopyReport | None:
+    """Return the regions that are left to copy and the unreadable blocks, or None if this array cannot know them.
+
+    Only a P-VOL that serves hosts sees all writes. The S-VOL's array depends on its reports during a copy.
+    """
+    if replica.role is PairRole.SMPL:
+        return CopyReport(0)
+    if replica.role is PairRole.P_VOL:
+        is_serving = not (replica.is_fenced or replica.is_rolled_back)
+        return CopyReport(len(replica.dirty), replica.copy.unreadable.extents) if is_serving else None
+    if replica.state is PairState.COPY:
+        return replica.peer.find_report(replica.record.committed.epoch)
+    return CopyReport(0) if replica.state is PairState.PAIR else None
 
 
 def _progress_fields(replica: Replica) -> _ProgressFields:

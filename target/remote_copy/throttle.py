@@ -8,6 +8,8 @@ from asyncio import Event, Lock
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from target.remote_copy.unreadable import UnreadableBlocks
+
 Sleep = Callable[[float], Awaitable[None]]
 Clock = Callable[[], float]
 
@@ -27,7 +29,7 @@ RATE_WINDOW_SECONDS = 2.0
 
 
 async def _fail_without_clock(seconds: float) -> None:
-    raise AssertionError("a throttle with a rate limit needs a sleep function")
+    raise AssertionError("a rate limit, or a copy that skips blocks, needs a sleep function")
 
 
 class Throttle:
@@ -39,7 +41,7 @@ class Throttle:
         self.bytes_per_second = bytes_per_second
         """The rate limit, or 0 for none. It may be changed at any time."""
         self.clock = clock
-        self._sleep = sleep
+        self.sleep = sleep
         self._lock = Lock()
         self._tokens = 0.0
         self._refilled_at = clock()
@@ -56,13 +58,13 @@ class Throttle:
             while (rate := self.bytes_per_second) and (debt := self._refill_and_get_debt(rate)) >= 1:
                 if not wanted():
                     return False
-                await self._sleep(min(debt / rate, MAX_SLEEP_SECONDS))
+                await self.sleep(min(debt / rate, MAX_SLEEP_SECONDS))
             self._tokens -= count
         return True
 
     def with_rate(self, bytes_per_second: int) -> "Throttle":
         """Return a new throttle with the given rate and the same clock."""
-        return Throttle(bytes_per_second, self.clock, self._sleep)
+        return Throttle(bytes_per_second, self.clock, self.sleep)
 
     def _refill_and_get_debt(self, rate: int) -> float:
         """Refill the bucket, and return the number of bytes by which earlier calls have overdrawn it."""
@@ -216,8 +218,9 @@ class VerifyProgress:
 class CopyControl:
     """The throttle of one replica, and the progress of its current or last copy and verification."""
 
-    def __init__(self, throttle: Throttle) -> None:
+    def __init__(self, throttle: Throttle, unreadable: UnreadableBlocks) -> None:
         self.throttle = throttle
+        self.unreadable = unreadable
         self.progress: CopyProgress | None = None
         self.verify_progress: VerifyProgress | None = None
 

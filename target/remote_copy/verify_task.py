@@ -1,8 +1,8 @@
 """Online verification: compares the two replicas by exchanging region digests while hosts keep running. [C]
 
 Each chunk is compared under the range lock. A chunk that is being written is retried at the end, and counted as busy if
-it is being written again. Regions that differ are marked out of sync for the next resync. No data is changed, because
-only an operator can decide which side is correct.
+it is being written again. Regions that differ are stored as *mismatches*, apart from the dirty bitmap. No data is
+changed, because only an operator can decide which side is correct.
 """
 
 import logging
@@ -10,10 +10,14 @@ from collections.abc import Iterable
 from hashlib import blake2b
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.extents import Extents, cover_extents, subtract_extent
+from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import Buffer, VolumeError
 from target.link.interface import LinkDown
+from target.remote_copy.copy_report import send_report
+from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
 from target.remote_copy.throttle import VerifyProgress
 
@@ -38,8 +42,9 @@ def compute_digests(data: Buffer) -> bytes:
 class VerifyTask:
     """One verification pass over the volume. It runs at the P-VOL's array while the pair is in PAIR."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, primary: PrimaryVolume) -> None:
         self._replica = replica
+        self._primary = primary
         self.progress = replica.copy.begin_verify(replica.dirty.bitmap.region_count)
         self._epoch = replica.record.committed.epoch
 
@@ -106,10 +111,28 @@ class VerifyTask:
         if reply.flags != Answer.DONE or len(reply.payload) != len(local_digests):
             raise LinkDown(f"the peer failed the request ({reply.answer_name})")
         peer_digests = bytes(reply.payload)
-        for number, region in enumerate(chunk):
-            at = slice(number * DIGEST_BYTES, (number + 1) * DIGEST_BYTES)
-            if local_digests[at] != peer_digests[at]:
-                await replica.dirty.mark_out_of_sync(range(region, region + 1))
-                self.progress.differing += 1
+        differing = [
+            region
+            for region, at in zip(chunk, range(0, len(local_digests), DIGEST_BYTES), strict=True)
+            if local_digests[at : at + DIGEST_BYTES] != peer_digests[at : at + DIGEST_BYTES]
+        ]
+        await self._store_result(start, start + length, differing)
+        self.progress.differing += len(differing)
         self.progress.compared += len(chunk)
         self.progress.speed.add(length, replica.copy.throttle.clock())
+
+    async def _store_result(self, start: int, end: int, differing: list[int]) -> None:
+        """Durably record that only the regions ``differing`` differ between the bytes ``start`` and ``end``."""
+        replica = self._replica
+        if any(region in replica.dirty.bitmap for region in differing):
+            # Clear the write intents, or an automatic resync would copy these regions.
+            await self._primary.checkpoint()
+            await replica.dirty.save()
+        found = [(region * REGION_BYTES, min(end, (region + 1) * REGION_BYTES)) for region in differing]
+
+        def update(record: PairRecord) -> Extents:
+            return cover_extents([*subtract_extent(record.mismatches, start, end), *found])
+
+        if (found or replica.record.mismatches) and update(replica.record) != replica.record.mismatches:
+            await replica.save_mismatches(update)
+            send_report(replica)

@@ -28,6 +28,12 @@ groups:
         annotations:
           summary: "Pair {{ $labels.pair }} at {{ $labels.instance }}: {{ $labels.kind }}"
           description: "Choose the resync source with pairctl resync --good. pairctl status shows the command."
+      - alert: PairvolDataDamaged
+        expr: pairvol_pair_trouble{kind=~"unreadable|mismatches"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Pair {{ $labels.pair }} has damaged blocks: {{ $labels.kind }}"
+          description: "pairctl status names the blocks and the repair."
       - alert: PairvolCopyStandsStill
         expr: pairvol_pair_state{state="COPY"} == 1 and on (instance, pair) delta(pairvol_pair_differing_bytes[10m]) >= 0
         for: 10m

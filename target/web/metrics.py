@@ -25,10 +25,18 @@ _IO_COUNTERS = (
     ("pairvol_written_bytes", "written_bytes", "Bytes that hosts have written."),
 )
 _BUCKETS = *map(str, LATENCY_BUCKETS_SECONDS), "+Inf"
-_PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float]], ...] = (
+_PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]], ...] = (
     ("p_vol", "1 if this array has the P-VOL.", lambda pair: pair["role"] == "P-VOL"),
-    ("differing_bytes", "Out-of-sync bytes that a resync has to copy.", lambda pair: pair["differing_bytes"]),
-    ("copied_ratio", "Fraction of the volume that is in sync.", lambda pair: pair["copy_percent"] / 100),
+    (
+        "differing_bytes",
+        "Out-of-sync bytes that a resync has to copy; absent if unknown.",
+        lambda pair: pair["differing_bytes"],
+    ),
+    (
+        "copied_ratio",
+        "Fraction of the volume that is in sync; absent if unknown.",
+        lambda pair: pair["copy_percent"] and pair["copy_percent"] / 100,
+    ),
     ("epoch", "Epoch of the pair's latest committed state.", lambda pair: pair["epoch"]),
     ("witness", "1 if the witness is the pair's arbiter.", lambda pair: pair["arbiter"] == "witness"),
     (
@@ -37,7 +45,16 @@ _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float]], ...] 
         lambda pair: pair["peer_superseded"] or pair["peer_stale"],
     ),
 )
-_PROBLEM_KINDS = "in_doubt", "superseded", "stale", "split_brain", "rolled_back", "disk_failed"
+_PROBLEM_KINDS = (
+    "in_doubt",
+    "superseded",
+    "stale",
+    "split_brain",
+    "rolled_back",
+    "disk_failed",
+    "unreadable",
+    "mismatches",
+)
 """The values of the ``kind`` label of ``pairvol_pair_trouble``; each is a key of ``pairctl --json``."""
 
 
@@ -121,5 +138,6 @@ class _Collector(Collector):
         for name, text, value in _PAIR_GAUGES:
             family = GaugeMetricFamily(f"pairvol_pair_{name}", text, labels=["pair"])
             for pair in pairs:
-                family.add_metric([pair["pair"]], value(pair))
+                if (sample := value(pair)) is not None:
+                    family.add_metric([pair["pair"]], sample)
             yield family

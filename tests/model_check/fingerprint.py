@@ -37,8 +37,8 @@ _OPAQUE = frozenset(
 _IGNORED_ATTRIBUTES = {
     "BackgroundTasks": frozenset({"_tasks"}),  # only keeps tasks alive; they are traversed elsewhere
     "DirtyRegions": frozenset(
-        {"_last_ticket", "_saved_ticket"}
-    ),  # equal between inputs, because the bitmap is saved immediately
+        {"_last_ticket", "_saved_ticket", "_was_rewritten"}
+    ),  # the bitmap is saved immediately, and no block is unreadable
     "DirtyBitmap": frozenset({"_unsaved"}),  # the pages that differ from the disk
     "_CheckedPortal": frozenset(
         "receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log".split()
@@ -46,6 +46,7 @@ _IGNORED_ATTRIBUTES = {
     "CopyControl": frozenset({"progress"}),  # only for status and log
     "ArbiterSelection": frozenset({"_failed_polls"}),  # without a clock, one failed poll equals many
     "Tiebreak": frozenset({"_result_text"}),  # for status
+    "PeerState": frozenset({"_report"}),  # for status
     "CopyTask": frozenset({"progress"}),
 }
 _DEAD_LOCALS = {"_wait": frozenset({"f"})}

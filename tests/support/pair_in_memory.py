@@ -32,6 +32,7 @@ from target.pairs.reservations import PairReservations
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.paired_volume import PairedVolume
 from target.remote_copy.replica import Replica
+from target.remote_copy.throttle import Throttle
 from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import PeerCommands
@@ -60,8 +61,12 @@ class HeldVolume(MemoryVolume):
         """Whether every write fails."""
         self.bad_block: int | None = None
         """LBA at which a write fails if it starts there."""
+        self.unreadable: set[int] = set()
+        """Byte offsets of the 4 KiB blocks that cannot be read until they are rewritten."""
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        if any(offset_bytes - 4096 < each < offset_bytes + length_bytes for each in self.unreadable):
+            raise MediumFailure("EIO")
         data = await super().read(offset_bytes, length_bytes)
         await self.hold_reads.wait()
         return data
@@ -73,6 +78,7 @@ class HeldVolume(MemoryVolume):
         if self.broken or offset_bytes // BLOCK == self.bad_block:
             raise MediumFailure("EIO")
         await super().write(offset_bytes, data, fua=fua)
+        self.unreadable.difference_update(range(offset_bytes, offset_bytes + len(data) - 4095, BLOCK))
 
 
 class Disk:
@@ -214,6 +220,7 @@ class Site(Station):
         group = group or PairGroup("", stores, self.wait)
         dirty = DirtyRegions(bitmap, stores)
         self.replica = Replica(self.identity, self.disk.volume, self.disk.record, dirty, group.replicas, end)
+        self.replica.copy.set_throttle(Throttle(sleep=lambda seconds: asyncio.sleep(seconds / 100)))
         self.reservations = PairReservations(self.replica, self.disk.reservations, stores)
         self.control = PairControl(self.replica, group, self.reservations)
         self.volume = PairedVolume(self.replica, self.control.pair.p_vol, self.control.pair.s_vol)

@@ -212,6 +212,8 @@ def _build_request(command: PairControlOut, claim: ITNexus | None, serial: str) 
         no_copy=PairOption.NO_COPY in command.options,
         force=PairOption.FORCE in command.options,
         group=PairOption.GROUP in command.options,
+        # A plain resync is defined to copy from the P-VOL. A swap or a host's claim chooses no correct replica.
+        is_repair=claim is None and (verb is PairVerb.RESYNC or command.good_side is not Side.NONE),
     )
 
 

@@ -94,13 +94,13 @@ async def test_replicas_converge_after_crash_with_unmirrored_write() -> None:
         assert await pair.a.medium(1) == await pair.b.medium(1)
 
 
-async def test_dirty_bits_survive_arbiter_change() -> None:
+async def test_mismatches_survive_arbiter_change() -> None:
     async with stretched_pair() as pair:
         await pair.b.disk.volume.write(512, block("rotten"))
         pair.a.control.verify()
-        await wait_until(lambda: len(pair.a.replica.dirty), what="a dirty region")
+        await wait_until(lambda: pair.b.replica.record.mismatches, what="a mismatch")
         await pair.lose_witness()
-        assert len(pair.a.replica.dirty) == 1
+        assert pair.a.replica.record.mismatches == pair.b.replica.record.mismatches == ((0, 1 << 16),)
 
 
 async def test_compare_and_write_at_tiebreak_loser_does_not_miscompare_on_stale_data() -> None:

@@ -1,4 +1,4 @@
-"""Online verification: differing regions are counted and marked out of sync; regions being written are not."""
+"""Online verification: differing regions are counted and stored for a repair; regions being written are not."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -9,10 +9,13 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import VerifyState
+from storage_model.standards.scsi_task import ScsiStatus
 from target.remote_copy.throttle import Throttle
 from target.remote_copy.verify_task import CHUNK_REGIONS
 from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, block
+from tests.support.stretched_in_memory import execute
 
 PER_REGION = REGION_BYTES // BLOCK
 
@@ -41,28 +44,76 @@ async def test_equal_replicas_have_no_differences(pair: Pair) -> None:
     assert pair.a.replica.state is PairState.PAIR
 
 
-@pytest.mark.parametrize("good", ["P-VOL", "S-VOL"])
-async def test_differing_regions_are_marked_dirty_and_repaired_by_resync(pair: Pair, good: str) -> None:
+def mismatches(site: Site) -> list[int]:
+    """Return the regions that the site has durably recorded as differing."""
+    extents = site.disk.record.mismatches
+    assert site.control.status().mismatches == extents
+    return [region for start, end in extents for region in range(start // REGION_BYTES, end // REGION_BYTES)]
+
+
+async def find_mismatch(pair: Pair, region: int = 3) -> None:
+    await corrupt_s_vol(pair, region)
+    pair.a.control.verify()
+    await pair.quiet()
+
+
+async def resync(pair: Pair, site: Site, action: PairOut, options: PairOption = PairOption.NONE) -> None:
+    """Split the pair, and send an operator's resync command."""
+    await site.do(PairVerb.SPLIT)
+    assert (await execute(site, PairControlOut(action, options).encode().hex())).status is ScsiStatus.GOOD
+    await pair.until(PairState.PAIR)
+
+
+@pytest.mark.parametrize(
+    ("options", "kept"), [(PairOption.NONE, ""), (PairOption.GOOD_P_VOL, ""), (PairOption.GOOD_S_VOL, "rot")]
+)
+async def test_mismatches_are_repaired_from_the_operators_source(pair: Pair, options: PairOption, kept: str) -> None:
     await corrupt_s_vol(pair, 0, 7, REGIONS - 1)
     progress = pair.a.control.verify()
     await pair.quiet()
     assert (progress.compared, progress.differing) == (REGIONS, 3)
-    assert [region for region in range(REGIONS) if pair.a.replica.dirty.is_out_of_sync(region)] == [0, 7, REGIONS - 1]
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
-    await (pair.a if good == "P-VOL" else pair.b).do(PairVerb.RESYNC if good == "P-VOL" else PairVerb.SWAP_RESYNC)
-    await pair.until(PairState.PAIR)
-    for region in (0, 7, REGIONS - 1):  # neither side was written, so the P-VOL at the split is the source
-        assert await pair.b.medium(region * PER_REGION + 7) == await pair.a.medium(region * PER_REGION + 7) == ""
+    assert mismatches(pair.a) == mismatches(pair.b) == [0, 7, REGIONS - 1]
+    assert pair.a.control.status().differing_bytes == pair.b.control.status().differing_bytes == 3 * REGION_BYTES
+    await resync(pair, pair.a, PairOut.RESYNC, options)
+    for region in (0, 7, REGIONS - 1):
+        assert await pair.b.medium(region * PER_REGION + 7) == await pair.a.medium(region * PER_REGION + 7) == kept
+    assert mismatches(pair.a) == mismatches(pair.b) == []
 
 
-async def test_regions_marked_by_verify_survive_checkpoint(pair: Pair) -> None:
-    await corrupt_s_vol(pair, 3)
+@pytest.mark.parametrize("event", ["link loss", "restart", "swap"])
+async def test_resync_without_an_operators_source_leaves_a_mismatch_alone(pair: Pair, event: str) -> None:
+    await pair.a.write(3 * PER_REGION, "leaves a write intent")
+    await find_mismatch(pair)
+    if event == "swap":
+        await resync(pair, pair.b, PairOut.SWAP_RESYNC)
+    else:
+        pair.wire.cut()
+        if event == "restart":
+            await pair.a.crash()
+            await pair.a.start()
+        pair.a.control.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+        await pair.connect()
+        await pair.until(PairState.PAIR)
+    assert [await site.medium(3 * PER_REGION + 7) for site in (pair.a, pair.b)] == ["", "rot"]
+    assert mismatches(pair.a) == mismatches(pair.b) == [3]
+    await resync(pair, pair.p_vol, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+    assert await pair.a.medium(3 * PER_REGION + 7) == await pair.b.medium(3 * PER_REGION + 7)
+
+
+async def test_peer_learns_of_a_mismatch_after_a_lost_report(pair: Pair) -> None:
+    pair.wire.cut_at(lambda frame: frame.type is FrameType.COPY_REPORT, delivered=False)
+    await find_mismatch(pair)
+    assert mismatches(pair.b) == []
+    await pair.connect()
+    assert mismatches(pair.b) == [3]
+
+
+async def test_verify_clears_a_mismatch_that_a_host_has_overwritten(pair: Pair) -> None:
+    await find_mismatch(pair)
+    await pair.a.write(3 * PER_REGION + 7, "new")
     pair.a.control.verify()
     await pair.quiet()
-    await pair.a.write(3 * PER_REGION, "mirrored")
-    await pair.a.control.pair.p_vol.checkpoint()
-    assert list(pair.a.replica.dirty.bitmap) == [3]
+    assert mismatches(pair.a) == mismatches(pair.b) == []
 
 
 async def test_region_with_write_in_flight_counts_as_busy_not_differing(pair: Pair) -> None:

@@ -284,6 +284,7 @@ STATUS = PairStatus(
     verified_bytes=8 << 20,
     verify_differing_bytes=1 << 16,
     verify_busy_bytes=4 << 16,
+    mismatches=((2 << 16, 3 << 16),),
 )
 
 
@@ -291,7 +292,7 @@ def test_status_matches_its_golden_bytes() -> None:
     data = STATUS.encode()
     assert data[:44] == golden(
         """
-        000000A6          ; length of what follows
+        000000B9          ; length of what follows
         01                ; version
         01 02 02          ; P-VOL, PAIR, fence level data
         0013              ; CONFIGURED, LINK_UP, QUORUM
@@ -316,6 +317,8 @@ def test_status_matches_its_golden_bytes() -> None:
         0000000000040000  ; four regions were busy
         0000000000000000  ; when a fault stopped the mirror
         00                ; not stretched
+        01 00             ; progress is known, no unreadable blocks
+        01 0000000000020000 0000000000030000 ; one mismatch
         """
     )
 
