@@ -19,7 +19,7 @@ from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.network import Namespace, guest_address, one_processor, tap
 
 GUEST_SCRIPTS = ROOT / "tests" / "system" / "linux" / "guest"
-BOOT_SECONDS = 90.0
+BOOT_SECONDS = 180.0
 STEP_SECONDS = 180.0
 """Timeout of a step, which takes a few seconds on an idle machine."""
 _POWER_OFF_SECONDS = 20.0
@@ -127,7 +127,6 @@ class Guest:
         (directory / "uml").mkdir(exist_ok=True)
         command = network.inside(
             *("unshare", "--fork", "--pid", "--mount-proc", "--kill-child", "--"),
-            *("taskset", "--cpu-list", one_processor(number)),
             *(_qemu_command if files.qemu else _uml_command)(number, files, directory),
         )
         process = await ChildProcess.start(name, command, directory)
@@ -204,6 +203,7 @@ class Guest:
 
 def _uml_command(number: int, files: GuestFiles, directory: Path) -> list[str]:
     return [
+        *("taskset", "--cpu-list", one_processor(number)),
         *_memory_elsewhere(directory),
         *(str(files.kernel), f"mem={_MEMORY_MIB}M", f"umid=guest{number}", f"uml_dir={directory}/uml/"),
         *("rootfstype=hostfs", "rootflags=/", "ro", "noreboot"),

@@ -57,7 +57,7 @@ for folder in "$PAIRVOL_ROOT" "$PAIRVOL_VENV" "$PAIRVOL_PYTHON"; do
 done
 ln -sfn /proc/self/fd /dev/fd
 ln -sfn /proc/mounts /etc/mtab
-ldconfig
+[ "$PAIRVOL_LOWER" = /mnt/layer ] || ldconfig # the host's cache lacks the layer's libraries
 
 hostname "$PAIRVOL_NAME"
 ip link set lo up

@@ -7,6 +7,7 @@ export DM_DISABLE_UDEV=1 # LVM makes its device nodes itself
 
 NAME_PREFIX=iqn.2026-11.org.example
 PATIENCE=60 # seconds; generous, since the machine may be busy
+[ "$PAIRVOL_MACHINE" != qemu ] || PATIENCE=180
 
 say() { printf '== [%7.2f] %s\n' "$(cut -d' ' -f1 /proc/uptime)" "$*"; }
 
