@@ -40,6 +40,10 @@ class CephSites(Sites):
         """Kill the next OSD in round-robin order."""
         self._ceph.signal_osd(next(self._osds), signal.SIGKILL)
 
+    def count_moves(self) -> int:
+        """Return how often a gateway has become the active one."""
+        return sum(array.log.count("gateway standby -> active") for array in self._arrays)
+
     async def _mend_third_place(self) -> None:
         await asyncio.to_thread(self._ceph.mend)
 

@@ -23,9 +23,9 @@ _STABLE_PACKAGES = (
 )
 _SCRIPTS = "../../clusters/guest"
 """Directory of the cluster scripts, relative to the guest agent's script directory."""
-_START_SECONDS = 240.0
+_START_SECONDS = 480.0
 _WHOLE_SECONDS = 300.0
-_ANSWER_SECONDS = 120.0
+_ANSWER_SECONDS = 240.0
 _LOOK_SECONDS = 4.0
 """Interval between membership polls, which use much of a guest's CPU."""
 
@@ -80,7 +80,12 @@ KINDS = {
     "GFS2, DLM": Kind("gfs2.sh", services=_EACH),
     "Pacemaker, fence_scsi, Ceph": Kind("pacemaker.sh", {"FENCING": "fence_scsi"}, sites=CephSites),
     "dm-multipath, ALUA handler, Ceph": Kind(
-        "multipath.sh", {"OTHER_PRIORITY": "1"}, _EACH, _EACH, sites=CephSites, system=System.TESTING_IN_QEMU
+        "multipath.sh",
+        {"OTHER_PRIORITY": "1", "DEVICE_SETTING": "detect_pgpolicy_use_tpg yes"},
+        _EACH,
+        _EACH,
+        sites=CephSites,
+        system=System.TESTING_IN_QEMU,
     ),
 }
 

@@ -108,10 +108,12 @@ _KEEP_RESERVATIONS: dict[str, Strike] = {
     "OSD killed": _osd_killed,
     "moved by hand": _moved,
 }
+_CONTESTED = "gateways' sites parted"
+"""Each host reaches only one gateway, and its ALUA handler keeps activating that one."""
 _OF_GATEWAYS = _KEEP_RESERVATIONS | {
     "active gateway's site lost": _p_site_killed,
     "one path to the active gateway cut": _path_cut,
-    "gateways' sites parted": _parted,
+    _CONTESTED: _parted,
 }
 _OF_PAIRS: dict[str, Strike] = {
     "link cut": _link_cut,
@@ -170,7 +172,7 @@ async def suffer(cluster: Cluster, fault: str) -> Outcome:
     await cluster.move_p_vol(p_vol)
     must_keep = fault in _KEEP_RESERVATIONS and "FENCING" in cluster.kind.settings
     reservations = await cluster.hosts[p_vol].reservations() if must_keep else None
-    began = time.time()
+    began, moves = time.time(), _count_moves(cluster)
     await FAULTS[fault](cluster, p_vol, 1 - p_vol)
     await _until_settled(cluster, began)
     ended, after = time.time(), cluster.active()
@@ -178,11 +180,17 @@ async def suffer(cluster: Cluster, fault: str) -> Outcome:
     if reservations is not None:
         found = await cluster.hosts[p_vol].reservations()
         assert "Reservation holder" in found and found == reservations, f"reservations were {reservations}, are {found}"
+    moves = _count_moves(cluster) - moves
+    assert moves <= 1 or fault == _CONTESTED, f"the LU moved {moves} times between the gateways"
     records, served = cluster.acknowledged(), [service for service in cluster.kind.services if service & after]
     outcome = Outcome(before, after, restarted, _longest(records, served, began, ended))
     outcome.seconds_mending = _longest(records, served, ended, time.time())
     await _check_records(cluster, outcome, began)
     return outcome
+
+
+def _count_moves(cluster: Cluster) -> int:
+    return cluster.sites.count_moves() if isinstance(cluster.sites, CephSites) else 0
 
 
 async def _until_settled(cluster: Cluster, began: float) -> None:

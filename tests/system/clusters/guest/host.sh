@@ -27,6 +27,7 @@ done
 udevadm settle
 
 # SETTINGS=recommended follows target/docs/multipath.md. Otherwise use multipath's defaults, except for the name.
+# DEVICE_SETTING is one more line for the device section.
 cat >/etc/multipath.conf <<END
 defaults {
   find_multipaths no
@@ -36,6 +37,7 @@ defaults {
 }
 END
 [ "${SETTINGS:-recommended}" = default ] || sed -n '/^devices {/,/^}/p' "$PAIRVOL_ROOT/target/docs/multipath.md" >>/etc/multipath.conf
+[ -z "${DEVICE_SETTING:-}" ] || sed -i "/prio alua/a $DEVICE_SETTING" /etc/multipath.conf
 multipathd -d -v2 &
 until_true compgen -G "${MAP}*"
 disk=$(compgen -G "${MAP}*")
