@@ -123,8 +123,13 @@ class RbdImage:
             )
         self._cluster = cluster
         self._exit_stack.callback(cluster.shutdown)
-        wrong_key = dict.fromkeys((errno.EPERM, errno.EACCES), f"Ceph does not accept the key of {user}")
-        with self._translate_errors({errno.ENOENT: f"{conf} names no monitor, or no keyring for {user}", **wrong_key}):
+        causes = {
+            errno.ENOENT: f"{conf} names no monitor, or no keyring for {user}",
+            **dict.fromkeys((errno.EPERM, errno.EACCES), f"Ceph does not accept the key of {user}"),
+            errno.EIO: f"librados cannot parse the keyring of {user}; if the key is of type aes256k (60 characters),"
+            " upgrade librados or use a key of type aes (40 characters)",
+        }
+        with self._translate_errors(causes):
             cluster.connect()
         with self._translate_errors({errno.ENOENT: f"there is no pool {pool}"}):
             self._pool = self._exit_stack.enter_context(cluster.open_ioctx(pool))

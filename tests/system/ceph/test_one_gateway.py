@@ -1,8 +1,10 @@
 """An RBD image served by one gateway: features, startup errors, and behaviour when Ceph fails."""
 
 import asyncio
+import base64
 import os
 import signal
+import struct
 import subprocess
 import sys
 from collections.abc import Callable
@@ -107,6 +109,9 @@ async def test_unusable_image_gives_one_line_error_and_is_not_written(gateways: 
     other_keys = with_conf(str(ceph.keyring), f"{tmp_path}/keyring")
     assert "does not accept the key of client.admin" in refused(other_keys)
     assert "osd 'profile rbd pool=rbd'" in refused(other_keys + ",ceph-user=guest")
+    unknown_type = base64.b64encode(struct.pack("<H8xH32x", 99, 32)).decode()  # as aes256k is to librados 16
+    (tmp_path / "keyring").write_text(f"[client.admin]\nkey = {unknown_type}\n")
+    assert "cannot parse the keyring of client.admin; if the key is of type aes256k" in refused(other_keys)
     assert "no response from any Ceph monitor" in refused(
         with_conf("mon_host =", f"mon_host = [v2:127.0.0.1:{free_port()}] #")
     )
