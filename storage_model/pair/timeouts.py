@@ -140,10 +140,10 @@ assert LINK_RECONNECT_BACKOFF_SECONDS[-1] < STARTUP_GRACE_SECONDS, (
 
 MAX_IO_HOLD_SECONDS: Final = 20.0
 """Maximum time that a host command on a stretched pair waits for the tiebreak. It then fails with NOT READY, ALUA
-transition (2/04/0A), which hosts retry."""
+transition (2/04/0A), which Linux retries."""
 RECONNECT_GRACE_SECONDS: Final = 20.0
 """Time after a link loss during which writes that the fence level blocks fail with NOT READY, ALUA transition
-(2/04/0A), which hosts retry. After that they fail with DATA PROTECT, write protected (7/27/00)."""
+(2/04/0A), which Linux retries. After that they fail with DATA PROTECT, write protected (7/27/00)."""
 
 assert MAX_IO_HOLD_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "a held command must end before its host aborts it"
 assert RECONNECT_GRACE_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "the grace period must end while hosts still retry"
