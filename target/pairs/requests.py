@@ -259,6 +259,8 @@ class Requests:
                 alone = {name: _standalone_epoch(self._replicas[name], value) for name, value in epochs.items()}
                 with self._votes.make_irrevocable():
                     await self._votes.apply(alone, {})
+                if change.request.verb is PairVerb.DELETE:
+                    self._send_status()  # in a split brain the link may be up although the pair is disconnected
             else:
                 await self._keep_ownership(change, epochs)
             return change.replica.record.committed.epoch

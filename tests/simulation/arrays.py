@@ -179,7 +179,9 @@ class SimulatedArray:
         """Stop the array as SIGTERM does, and kill it if that takes too long."""
         array, process = self._array, self.process
         if array is not None and array.portal is not None and process is not None:
-            await asyncio.wait([process.start(array.stop(gracefully=True))], timeout=_STOP_TIMEOUT_SECONDS)
+            stopping = process.start(array.stop(gracefully=True))
+            if (await asyncio.wait([stopping], timeout=_STOP_TIMEOUT_SECONDS))[0]:
+                stopping.result()
         self.kill(power=False)
 
     def kill(self, *, power: bool) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from tests.chaos.stretched.history import Kind
 from tests.simulation.features import DATA, Features
+from tests.simulation.persistent_faults import Fault, Mode, Part
 from tests.simulation.stretched import StretchedCluster
 from tests.simulation.world import Script, run_seed
 
@@ -70,5 +71,37 @@ def test_startup_grace_period_ends_once_array_has_connected_to_peer() -> None:
             assert sites.loop.time() - began < 3.8, "expected 3.3 s, plus one retry"
             array.start()
             await cluster.wait_until_protected("mirroring did not resume after the power loss")
+
+    assert violations(script, 0) == []
+
+
+def test_pair_reconnects_after_standalone_array_deletes_it_in_a_split_brain() -> None:
+    """The loser of the tiebreak is deleted by force. The winner needs no force, and the link stays up."""
+
+    async def script(cluster: StretchedCluster) -> None:
+        arrays, operator = cluster.sites.arrays, cluster.operator
+        loser, winner = sorted(arrays, key=lambda array: array.controls[DATA].replica.role)
+        cluster.faults.inject(Fault(Part.ARRAY, Mode.STALLED, loser))
+        await asyncio.sleep(5.0)
+        cluster.faults.inject(Fault(Part.LINK, Mode.DEAD, loser))
+        cluster.faults.repair(Fault(Part.ARRAY, Mode.STALLED, loser))
+        await asyncio.sleep(3.0)
+        assert await operator.insist(loser, "delete", DATA)
+        cluster.faults.repair_all()
+        await asyncio.sleep(3.0)
+        assert (await operator.run(winner, f"delete {DATA}")).status == 0
+        await asyncio.sleep(1.0)
+        assert (await operator.run(winner, f"create {DATA}")).status == 0
+
+    assert violations(script, 0) == []
+
+
+def test_array_stops_without_exception_while_its_state_directory_is_stalled() -> None:
+    async def script(cluster: StretchedCluster) -> None:
+        array = cluster.sites.arrays[0]
+        cluster.faults.inject(Fault(Part.STATE_DIRECTORY, Mode.STALLED, array))
+        await asyncio.sleep(15.0)
+        await array.stop()
+        array.start()
 
     assert violations(script, 0) == []
