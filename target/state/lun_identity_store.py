@@ -4,7 +4,7 @@ import asyncio
 import logging
 
 from storage_model.nexus import ITNexus
-from storage_model.volume import MediumFailure
+from storage_model.volume import VolumeError
 from target.scsi.unit.lun_identity import LunIdentities
 from target.state.metadata_store import MetadataStore
 
@@ -38,7 +38,7 @@ class LunIdentityStore:
             try:
                 await self._store.save_lun_identities({nexus: self._identities.get_wwids(nexus) for nexus in changed})
                 self._has_failed = False
-            except MediumFailure as error:
+            except VolumeError as error:
                 if not self._has_failed:  # log once, not at every login
                     log.warning("%s; stale LUN mappings may go undetected after a restart", error)
                 self._has_failed = True

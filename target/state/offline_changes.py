@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from storage_model.volume import MediumFailure
+from storage_model.volume import VolumeError
 from target.state.metadata_store import MetadataStore
 from target.volumes.block_device import is_block_device
 
@@ -57,7 +57,7 @@ class OfflineChangeDetector:
         )
         try:
             await self._store.save_file_stats(states)
-        except MediumFailure as error:
+        except VolumeError as error:
             log.warning("%s; the next start cannot detect a volume file restored from a backup", error)
 
 

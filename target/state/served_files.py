@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.volume import MediumFailure
+from storage_model.volume import VolumeError
 from target.configuration.volumes import VolumeConfig
 from target.state.metadata_store import MetadataStore
 from target.volumes.block_device import is_block_device, is_missing_device
@@ -65,7 +65,7 @@ class ServedFiles:
         self._served |= changes
         try:
             await self._store.save_files(changes)
-        except MediumFailure as error:
+        except VolumeError as error:
             log.warning("%s; a volume file that is missing at the next start may be recreated empty", error)
 
     def _warn_orphaned(self, names: Iterable[str]) -> None:
