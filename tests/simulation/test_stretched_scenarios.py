@@ -53,6 +53,7 @@ def test_failed_flush_causes_no_stale_read_and_mirroring_resumes(seed: int) -> N
             array.disk.flush_fails = True
             while array.disk.flush_fails or cluster.sites.is_failover_ready:  # noqa: ASYNC110 (time is virtual)
                 await asyncio.sleep(0.005)
+            await asyncio.sleep(0.5)  # until both arrays know of the failure
             await cluster.wait_until_protected("mirroring did not resume after the failed flush")
 
     assert violations(script, seed, uses_leases=seed % 2 == 1) == []
