@@ -11,6 +11,7 @@ from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pa
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
+from target.failover.enrolment import EnrolmentCheck
 from target.failover.monitor import FailoverMonitor
 from target.failover.self_fencing import SelfFencing
 from target.link.generation_exchange import GenerationExchange
@@ -75,7 +76,7 @@ class Peer:
             (store.identity, self._peer_identity or ""),
             lambda: uuid.uuid4().hex,
             asyncio.sleep,
-            self._confirm_epochs,
+            EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
         )
         self._failover = FailoverMonitor(
             self.controls,
@@ -140,15 +141,6 @@ class Peer:
         Call this after adding the pairs and before starting them.
         """
         await self._failover.watch(self.groups, self._config.peer_serial)
-
-    async def _confirm_epochs(self) -> bool:
-        """Ask the peer whether each failover-ready pair is at the same epoch on both arrays.
-
-        Returns True if the link is up and the peer confirms that for all of them.
-        """
-        return self._peer_pairs is not None and all(
-            [await replica.confirm_epoch() for replica in self.replicas if replica.is_failover_ready]
-        )
 
     async def start(self) -> None:
         """Start the replication link, by listening or by connecting in the background. Raises UserError."""

@@ -98,6 +98,9 @@ WITNESS_MAX_FAILED_POLLS: Final = 2
 WITNESS_POLLS_PER_GENERATION: Final = 10
 """Number of polls between increments of an array's witness generation. A restore of the witness goes undetected if the
 backup was taken after the last increment."""
+WITNESS_MAX_BLOCKED_ENROLMENTS: Final = 5
+"""Number of polls for which a pair that does not connect may keep an array from enrolling at a replaced witness. The
+pair is then fenced at this array, so that the other pairs can use the witness."""
 ARBITER_POLL_SECONDS: Final = 0.5
 """Interval at which the P-VOL's array checks whether the arbiter must change between the witness and itself."""
 ARBITER_MAX_FAILED_POLLS: Final = 10
