@@ -96,6 +96,11 @@ class Peer:
     def groups(self) -> list[PairGroup]:
         return list({id(control.group): control.group for control in self.controls.values()}.values())
 
+    @property
+    def is_witness_responding(self) -> bool:
+        """True if this array can use the witness, and its latest poll succeeded."""
+        return self._registers.is_responding
+
     def list_problems(self) -> Iterator[str]:
         """Yield a message for the operator about each problem with the link, the pairs or the witness."""
         peer = self._config.peer_serial

@@ -26,6 +26,7 @@ from initiator_shim.pairctl.display import (
     as_json,
     format_owners,
     format_pair_table,
+    format_protection,
     format_remarks,
     format_role_and_state,
     parse_state,
@@ -58,6 +59,7 @@ from storage_model.errors import PairvolError, UserError
 from storage_model.fault import parse_fault
 from storage_model.nexus import ITNexus
 from storage_model.options.sizes import parse_copy_rate
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairControlOut, PairOut
 from storage_model.protocol.pair_status import StatusFlag
@@ -118,10 +120,10 @@ async def _refresh_status(session: IscsiSession, units: list[PairUnit], args: ar
 async def _fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
     """Query the array for its problem messages, such as link or witness errors, to show with the pair status.
 
-    The query is sent only if one of the pairs is disconnected or has an arbiter. Otherwise the result is empty.
+    The query is sent only if one of the pairs is disconnected or stretched. Otherwise the result is empty.
     """
     for unit in units:
-        if StatusFlag.LINK_UP not in unit.status.flags or unit.status.arbiter:
+        if StatusFlag.LINK_UP not in unit.status.flags or unit.status.is_stretched:
             with suppress(PairRefused):
                 return (await report_array(session, unit.lun, args.timeout_seconds)).problems
     return ()
@@ -217,12 +219,37 @@ async def _cmd_watch(session: IscsiSession, args: argparse.Namespace) -> int:
             print("".join(f"{line}\n" for line in lines if line not in shown), end="", flush=True)
             shown = lines
         if not is_copying_or_verifying(units) and not args.follow:
+            for line in () if args.json else format_protection(units):
+                print(line)
             return OK
         await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, args.interval))
         units = await _refresh_status(session, units, args)
 
 
+async def _wait_until_protected(session: IscsiSession, args: argparse.Namespace) -> int:
+    units, label = await _find_selected(session, args), f"wait {selected_name(args)}"
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + args.timeout
+    while pending := [unit for unit in units if unit.status.protection is not Protection.PROTECTED]:
+        if never := [unit.status.pair_name for unit in pending if unit.status.protection is Protection.NONE]:
+            _print_error(f"{label}: {never[0]} cannot become protected: {Protection.NONE.text}")
+            return WAIT_TIMED_OUT
+        if loop.time() >= deadline:
+            reasons = "; ".join((*format_protection(pending), *await _fetch_problems(session, pending, args)))
+            _print_error(f"{label}: timed out after {args.timeout:g} s; {reasons}")
+            return WAIT_TIMED_OUT
+        await asyncio.sleep(min(_POLL_SECONDS, max(0.0, deadline - loop.time())))
+        units = await _refresh_status(session, units, args)
+    return OK
+
+
+def _waits_for_protection(args: argparse.Namespace) -> bool:
+    return bool(args.verb == "wait" and args.state.lower() == "protected")
+
+
 async def _cmd_wait(session: IscsiSession, args: argparse.Namespace) -> int:
+    if _waits_for_protection(args):
+        return await _wait_until_protected(session, args)
     wanted = parse_state(args.state)
     units = await _find_selected(session, args)
     loop = asyncio.get_running_loop()
@@ -398,7 +425,7 @@ def _validate_arguments(args: argparse.Namespace) -> None:
         return
     if args.verb not in ("display", "watch") or _has_selection(args):
         selected_name(args)
-    if args.verb in ("wait", "evtwait"):
+    if args.verb in ("wait", "evtwait") and not _waits_for_protection(args):
         parse_state(args.state)
     if args.verb == "split" and args.force and not args.simplex:
         raise UserError("split: --force requires -S")

@@ -218,7 +218,11 @@ def argument_parser(
     )
     wait = verbs.add_parser("wait", help="wait until the pairs reach a state; like evtwait, but exit 3 on timeout")
     wait.add_argument("name", metavar="NAME", help="name of a pair or a consistency group")
-    wait.add_argument("state", metavar="STATE", help=f"one of {', '.join(STATES)}")
+    wait.add_argument(
+        "state",
+        metavar="STATE",
+        help=f"one of {', '.join(STATES)}; or protected, to wait until a stretched pair would survive a site loss",
+    )
     wait.add_argument(
         "--timeout", type=_parse_seconds, default=60.0, metavar="S", help="timeout in seconds (default %(default)s)"
     )

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from initiator_shim.pairctl.hints import data_hints, format_suspended_since, host_service_hints, recovery_hints
 from storage_model.errors import UserError
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_json import pair_as_json
@@ -179,10 +180,23 @@ def format_remarks(
             for replica in (unit.status, unit.peer)
             if replica is not None and replica.stale_lun_sessions
         ]
+    lines += format_protection(shown)
     if any(unit.peer is None for unit in shown):
         hint = "" if peer_asked else "; use --peer to query the peer"
         lines.append(f"(R) lines are inferred by array {shown[0].status.serial}{hint}")
     return "".join(f"{line}\n" for line in lines)
+
+
+def format_protection(units: Sequence[PairUnit]) -> list[str]:
+    """Return one line for the stretched pairs that are protected, and one for each reason why others are not."""
+    names: dict[Protection, list[str]] = {}
+    for unit in units:
+        if unit.status.protection is not Protection.NONE:
+            names.setdefault(unit.status.protection, []).append(unit.status.pair_name)
+    return [
+        f"{', '.join(pairs)}: {'protected' if each is Protection.PROTECTED else 'NOT PROTECTED'}: {each.text}"
+        for each, pairs in names.items()
+    ]
 
 
 def _disconnected_remark(unit: PairUnit, link_up: bool, problems: Sequence[str]) -> str:
@@ -266,7 +280,9 @@ def format_owners(units: Sequence[PairUnit]) -> str:
             )
             doubt = ", in doubt" if status.flags & StatusFlag.IN_DOUBT else ""
             lines.append(f"{status.pair_name}: epoch {status.epoch}{doubt}, {owner}\n")
-        if status.arbiter:
+        if status.arbiter is Arbiter.WITNESS and status.protection is not Protection.PROTECTED:
+            lines.append(f"{status.pair_name}: the arbiter is the witness, but a failover could fail now\n")
+        elif status.arbiter:
             lines.append(f"{status.pair_name}: {_ARBITER_DESCRIPTIONS[status.arbiter]}\n")
     return "".join(lines)
 

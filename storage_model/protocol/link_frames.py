@@ -159,7 +159,9 @@ class HeartbeatFlag(IntFlag):
 
     NONE = 0
     WITNESS_REACHABLE = 1
-    """The sender can reach the witness."""
+    """The sender can use the witness, although its latest poll may have failed."""
+    WITNESS_RESPONDING = 2
+    """The sender can use the witness, and its latest poll succeeded."""
 
 
 class WriteFlag(IntFlag):

@@ -3,6 +3,7 @@
 from typing import Final
 
 from storage_model.pair.extents import Extents
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
 
@@ -61,6 +62,11 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "seconds_left": seconds_left(status),
         "verify": _verify_as_json(status),
         "arbiter": status.arbiter.name.lower().replace("_", "-") if status.arbiter else None,
+        "stretched": status.is_stretched,
+        "protected": status.protection is Protection.PROTECTED,
+        "unprotected_reason": None
+        if status.protection in (Protection.NONE, Protection.PROTECTED)
+        else status.protection.text,
     }
 
 

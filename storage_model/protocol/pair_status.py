@@ -7,6 +7,7 @@ import construct as c
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.extents import Extents, decode_extents
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
 from storage_model.volume import Buffer
 
@@ -107,6 +108,7 @@ _STATUS = c.Struct(
     "is_progress_known" / c.Flag,
     "unreadable" / _EXTENTS,
     "mismatches" / _EXTENTS,
+    "protection" / c.Byte,
 )
 
 
@@ -157,6 +159,7 @@ class PairStatus:
     is_progress_known: bool = True
     unreadable: Extents = ()
     mismatches: Extents = ()
+    protection: Protection = Protection.NONE
 
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""
@@ -185,6 +188,7 @@ class PairStatus:
                 verify=VerifyState(fields.verify),
                 arbiter=Arbiter(fields.arbiter),
                 host_service=HostService(fields.host_service),
+                protection=Protection(fields.protection),
                 owner=owner,
                 unreadable=decode_extents(fields.unreadable),
                 mismatches=decode_extents(fields.mismatches),
@@ -195,5 +199,5 @@ class PairStatus:
 
 
 _CONVERTED_FIELDS = frozenset(
-    {"role", "state", "fence", "flags", "verify", "arbiter", "host_service", "owner", "unreadable", "mismatches"}
+    "role state fence flags verify arbiter host_service protection owner unreadable mismatches".split()
 )

@@ -6,6 +6,7 @@ partition.
 """
 
 import logging
+from asyncio import create_task
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
@@ -57,6 +58,7 @@ class ArbiterSelection:
         self._witness = witness
         self._sleep = sleep
         self._failed_polls = 0
+        self._is_selecting = False
 
     async def watch(self) -> None:
         """Switch the group's arbiter between the witness and the P-VOL's array as the witness comes and goes.
@@ -64,10 +66,22 @@ class ArbiterSelection:
         Runs until cancelled.
         """
         while True:
-            arbiter = self._choose_arbiter()
-            if arbiter:
-                await self._set_arbiter(arbiter)
+            await self._select()
             await self._sleep(ARBITER_POLL_SECONDS)
+
+    def select_first_arbiter(self) -> None:
+        """Select the witness without waiting for the next poll, if the pairs have just reached PAIR."""
+        is_due = all(each.state is PairState.PAIR and not each.is_failover_ready for each in self._replicas.values())
+        if is_due and self._witness.is_usable and self._witness.is_usable_by_peer:
+            self._requests.tasks.add(create_task(self._select()))
+
+    async def _select(self) -> None:
+        if not self._is_selecting and (arbiter := self._choose_arbiter()):
+            self._is_selecting = True
+            try:
+                await self._set_arbiter(arbiter)
+            finally:
+                self._is_selecting = False
 
     def _choose_arbiter(self) -> str:
         """Return the new arbiter for the group's tiebreaks, or "" if no change is due.

@@ -42,15 +42,18 @@ A group's tasks end with ``PairGroup.stop``, because a reload can replace a grou
 
 from asyncio import Task, create_task, gather
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import Protocol
 
+from storage_model.pair.protection import Protection
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
 from storage_model.protocol.link_frames import Frame, HeartbeatFlag, heartbeat_frame
 from target.failover.arbiter_selection import ArbiterSelection, WitnessHealth
 from target.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
 from target.failover.partition import PartitionClaims
 from target.failover.power_loss import fence_unless_clean, flush_when_idle
+from target.failover.protection import assess_protection
 from target.failover.self_fencing import SelfFencing
 from target.failover.tiebreak import Tiebreak, Witness
 from target.link.heartbeat import Heartbeat
@@ -91,6 +94,7 @@ class FailoverMonitor:
         self._record_startup = record_startup
         self._sleep = sleep
         self._self_fencing = self_fencing
+        self._is_witness_responding_at_peer = False
         self._tasks: tuple[Task[None], ...] = ()
         self._self_fencing_tasks = BackgroundTasks("self-fencing")
 
@@ -109,7 +113,7 @@ class FailoverMonitor:
         for group in groups:
             if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
                 group.replicas.set_isolated(bool(self._self_fencing.reason))
-                enable_failover(
+                selection = enable_failover(
                     group,
                     self._witness,
                     self._heartbeat,
@@ -118,6 +122,8 @@ class FailoverMonitor:
                     self._controls,
                     claims=self._claims,
                 )
+                group.replicas.on_saved = selection.select_first_arbiter
+                group.replicas.get_protection = partial(self._assess_protection, group)
                 if not self._tasks:
                     self._tasks = create_task(self._witness.poll_forever()), create_task(self._heartbeat_loop())
                     has_lost_power = self._record_startup()
@@ -126,6 +132,11 @@ class FailoverMonitor:
 
     def _can_save(self) -> bool:
         return self._self_fencing.is_state_directory_usable
+
+    def _assess_protection(self, group: PairGroup) -> Protection:
+        return assess_protection(
+            group, has_witness=self._witness.is_responding, has_peer_witness=self._is_witness_responding_at_peer
+        )
 
     def list_problems(self, peer_serial: str) -> Iterator[str]:
         """Yield a message for the operator if either array cannot use the witness."""
@@ -152,6 +163,8 @@ class FailoverMonitor:
         if self._tasks and self._link.is_up:
             sequence, acknowledged = self._heartbeat.next_sequence(), self._heartbeat.last_received
             flags = HeartbeatFlag.WITNESS_REACHABLE if self._witness.is_usable else HeartbeatFlag.NONE
+            if self._witness.is_responding:
+                flags |= HeartbeatFlag.WITNESS_RESPONDING
             self._link.send(heartbeat_frame(sequence, acknowledged, self._witness.generation, flags))
 
     def on_heartbeat(self, frame: Frame) -> None:
@@ -159,6 +172,7 @@ class FailoverMonitor:
         self._witness.on_peer_heartbeat(
             frame.witness_generation, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
         )
+        self._is_witness_responding_at_peer = bool(frame.flags & HeartbeatFlag.WITNESS_RESPONDING)
         self._heartbeat.last_received = frame.epoch
         self._heartbeat.on_ack(frame.heartbeat_ack)
 
@@ -166,6 +180,7 @@ class FailoverMonitor:
         """End this array's read lease. A lease granted to the peer stays valid until it expires."""
         self._heartbeat.on_disconnected()
         self._claims.on_link_down()
+        self._is_witness_responding_at_peer = False
 
     async def stop(self, groups: Iterable[PairGroup]) -> None:
         """Stop the failover tasks for a planned shutdown, and let the peer take over ``groups``.
@@ -195,7 +210,7 @@ def enable_failover(
     can_save: Callable[[], bool] = lambda: True,
     controls: Mapping[str, PairControl] = MappingProxyType({}),
     claims: Witness | None = None,
-) -> None:
+) -> ArbiterSelection:
     """Give a stretched group its tiebreak and start its polling loops. Call after all its pairs have been added.
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
@@ -232,11 +247,13 @@ def enable_failover(
         )
     )
     tasks = group.requests.tasks
-    tasks.add(create_task(ArbiterSelection(group.replicas, group.requests, witness, sleep).watch()))
+    selection = ArbiterSelection(group.replicas, group.requests, witness, sleep)
+    tasks.add(create_task(selection.watch()))
     tasks.add(create_task(ForcedTakeover(group.replicas, witness, sleep).watch()))
     tasks.add(create_task(flush_when_idle(group.replicas, sleep)))
     if group.auto_resync is not None:
         tasks.add(create_task(group.auto_resync.retry_forever()))
+    return selection
 
 
 def _quorum_site(replicas: Iterable[Replica]) -> str:

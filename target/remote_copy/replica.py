@@ -13,6 +13,7 @@ from typing import Protocol
 from storage_model.pair.agreement import RecordsByPair
 from storage_model.pair.change_log import describe_change
 from storage_model.pair.extents import Extents
+from storage_model.pair.protection import Protection
 from storage_model.pair.record import (
     MIRRORED_STATES,
     Owner,
@@ -75,6 +76,8 @@ class ConsistencyGroup(Protocol):
     async def wait_for_tiebreak(self, *, inside: bool = False) -> None: ...
     def send_status(self) -> None: ...
     def on_disk_recovered(self, replica: "Replica") -> None: ...
+    @property
+    def get_protection(self) -> Callable[[], Protection]: ...
     @property
     def is_partitioned(self) -> bool: ...
     @property

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair, lock_order
+from storage_model.pair.protection import Protection
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record, suspend_record, with_swap_in_doubt
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import is_failover_ready, possible_arbiters
@@ -63,6 +64,10 @@ class Tiebreaker(Protocol):
         ...
 
 
+def _not_stretched() -> Protection:
+    return Protection.NONE
+
+
 def _can_yield(replica: Replica) -> bool:
     """Return True for a suspended P-VOL whose S-VOL is connected and has every acknowledged write."""
     is_suspended = replica.role is PairRole.P_VOL and replica.state is PairState.PSUE and replica.is_connected
@@ -78,6 +83,10 @@ class ReplicaGroup(dict[str, Replica]):
         self._now = now
         self.tiebreak: Tiebreaker | None = None
         """The tiebreak of a stretched group; None for other groups."""
+        self.get_protection: Callable[[], Protection] = _not_stretched
+        """Returns whether a failover would succeed now (``target.failover.protection``)."""
+        self.on_saved: Callable[[], None] | None = None
+        """Called after changed records have been applied."""
         self.is_partitioned = False
         """True while a tiebreak is deciding which array continues. The tiebreak sets and clears it."""
         self.is_isolated = False
@@ -166,6 +175,8 @@ class ReplicaGroup(dict[str, Replica]):
             )
         for pair, record in records.items():  # no await, so that no task sees a partial update
             self[pair].apply_record(record, faults.get(pair, ""))
+        if self.on_saved is not None:
+            self.on_saved()
 
     async def save_swap_doubt(self, pairs: Collection[str]) -> None:
         """Durably block host writes to the writable S-VOLs among ``pairs``, before a swap is requested from the peer.

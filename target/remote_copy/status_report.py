@@ -4,6 +4,7 @@ from typing import TypedDict
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import count_bytes
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState, Side
 from storage_model.protocol.copy_report import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
@@ -54,7 +55,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
         differing = min(size, report.regions_left * REGION_BYTES + count_bytes(replica.record.mismatches))
     return PairStatus(
         role=replica.role,
-        state=replica.state,
+        state=_reported_state(replica),
         fence=identity.fence if replica.role is PairRole.SMPL else committed.effective_fence,
         flags=flags,
         copy_percent=100 * (size - differing) // size,
@@ -73,6 +74,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
         suspended_at=replica.record.suspended_at,
         copy_rate=replica.copy.throttle.bytes_per_second,
         arbiter=replica.current.arbiter,
+        protection=Protection.NONE if replica.role is PairRole.SMPL else replica.group.get_protection(),
         is_stretched=identity.is_stretched,
         host_service=_host_service(replica),
         is_progress_known=report is not None,
@@ -104,6 +106,15 @@ def _find_differences(replica: Replica) -> CopyReport | None:
     if replica.state is PairState.COPY:
         return replica.peer.find_report(replica.record.committed.epoch)
     return CopyReport(0) if replica.state is PairState.PAIR else None
+
+
+def _reported_state(replica: Replica) -> PairState:
+    """Return the pair state for operators. A stretched pair shows COPY until its first arbiter is committed.
+
+    Operators and scripts take PAIR as the signal that an array may be stopped or restarted.
+    """
+    is_pending = replica.identity.is_stretched and replica.is_connected and not replica.record.committed.arbiter
+    return PairState.COPY if is_pending and replica.state is PairState.PAIR else replica.state
 
 
 def _progress_fields(replica: Replica) -> _ProgressFields:

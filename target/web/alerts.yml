@@ -40,3 +40,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Pair {{ $labels.pair }} has made no copy progress for ten minutes"
+      - alert: PairvolPairUnprotected
+        expr: pairvol_pair_protected == 0 and on (instance, pair) pairvol_pair_stretched == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Stretched pair {{ $labels.pair }} would not survive the loss of a site"
+          description: "Run pairctl status for the reason."
+      - alert: PairvolWitnessUnusable
+        expr: pairvol_witness_usable == 0 and on (instance) pairvol_pair_stretched == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Array {{ $labels.instance }} cannot use the witness"
+          description: "Host I/O may stop if the peer is lost. Run pairctl status on this array for the cause."
+      - alert: PairvolWitnessEndpointDown
+        expr: pairvol_witness_endpoint_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Array {{ $labels.instance }} cannot use the witness endpoint {{ $labels.endpoint }}"

@@ -39,6 +39,8 @@ _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]]
     ),
     ("epoch", "Epoch of the pair's latest committed state.", lambda pair: pair["epoch"]),
     ("witness", "1 if the witness is the pair's arbiter.", lambda pair: pair["arbiter"] == "witness"),
+    ("stretched", "1 if the pair is stretched (active/active).", lambda pair: pair["stretched"]),
+    ("protected", "1 if the pair would survive the loss of either array now.", lambda pair: pair["protected"]),
     (
         "standalone",
         "1 if this replica runs without its peer.",
@@ -90,6 +92,16 @@ class _Collector(Collector):
             up.add_metric([link["peer"]], link["up"])
             yield up
             yield from self._collect_pairs(self._status["pairs"])
+            yield from self._collect_witness(self._status["witness"])
+
+    def _collect_witness(self, witness: Mapping[str, Any]) -> Iterator[Metric]:
+        yield GaugeMetricFamily("pairvol_witness_usable", "1 if this array can use the witness.", witness["usable"])
+        up = GaugeMetricFamily(
+            "pairvol_witness_endpoint_up", "1 if the latest request to the etcd member succeeded.", labels=["endpoint"]
+        )
+        for url, is_up in witness["endpoints"].items():
+            up.add_metric([url], is_up)
+        yield up
 
     def _collect_volumes(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
         labels = ["lun", "volume"]

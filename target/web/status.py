@@ -26,11 +26,11 @@ class EventLog(logging.Handler):
         self.events.append(event)
 
 
-_CAPTURED_LOGGERS = "pairvol.array", "pairvol.link", "pairvol.pair"
+_CAPTURED_LOGGERS = "pairvol.array", "pairvol.link", "pairvol.pair", "pairvol.witness"
 
 
 def start_event_log() -> EventLog:
-    """Start capturing the array, link and pair loggers, and return the handler."""
+    """Start capturing the array, link, pair and witness loggers, and return the handler."""
     event_log = EventLog()
     for name in _CAPTURED_LOGGERS:
         logging.getLogger(name).addHandler(event_log)
@@ -56,6 +56,10 @@ def build_status(array: Array, event_log: EventLog) -> dict[str, Any]:
     return {
         "array": array.report(_UNRESTRICTED_NEXUS).as_json(),
         "link": link,
+        "witness": {
+            "usable": array.peer is not None and array.peer.is_witness_responding,
+            "endpoints": array.witness.endpoint_states,
+        },
         "pairs": pairs,
         "events": list(event_log.events),
         "now": time.time(),

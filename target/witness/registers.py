@@ -184,6 +184,11 @@ class WitnessRegisters:
         return self._is_healthy and (self._is_peer_enrolled or self.is_usable_by_peer)
 
     @property
+    def is_responding(self) -> bool:
+        """True if the witness is usable and the latest poll succeeded. :attr:`is_usable` tolerates a failed poll."""
+        return self.is_usable and not self._failed_polls
+
+    @property
     def generation(self) -> int:
         """This array's witness generation, to send in heartbeats; 0 if the witness is not trusted."""
         return int(self._last_read) if self._trust is WitnessTrust.TRUSTED else 0

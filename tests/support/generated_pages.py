@@ -81,6 +81,7 @@ def _metrics() -> str:
     """Return a table of the metrics that a running array with pairs exports."""
     with TemporaryDirectory() as directory, closing(ArrayPair(Path(directory))) as pair:
         array = pair.a.array
+        array.witness.endpoint_states["http://192.0.2.9:2379"] = True  # a family shows its labels only in a sample
         text = pair.a.thread.call(lambda: render_metrics(build_status(array, EventLog()), array.units)).decode()
     rows = []
     for family in text_string_to_metric_families(text):

@@ -5,16 +5,19 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from initiator_shim.pairctl.takeover import TakeoverResult
 from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess, WitnessProcess
 from storage_model.pair.states import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.credentials import load_witness
 from target.configuration.witness import WitnessConfig
+from target.link.proxy import CutMode
 from target.witness.endpoint import Endpoint
 from target.witness.registers import NoWitness
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
@@ -24,8 +27,11 @@ FORCED_TAKEOVER = "takeover", "data0", "--force", "--yes-i-know", "data0"
 
 
 @asynccontextmanager
-async def stretched(directory: Path, witnesses: tuple[str, str], arbiter: Arbiter) -> AsyncIterator[PairOfArrays]:
+async def stretched(
+    directory: Path, witnesses: tuple[str, str], arbiter: Arbiter, *b_options: str
+) -> AsyncIterator[PairOfArrays]:
     arrays = PairOfArrays(directory, (PairSpec("data0", size="1MiB", stretched=True),), witnesses=witnesses)
+    arrays.b.arguments += b_options
 
     async def agreed() -> bool:
         return (await arrays.a.status(0)).arbiter is arbiter
@@ -62,6 +68,28 @@ async def test_both_arrays_report_the_tiebreak_result(tmp_path: Path) -> None:
         assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
 
 
+async def test_lost_path_to_the_witness_ends_the_protection_at_both_arrays(tmp_path: Path) -> None:
+    web_port = free_port()
+
+    async def read_metrics() -> str:
+        async with aiohttp.ClientSession() as client, client.get(f"http://127.0.0.1:{web_port}/metrics") as response:
+            return await response.text()
+
+    async with WitnessProcess(tmp_path) as witness:
+        options = f"--http=127.0.0.1:{web_port}"
+        async with stretched(tmp_path, witness.urls, Arbiter.WITNESS, options) as arrays:
+            assert (await pairctl(arrays.b.port, "wait", "data0", "protected"))[0] == 0
+            assert 'pairvol_pair_protected{pair="data0"} 1.0' in await read_metrics()
+            witness.paths[1].cut(CutMode.RESET)
+            await until_status_contains(arrays.a, "data0: NOT PROTECTED: the peer cannot use the witness")
+            status, _, error = await pairctl(arrays.b.port, "wait", "data0", "protected", "--timeout", "0")
+            assert status == 3 and "this array cannot use the witness" in error
+            metrics = await read_metrics()
+            assert 'pairvol_pair_protected{pair="data0"} 0.0' in metrics and "pairvol_witness_usable 0.0" in metrics
+            assert f'pairvol_witness_endpoint_up{{endpoint="{witness.urls[1]}"}} 0.0' in metrics
+            assert (await arrays.b.status(0)).arbiter is Arbiter.WITNESS
+
+
 async def test_forced_takeover_ends_the_wait_for_the_witness(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await witness.kill()
@@ -83,6 +111,7 @@ async def test_unusable_witness_is_logged_once_and_io_continues(
         stretched(tmp_path, (witness.urls[0] * full, witness.urls[1]), Arbiter.P_VOL) as arrays,
     ):
         await until_status_contains(arrays.a, why)
+        await until_status_contains(arrays.a, "data0: NOT PROTECTED: this array cannot use the witness")
         await until_status_contains(arrays.b, why if full else "array 30095 cannot use the witness")
         assert (await arrays.b.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
         await arrays.b.kill()

@@ -43,6 +43,7 @@ from initiator_shim.pairctl.verify_and_rate import verify_outcome
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.sizes import format_bytes
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
@@ -238,7 +239,9 @@ def test_owner_line_shows_the_quorum_owner_or_the_arbiter() -> None:
         format_owners([PairUnit(1, owned)]) == f"quorum0: epoch 4, owner {OWNER.initiator_port_name} at array 30096\n"
     )
     assert format_owners([PairUnit(1, replace(P_VOL, flags=StatusFlag.CONFIGURED))]) == ""
-    shared = format_owners([PairUnit(1, replace(P_VOL, flags=StatusFlag.CONFIGURED, arbiter=Arbiter.WITNESS))])
+    stretched = replace(P_VOL, flags=StatusFlag.CONFIGURED, arbiter=Arbiter.WITNESS)
+    assert "failover-ready" not in format_owners([PairUnit(1, replace(stretched, protection=Protection.DISK_FAULT))])
+    shared = format_owners([PairUnit(1, replace(stretched, protection=Protection.PROTECTED))])
     assert (
         shared
         == "quorum0: failover-ready: after a link loss, the array that wins the tiebreak at the witness continues\n"

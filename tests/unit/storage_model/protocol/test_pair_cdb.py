@@ -292,7 +292,7 @@ def test_status_matches_its_golden_bytes() -> None:
     data = STATUS.encode()
     assert data[:44] == golden(
         """
-        000000B9          ; length of what follows
+        000000BA          ; length of what follows
         01                ; version
         01 02 02          ; P-VOL, PAIR, fence level data
         0013              ; CONFIGURED, LINK_UP, QUORUM
@@ -319,6 +319,7 @@ def test_status_matches_its_golden_bytes() -> None:
         00                ; not stretched
         01 00             ; progress is known, no unreadable blocks
         01 0000000000020000 0000000000030000 ; one mismatch
+        00                ; protection: none
         """
     )
 
