@@ -10,7 +10,6 @@ import sqlite3
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from threading import Lock
 from types import TracebackType
@@ -27,6 +26,7 @@ from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.unit.sanitize_state import MediumOperation
+from target.state.group_commit import GroupCommit
 from target.volumes.worker_threads import WorkerThreads
 
 log = logging.getLogger("pairvol.array")
@@ -106,6 +106,7 @@ class MetadataStore:
         self.watchdog = StateWatchdog()
         """The watchdog of the state directory. Writers of other files in that directory share it."""
         self._thread = WorkerThreads(1, "metadata")
+        self._group_commit = GroupCommit(self._commit)
         self._transaction_lock = Lock()
         """Held for each transaction, because a reload uses the connection concurrently with the worker thread."""
         self._path = path
@@ -450,7 +451,7 @@ class MetadataStore:
     async def _execute_all(self, what: str, statements: Sequence[_Statement]) -> None:
         """Commit SQL statements in one transaction. Raises MediumFailure; ``what`` names the data in its message."""
         try:
-            await self.watchdog.run(lambda: self._thread.run(partial(self._commit, statements)))
+            await self.watchdog.run(lambda: self._thread.run(self._group_commit.enqueue(statements)))
         except (sqlite3.Error, OSError) as error:
             raise MediumFailure(f"{what} cannot be written to the metadata: {error}") from error
 
