@@ -33,6 +33,8 @@ LINK_CONNECT_TIMEOUT_SECONDS: Final = 3.0
 """Time limit for one attempt to connect to the peer."""
 LINK_RECONNECT_BACKOFF_SECONDS: Final = (0.1, 0.2, 0.5, 1.0)
 """Delays between attempts to connect to the peer. The last delay repeats; each varies at random by up to 25 %."""
+LINK_STABLE_SECONDS: Final = 1.0
+"""Lifetime below which a connection counts as a failed attempt, if the previous one was as short."""
 LINK_REQUEST_TIMEOUT_SECONDS: Final = 12.0
 """Time after which an unanswered request closes the replication link, even if the peer still sends keepalives."""
 GENERATION_INTERVAL_SECONDS: Final = 0.25
@@ -207,7 +209,12 @@ MAX_RESYNC_ATTEMPTS: Final = 30
 """Number of transient refusals after which an automatic resync is abandoned until the arrays next connect. Stretched
 pairs continue to retry, with exponential backoff."""
 RESYNC_MIN_BACKOFF_SECONDS: Final = 2.0
-"""Initial backoff between automatic resyncs of a stretched pair that remains suspended. It doubles after each attempt.
-Also the interval at which the array checks for such pairs."""
+"""Delay before the second of several automatic resyncs in quick succession; the first starts at once. It doubles with
+each attempt. Also the interval between test writes to the peer's disk, and between checks for stretched pairs that
+remain suspended."""
+RESYNC_RECONNECT_BACKOFF_SECONDS: Final = 10.0
+"""Maximum delay before an automatic resync after a reconnection. A flapping link must stay up this long."""
+RESYNC_STABLE_SECONDS: Final = 30.0
+"""Time since the last automatic resync attempt after which the next one starts without delay."""
 RESYNC_MAX_BACKOFF_SECONDS: Final = 60.0
-"""Maximum backoff between automatic resyncs of a stretched pair."""
+"""Maximum backoff between automatic resyncs."""

@@ -4,8 +4,8 @@ A frame is a 36-byte header and a payload. The big-endian header fields, with si
 pair (2, the receiver's LDEV number), request ID (4), epoch (4), volume byte offset (8), volume byte length (4), payload
 length (4), payload CRC32C (4), and CRC32C of the preceding header bytes (4).
 
-The first frame in each direction is HELLO (``hello_frames``). With a shared key, the second is AUTHENTICATE, which the
-connecting array sends first. With a key but without TLS, every later frame ends with a MAC tag (:class:`FrameMac`).
+The first frame in each direction is HELLO (``hello_frames``). The second is AUTHENTICATE; with a shared key, the
+connecting array sends it first. With a key but without TLS, every later frame ends with a MAC tag (:class:`FrameMac`).
 
 After the handshake both arrays send requests, which may be answered out of order. A protocol violation closes the
 connection, and both arrays log the reason.
@@ -58,7 +58,7 @@ class FrameType(IntEnum):
     REFUSED = 3
     """The last frame before the sender disconnects. The payload is the reason."""
     AUTHENTICATE = 4
-    """Proof, in the payload, that the sender has the shared key."""
+    """The sender accepts the peer's HELLO. If there is a shared key, the payload proves that the sender has it."""
     DELAY_PROBE = 5
     """A request, without an ID, for the time at which this frame arrives (``target.link.send_window``)."""
     DELAY_REPLY = 6
@@ -93,6 +93,12 @@ class FrameType(IntEnum):
     """Request the BLAKE2b digests of a byte range, 16 bytes per region."""
     COPY_REPORT = 25
     """Notification of the copy progress, unreadable blocks and verify mismatches. Payload: ``copy_report``."""
+    DISK_PROBE = 26
+    """Before an automatic resync, test the link and the disk of a suspended S-VOL, without changing its data.
+
+    The receiver rewrites the region at ``offset_bytes`` in place or, with :attr:`WriteFlag.FUA`, only flushes its disk.
+    It ignores the payload.
+    """
     RESERVE_OUT = 27
     """A PERSISTENT RESERVE OUT or RESERVE, sent to the array that serialises the pair. Payload: PrOutRequest."""
     RESERVATION = 28

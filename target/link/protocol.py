@@ -38,13 +38,15 @@ from storage_model.volume import Buffer
 from target.link.authentication import ConnectionKeys, derive_connection_keys
 
 _MAX_REASON_LENGTH = 300
+_MIN_HELLO_BYTES = 32 << 10
+"""HELLO is padded to this length, so that the link does not come up on a path that drops full-size packets."""
 _FAST_PATH_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED, FrameType.FORWARD_WRITES, FrameType.ANSWER)
 _NONCE = re.compile("[0-9a-f]{64}")
 
 
 @dataclass(frozen=True, slots=True)
 class LinkOpened:
-    """Event: the handshake with the configured peer succeeded. ``hello`` is the peer's HELLO."""
+    """Event: both arrays have accepted each other's HELLO. ``hello`` is the peer's HELLO."""
 
     hello: Hello
 
@@ -87,7 +89,7 @@ class LinkProtocol:
         self._stream = FrameStream(MAX_HELLO_LENGTH, can_preallocate=False)
         self._send_mac: FrameMac | None = None
         first = hello.to_frame()
-        self._hello_payload = bytes(first.payload)
+        self._hello_payload = first.payload = bytes(first.payload).ljust(_MIN_HELLO_BYTES)
         self._outgoing: list[Buffer] = first.encode()
         self._pending_acks: list[int] = []  # IDs of peer requests to answer with DONE in one frame
         self._has_sent_hello = False
@@ -161,7 +163,8 @@ class LinkProtocol:
         self._check_features(peer)
         self._peer = peer
         if self._key is None:
-            return [self._open(peer)]
+            self.send(Frame(FrameType.AUTHENTICATE))
+            return []
         payloads = self._hello_payload, bytes(frame.payload)
         self._keys = derive_connection_keys(
             self._key, *payloads, is_dialer=self._is_dialer, version=self.version, binding=self.channel_binding
@@ -206,9 +209,10 @@ class LinkProtocol:
             )
 
     def _receive_authenticate(self, frame: Frame, peer: Hello) -> list[LinkEvent]:
-        assert self._keys is not None
         if frame.type is not FrameType.AUTHENTICATE:
             raise RemoteProtocolError(f"{frame.type.name} before AUTHENTICATE", 0)
+        if self._keys is None:
+            return [self._open(peer)]
         if not hmac.compare_digest(self._keys.expected_proof, bytes(frame.payload)):
             raise RemoteProtocolError(
                 f"array {peer.serial} does not prove that it has the key of array {self._hello.serial}", 0
@@ -282,7 +286,8 @@ class LinkProtocol:
         if now >= self._last_received + limit:
             missing = "no HELLO" if self._peer is None else "no AUTHENTICATE"
             cause = "no data received from the peer" if self._is_established else f"{missing} from the other end"
-            return [self._fail(f"{cause} for {limit:g} s")]
+            hint = "" if self._is_established else "; if the peer is running, check the MTU of the network"
+            return [self._fail(f"{cause} for {limit:g} s{hint}")]
         kind, request, length = self._stream.partial_frame()
         requested = self._is_established and request and kind is not FrameType.ANSWER
         if requested:

@@ -11,7 +11,7 @@ import os
 import random
 import socket
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -24,6 +24,7 @@ from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
     LINK_CONNECT_TIMEOUT_SECONDS,
     LINK_RECONNECT_BACKOFF_SECONDS,
+    LINK_STABLE_SECONDS,
     PEER_REQUEST_STALL_SECONDS,
     STRETCHED_PEER_REQUEST_STALL_SECONDS,
 )
@@ -61,6 +62,7 @@ _DISK_IO_FRAMES = frozenset(
         FrameType.READ,
         FrameType.FLUSH,
         FrameType.DIGEST,
+        FrameType.DISK_PROBE,
     )
 )
 
@@ -124,7 +126,7 @@ class LinkTransport:
         self._server: asyncio.Server | None = None
         self._dialer: asyncio.Task[None] | None = None
         self._disconnect_task: asyncio.Task[None] | None = None
-        self._last_rejection = ""
+        self._logged_rejections: deque[str] = deque(maxlen=4)  # one refusal can end in several ways
         self.down_reason = ""
         """The most recent reason why a connection ended or could not be established."""
         self._reject_log_tokens = float(_REJECT_LOG_BURST)
@@ -296,9 +298,8 @@ class LinkTransport:
         """
         local_id = next(self._local_ids)
         pair = frame.pair if frame.type in _DISK_IO_FRAMES else None
-        self._peer_requests[local_id] = _PeerRequest(
-            connection, frame.request, pair, frame.type is FrameType.FLUSH, time.monotonic()
-        )
+        is_flush = frame.type is FrameType.FLUSH or (frame.type is FrameType.DISK_PROBE and frame.flags != 0)
+        self._peer_requests[local_id] = _PeerRequest(connection, frame.request, pair, is_flush, time.monotonic())
         return local_id
 
     def untrack_request(self, number: int) -> None:
@@ -319,14 +320,16 @@ class LinkTransport:
                 connection.send(Frame(FrameType.ANSWER, request=pending.request, flags=Answer.DISK_STALLED))
 
     async def _dial(self, peer: tuple[str, int]) -> None:
-        attempt = 0
+        attempt = short_lived = 0
         while True:
             try:
                 # Not wait_for, which may swallow the cancellation by stop().
                 async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
                     _, connection = await self._connect(peer)
+                connected_at = time.monotonic()
                 if await asyncio.shield(connection.closed):  # shielded: it must outlive a cancelled _dial
-                    attempt = 0
+                    short_lived = short_lived + 1 if time.monotonic() - connected_at < LINK_STABLE_SECONDS else 0
+                    attempt = max(0, short_lived - 1)
             except (OSError, TimeoutError) as error:
                 self.down_reason = f"{format_address(peer)} cannot be reached: {str(error) or 'timeout'}"
                 if not attempt:
@@ -393,7 +396,8 @@ class LinkTransport:
             return
         self._connection = connection
         self.scheduler.set_window(connection.window)
-        self.down_reason = self._last_rejection = ""
+        self.down_reason = ""
+        self._logged_rejections.clear()
         log.info("link to array %s is up", hello.serial)
         if changed := {*connection.hello.pairs} ^ {*self._get_pairs()}:  # pairs changed during the handshake
             self.advertise_pairs({pair.name for pair in changed})
@@ -422,11 +426,13 @@ class LinkTransport:
         self._reject_log_tokens += (now - self._rejected_at) / _REJECT_LOG_INTERVAL_SECONDS
         self._reject_log_tokens = min(self._reject_log_tokens, _REJECT_LOG_BURST)
         self._rejected_at = now
-        should_warn = reason != self._last_rejection and self._reject_log_tokens >= 1
+        should_warn = reason not in self._logged_rejections and self._reject_log_tokens >= 1
         self._reject_log_tokens -= should_warn
         level = logging.WARNING if should_warn else logging.DEBUG
         log.log(level, "link to array %s refused: %s", self.hello.peer_serial, reason)
-        self.down_reason = self._last_rejection = reason
+        self.down_reason = reason
+        if should_warn:
+            self._logged_rejections.append(reason)
 
     def spawn(
         self, coroutine: Awaitable[None], connection: LinkConnection, payload_bytes: int, *, at_once: bool

@@ -16,13 +16,13 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.pair.timeouts import (
     MAX_RESYNC_ATTEMPTS,
-    RESYNC_MAX_BACKOFF_SECONDS,
     RESYNC_MIN_BACKOFF_SECONDS,
     RESYNC_RETRY_SECONDS,
 )
 from storage_model.volume import VolumeError
 from target.pairs.pair import Pair
 from target.pairs.requests import Requests
+from target.pairs.resync_backoff import ResyncBackoff
 from target.remote_copy.replica import Replica
 
 log = logging.getLogger("pairvol.pair")
@@ -39,6 +39,7 @@ class AutoResync:
         self._pairs = pairs
         self._requests = requests
         self._sleep = sleep
+        self.backoff = ResyncBackoff(sleep)
 
     def start(self) -> None:
         """Start resyncing, in the background, the suspended pairs for which a resync discards no acknowledged write.
@@ -49,19 +50,20 @@ class AutoResync:
 
     async def retry_forever(self) -> None:
         """Retry the resync of suspended stretched pairs with exponential backoff, until cancelled."""
-        backoff = RESYNC_MIN_BACKOFF_SECONDS
         while True:
-            replicas = [pair.replica for pair in self._pairs.values()]
-            if any(map(_needs_resync, replicas)):
-                await self._sleep(backoff)
-                backoff = min(2 * backoff, RESYNC_MAX_BACKOFF_SECONDS)
-                await self._recover(to_bad_disk=True)
-            elif all(replica.state is PairState.PAIR for replica in replicas):
-                # Reduce the backoff gradually, because the next write may suspend the pair again.
-                backoff = max(backoff - RESYNC_MIN_BACKOFF_SECONDS, RESYNC_MIN_BACKOFF_SECONDS)
             await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)
+            if any(_needs_resync(pair.replica) for pair in self._pairs.values()):
+                await self._recover(to_bad_disk=True)
 
     async def _recover(self, *, to_bad_disk: bool = False) -> None:
+        def find_due() -> list[Replica]:
+            pairs = self._pairs.values()
+            return [
+                pair.replica for pair in pairs if _needs_resync(pair.replica) and _can_auto_resync(pair, to_bad_disk)
+            ]
+
+        if not await self.backoff.wait(find_due, is_retry=to_bad_disk):
+            return
         await self._resync_all(to_bad_disk)
         for pair in self._pairs.values():
             # Keep the flag in PAIR: that disk has only just failed, and its own recovery has not run yet.

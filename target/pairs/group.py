@@ -105,6 +105,8 @@ class PairGroup:
         ``advertised`` holds all pairs that the peer has announced, including those of other groups, keyed by pair name.
         """
         self.replicas.wake_waiters()  # the handshake must drain the write gates
+        if self.auto_resync is not None:
+            self.auto_resync.backoff.on_link_up()
         self._reconnection.on_link_up(advertised)
 
     def send_status(self) -> None:

@@ -34,6 +34,7 @@ log = logging.getLogger("pairvol.pair")
 _ZEROS, _FUA = int(WriteFlag.ZEROS), int(WriteFlag.FUA)
 _WRITES, _FORWARDED = FrameType.WRITES, FrameType.FORWARDED
 
+_PROBED_STATES = (PairState.PSUE,)
 _MAX_INLINE_WRITE_BYTES = 256 << 10
 """The largest write that a volume performs in the event loop instead of in a worker thread.
 
@@ -145,6 +146,8 @@ class SecondaryVolume:
             return await self._flush_p_vol(frame)
         if frame.type is FrameType.READ and replica.role is PairRole.P_VOL:
             return await self.read_repair.handle_read(frame)
+        if frame.type is FrameType.DISK_PROBE and replica.peer_gate.in_flight:
+            return Frame(FrameType.ANSWER, flags=Answer.DISK_STALLED)  # an earlier write or probe is still pending
         reply = await self._replicate(frame)
         if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE:
             # Take the change lock outside the gate, because a pair change holds that lock while it drains the gate.
@@ -160,7 +163,7 @@ class SecondaryVolume:
             if frame.epoch != replica.record.committed.epoch or replica.role is not PairRole.S_VOL:
                 return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
             if frame.type is not FrameType.STATE:
-                if replica.state not in MIRRORED_STATES:
+                if replica.state not in (_PROBED_STATES if frame.type is FrameType.DISK_PROBE else MIRRORED_STATES):
                     return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
                 replica.watched_disk.check_not_stalled()  # an abandoned write could overwrite this one
             return await self._execute(frame)
@@ -199,6 +202,9 @@ class SecondaryVolume:
                 replica.peer.note_report(frame.epoch, CopyReport(frame.regions_left))
             followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
             return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
+        if frame.type is FrameType.DISK_PROBE:
+            await self._probe_disk(frame)
+            return Frame(FrameType.ANSWER)
         if frame.type is FrameType.FLUSH:
             await replica.saving.clean.flush(replica.record, replica.volume.flush)
             return Frame(FrameType.ANSWER)
@@ -256,6 +262,27 @@ class SecondaryVolume:
             return Frame(FrameType.ANSWER, flags=Answer.UNREADABLE)
         await replica.rewrite_if_lost(frame.offset_bytes, data)
         return Frame(FrameType.ANSWER, payload=data)
+
+    async def _probe_disk(self, frame: Frame) -> None:
+        """Rewrite one region of the suspended S-VOL with its own data, or flush it. Raises VolumeError.
+
+        A disk that has lost writes is not tested, because rewriting its stale data would count as a repair. Nor is a
+        region that is unreadable. Only the resync can repair either.
+        """
+        replica = self._replica
+        if replica.has_lost_writes or replica.record.is_s_vol_writable:
+            return
+        if frame.flags & _FUA:
+            await replica.volume.flush()
+            return
+        length = min(REGION_BYTES, replica.volume.size_bytes - frame.offset_bytes)
+        if length <= 0 or frame.offset_bytes % REGION_BYTES:
+            raise MediumFailure(f"DISK_PROBE at offset {frame.offset_bytes} is not at a region of the volume")
+        try:
+            data = await replica.volume.read(frame.offset_bytes, length)
+        except MediumFailure:
+            return
+        await replica.volume.write(frame.offset_bytes, data)
 
     async def _flush_source_once(self, epoch: int) -> None:
         """Flush the S-VOL once per ``epoch``, before the P-VOL first copies data from it in a resync from the S-VOL.

@@ -34,7 +34,7 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import TaskSet
 from target.scsi.unit.unit_attention import UnitAttentions
-from tests.model_check.array_ports import BLOCK, LinkEnd, NumberVolume
+from tests.model_check.array_ports import BLOCK, LinkEnd, NumberVolume, enable_auto_resync
 from tests.model_check.fingerprint import Fingerprint
 from tests.model_check.stepped_loop import TURNS_MAX, SteppedLoop
 
@@ -240,7 +240,7 @@ class ArrayMachine:
             self.link = LinkEnd(self.loop, self.carry)
             self._make_pairs(image, fence, grouped)
             for group in self.groups if recovers else ():
-                group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+                enable_auto_resync(group, lambda seconds: asyncio.sleep(0))
         finally:
             asyncio.events._set_running_loop(None)
         first = self.members[PAIRS[0]]

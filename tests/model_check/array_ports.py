@@ -9,6 +9,9 @@ from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import Buffer, Extent, MediumFailure
 from target.link.interface import LinkDown
 from target.link.scheduler import LinkScheduler, Traffic, Transfer
+from target.pairs.group import PairGroup
+from target.pairs.resync_backoff import ResyncBackoff
+from target.remote_copy.replica import Replica
 from tests.model_check.stepped_loop import SteppedLoop
 
 BLOCK = 512
@@ -72,6 +75,23 @@ class LinkEnd:
         self._asked.clear()
         for on_reply in waiting.values():
             self._loop.call_soon(on_reply, LinkDown("the link is down"))
+
+
+class _NoBackoff(ResyncBackoff):
+    """A backoff without history or probe; otherwise no state would ever repeat. It only ever delays a resync."""
+
+    def on_link_up(self) -> None:
+        pass
+
+    async def wait(self, find_due: Callable[[], Sequence[Replica]], *, is_retry: bool) -> bool:
+        return True
+
+
+def enable_auto_resync(group: PairGroup, sleep: Callable[[float], Awaitable[None]]) -> None:
+    """Enable the automatic resync of ``group``, without backoff."""
+    group.enable_auto_resync(sleep)
+    assert group.auto_resync is not None
+    group.auto_resync.backoff = _NoBackoff(sleep)
 
 
 class FullLinkScheduler(LinkScheduler):

@@ -33,7 +33,15 @@ from target.scsi.unit.reservation_effects import LocalReservations
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.witness.registers import GuardedResult
 from tests.model_check.array_machine import SERIALS, ArrayMachine, DiskImage, Output, StretchedView, View
-from tests.model_check.array_ports import BLOCK, CachedNumber, FullLinkScheduler, NumberVolume, PlainNumber, SlowNumber
+from tests.model_check.array_ports import (
+    BLOCK,
+    CachedNumber,
+    FullLinkScheduler,
+    NumberVolume,
+    PlainNumber,
+    SlowNumber,
+    enable_auto_resync,
+)
 from tests.support.plain_write import execute_batched
 
 WITNESS = -2
@@ -154,7 +162,7 @@ class StretchedArray(ArrayMachine):
             self.link.scheduler = FullLinkScheduler(self.pass_time)
         self.server.transports.append(self)
         for group in self.groups:
-            group.enable_auto_resync(self.pass_time)
+            enable_auto_resync(group, self.pass_time)
             enable_failover(group, self, self.beats, self.pass_time)
             if self._lost_power:
                 await fence_unless_clean(group.replicas, SERIALS[1 - self.site])

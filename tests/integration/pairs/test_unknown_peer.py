@@ -30,6 +30,7 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")
 ADVERTISED_PAIRS = [AdvertisedPair("data", 1, 4 << 20, 512, False).to_json()]
+ACCEPT = Frame(FrameType.AUTHENTICATE)
 
 
 class LinkClient:
@@ -63,6 +64,12 @@ class LinkClient:
                 assert data, "the array hung up"
                 self.frames += self._stream.receive_data(data)
         return self.frames.pop(0)
+
+    async def is_accepted(self) -> bool:
+        """Return True if the array sends the status of its pair, and False if it refuses the link."""
+        while (kind := (await self.receive()).type) not in (FrameType.PAIR_STATUS, FrameType.REFUSED):
+            pass
+        return kind is FrameType.PAIR_STATUS
 
     async def hung_up(self) -> list[Frame]:
         """Wait for the array to close the connection and return the frames received. Raise TimeoutError otherwise."""
@@ -171,7 +178,9 @@ async def test_silent_or_slow_client_is_disconnected(tmp_path: Path) -> None:
                 return refusals.done()
 
             await wait_until(drip, what="both refused")
-            assert set(await refusals) == {"no HELLO from the other end for 3 s"}
+            assert set(await refusals) == {
+                "no HELLO from the other end for 3 s; if the peer is running, check the MTU of the network"
+            }
         assert array.log.count("link to array 30095 refused: no HELLO") == 1  # repeats are not logged
 
 
@@ -185,8 +194,8 @@ async def test_excess_connections_are_rejected_and_the_peer_can_connect_afterwar
 
         async def linked() -> bool:
             async with LinkClient.connection(port) as peer:
-                peer.send(hello_of(pairs=ADVERTISED_PAIRS))
-                return [(await peer.receive()).type for _ in range(2)] == [FrameType.HELLO, FrameType.PAIR_STATUS]
+                peer.send(hello_of(pairs=ADVERTISED_PAIRS), ACCEPT)
+                return await peer.is_accepted()
 
         await wait_until(linked, what="a free connection for the peer")
 
@@ -206,7 +215,7 @@ async def test_malformed_frame_after_a_valid_hello_closes_the_link(tmp_path: Pat
     async with listening_array(tmp_path) as (array, port):
         for frame in malformed:
             async with LinkClient.connection(port) as peer:
-                peer.send(hello_of(pairs=ADVERTISED_PAIRS), frame)
+                peer.send(hello_of(pairs=ADVERTISED_PAIRS), ACCEPT, frame)
                 assert await peer.refusal(), frame
             await wait_until(lambda: array.log.count("is up") == array.log.count("is down"), what="the link down")
 
@@ -219,7 +228,7 @@ async def test_requests_for_an_unknown_pair_epoch_or_range_get_error_replies(tmp
         Frame(FrameType.STATE, 1, 4, 0, length_bytes=77),
     ]
     async with listening_array(tmp_path) as (_, port), LinkClient.connection(port) as peer:
-        peer.send(hello_of(pairs=ADVERTISED_PAIRS), Frame(FrameType.ANSWER, request=4711), *frames)
+        peer.send(hello_of(pairs=ADVERTISED_PAIRS), ACCEPT, Frame(FrameType.ANSWER, request=4711), *frames)
         answers: dict[int, int] = {}
         while len(answers) < len(frames):
             frame = await peer.receive()
@@ -234,14 +243,13 @@ async def test_new_peer_connection_replaces_the_old_one(tmp_path: Path) -> None:
     status = Frame(FrameType.PAIR_STATUS, 1, payload=encode_parts(PairEpoch().encode().encode(), b"", b""))
     hello = Hello(SERIALS["a"], SERIALS["b"], (advertised,)).to_frame()
     async with listening_array(tmp_path) as (array, port), LinkClient.connection(port) as old:
-        old.send(hello, status)
+        old.send(hello, ACCEPT, status)
         await array.until_linked()
         deadline = asyncio.get_running_loop().time() + 8
         while True:  # the array may reject attempts until its pairs have processed the link loss
             async with LinkClient.connection(port) as new:
-                new.send(hello, status)
-                frames = [await new.receive(), await new.receive()]
-                if frames[1].type is FrameType.PAIR_STATUS:
+                new.send(hello, ACCEPT, status)
+                if await new.is_accepted():
                     await old.hung_up()
                     await array.until_linked()
                     return
@@ -292,8 +300,9 @@ async def test_peer_identity_is_persisted_before_pair_status_is_sent(
     status = Frame(FrameType.PAIR_STATUS, 1, payload=encode_parts(PairEpoch().encode().encode(), b"", b""))
     try:
         async with LinkClient.connection(port) as peer:
-            peer.send(hello_of(pairs=ADVERTISED_PAIRS), status)
-            assert (await peer.receive()).type is FrameType.HELLO
+            peer.send(hello_of(pairs=ADVERTISED_PAIRS), ACCEPT, status)
+            handshake = [FrameType.HELLO, FrameType.AUTHENTICATE, FrameType.DELAY_PROBE]
+            assert [(await peer.receive()).type for _ in handshake] == handshake
             await saving.wait()
             assert not replica.is_connected and not peer.frames
             if ends != "link lost":
@@ -308,8 +317,8 @@ async def test_peer_identity_is_persisted_before_pair_status_is_sent(
 
         async def reconnected() -> bool:
             async with LinkClient.connection(port) as again:
-                again.send(hello_of(pairs=ADVERTISED_PAIRS), status)
-                return [(await again.receive()).type for _ in range(2)] == [FrameType.HELLO, FrameType.PAIR_STATUS]
+                again.send(hello_of(pairs=ADVERTISED_PAIRS), ACCEPT, status)
+                return await again.is_accepted()
 
         await wait_until(reconnected, what="the peer to reconnect")
     finally:

@@ -7,7 +7,7 @@ import pytest
 from storage_model.options.secret import Secret
 from storage_model.pair.timeouts import PEER_TIMEOUT_SECONDS
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, VERSIONS, AdvertisedPair, Hello
-from storage_model.protocol.link_frames import HEADER_LENGTH, TAG_LENGTH, Frame, FrameType
+from storage_model.protocol.link_frames import HEADER_LENGTH, TAG_LENGTH, Frame, FrameStream, FrameType
 from target.link.authentication import derive_connection_keys
 from target.link.protocol import LinkEvent, LinkFailed, LinkOpened, LinkProtocol
 
@@ -112,7 +112,7 @@ def test_unknown_hello_fields_are_ignored() -> None:
     end = link("30095", None)
     payload = bytes(hello("30096", nonce="", required=()).to_frame().payload)
     frame = Frame(FrameType.HELLO, payload=payload[:-1] + b', "of the future": {"a": [1]}}')
-    (event,) = end.receive_data(b"".join(bytes(part) for part in frame.encode()), 0.0)
+    (event,) = end.receive_data(wire(frame) + wire(Frame(FrameType.AUTHENTICATE)), 0.0)
     assert isinstance(event, LinkOpened)
 
 
@@ -162,7 +162,8 @@ def test_replayed_handshake_is_refused() -> None:
 def test_listener_sends_no_proof_to_an_unauthenticated_client() -> None:
     """A proof would allow an offline search for the key."""
     listening = link("30096")
-    assert sent(listening) == wire(hello("30096").to_frame())
+    (first,) = FrameStream().receive_data(sent(listening))
+    assert Hello.decode(first.payload) == hello("30096")
     listening.receive_data(wire(hello("30095").to_frame()), 0.0)
     assert sent(listening) == b""
     listening.handle_deadline(PEER_TIMEOUT_SECONDS)

@@ -229,7 +229,7 @@ def test_unauthenticated_client_gets_no_payload_buffer() -> None:
     assert link.receive_data(bytes(frame.encode()[0]), 0) == [] and link.payload_buffer() is None
     peer = LinkProtocol(Hello(ENDS[0], ENDS[1], ()), 0)
     hello = b"".join(map(bytes, Hello(ENDS[1], ENDS[0], ()).to_frame().encode()))
-    assert len(peer.receive_data(hello, 0)) == 1
+    assert len(peer.receive_data(hello + bytes(Frame(FrameType.AUTHENTICATE).encode()[0]), 0)) == 1
     peer.receive_data(bytes(write_frame(bytes(MEBIBYTE)).encode()[0]), 0)
     space = peer.payload_buffer()
     assert space is not None and len(space) == MEBIBYTE
@@ -334,8 +334,9 @@ async def test_receive_progress_resets_the_request_timeout(monkeypatch: pytest.M
 
 def test_ping_reports_receive_progress() -> None:
     one, other = (LinkProtocol(Hello(serial, ENDS[serial == ENDS[0]], ()), 0.0) for serial in ENDS)
-    one.receive_data(b"".join(map(bytes, other.data_to_send(0.0))), 0.0)
-    other.receive_data(b"".join(map(bytes, one.data_to_send(0.0))), 0.0)
+    for _ in range(2):
+        one.receive_data(b"".join(map(bytes, other.data_to_send(0.0))), 0.0)
+        other.receive_data(b"".join(map(bytes, one.data_to_send(0.0))), 0.0)
     one.send(Frame(FrameType.WRITE, request=7, payload=bytes(MEBIBYTE)))
     data = b"".join(map(bytes, one.data_to_send(0.0)))
     for received in (4096, 200_000):

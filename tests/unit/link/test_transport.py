@@ -31,6 +31,10 @@ def wire(frame: Frame) -> bytes:
     return b"".join(bytes(part) for part in frame.encode())
 
 
+def handshake(hello: Hello) -> bytes:
+    return wire(hello.to_frame()) + wire(Frame(FrameType.AUTHENTICATE))
+
+
 def sent(end: LinkProtocol, now: float = 0.0) -> bytes:
     return b"".join(bytes(part) for part in end.data_to_send(now))
 
@@ -41,8 +45,9 @@ def frames(end: LinkProtocol, now: float = 0.0) -> list[Frame]:
 
 def opened(now: float = 0.0) -> tuple[LinkProtocol, LinkProtocol]:
     a, b = LinkProtocol(HELLO_A, now), LinkProtocol(HELLO_B, now)
-    a.receive_data(sent(b, now), now)
-    b.receive_data(sent(a, now), now)
+    for _ in range(2):
+        a.receive_data(sent(b, now), now)
+        b.receive_data(sent(a, now), now)
     return a, b
 
 
@@ -51,14 +56,32 @@ def opened(now: float = 0.0) -> tuple[LinkProtocol, LinkProtocol]:
 
 def test_handshake_opens_both_ends() -> None:
     a, b = LinkProtocol(HELLO_A, 0), LinkProtocol(HELLO_B, 0)
-    assert b.receive_data(sent(a), 0) == [LinkOpened(HELLO_A)]
+    assert b.receive_data(sent(a), 0) == []
     assert a.receive_data(sent(b), 0) == [LinkOpened(HELLO_B)]
+    assert b.receive_data(sent(a), 0) == [LinkOpened(HELLO_A)]
     a.send(Frame(FrameType.FLUSH, request=7))
     assert b.receive_data(sent(a), 0) == [Frame(FrameType.FLUSH, request=7)]
 
 
+def test_link_does_not_open_at_an_array_that_its_peer_refuses() -> None:
+    a, b = LinkProtocol(HELLO_A, 0), LinkProtocol(HELLO_B, 0, "the identity of a lost array")
+    assert a.receive_data(sent(b), 0) == []
+    b.receive_data(sent(a), 0)
+    assert [type(event) for event in a.receive_data(sent(b), 0)] == [LinkFailed]
+
+
+def test_link_opens_at_neither_end_if_one_direction_drops_large_packets() -> None:
+    a, b = LinkProtocol(HELLO_A, 0), LinkProtocol(HELLO_B, 0)
+    assert a.receive_data(sent(b), 0) == []
+    assert b.receive_data(sent(a)[:9000], 0) == []
+    assert a.receive_data(sent(b), 0) == []
+    for end in (a, b):
+        (event,) = end.handle_deadline(PEER_TIMEOUT_SECONDS)
+        assert isinstance(event, LinkFailed) and "MTU" in event.reason
+
+
 def test_frames_that_come_with_the_hello_are_not_lost() -> None:
-    data = wire(HELLO_B.to_frame()) + wire(Frame(FrameType.PAIR_STATUS, 10))
+    data = handshake(HELLO_B) + wire(Frame(FrameType.PAIR_STATUS, 10))
     assert LinkProtocol(HELLO_A, 0).receive_data(data, 0) == [
         LinkOpened(HELLO_B),
         Frame(FrameType.PAIR_STATUS, 10),
@@ -96,7 +119,7 @@ def test_refused_hello_gives_the_reason_to_both_ends(hello: Hello, reason: str) 
 def test_peer_with_a_changed_identity_is_refused(known: str | None, accepted: bool) -> None:
     """An array that lost its state has lost its votes, so an epoch could be committed twice (invariant I1)."""
     hello = Hello("30096", "30095", (), identity="mine")
-    (event,) = LinkProtocol(HELLO_A, 0, known).receive_data(wire(hello.to_frame()), 0)
+    (event,) = LinkProtocol(HELLO_A, 0, known).receive_data(handshake(hello), 0)
     assert isinstance(event, LinkOpened if accepted else LinkFailed)
 
 
@@ -107,7 +130,8 @@ def test_peer_with_a_changed_identity_is_refused(known: str | None, accepted: bo
         (wire(Frame(FrameType.ANSWER, request=1)), "ANSWER before HELLO"),
         (wire(Frame(FrameType.HELLO, payload=b"x")), "frame payload is not JSON"),
         (b"GET / HTTP/1.1\r\nHost: 127.0.0.1:3262\r\n\r\n", "not a remote-copy frame"),
-        (wire(HELLO_B.to_frame()) * 2, "a second HELLO"),
+        (wire(HELLO_B.to_frame()) * 2, "HELLO before AUTHENTICATE"),
+        (handshake(HELLO_B) * 2, "a second HELLO"),
     ],
 )
 def test_invalid_handshake_is_refused(data: bytes, reason: str) -> None:
@@ -358,7 +382,7 @@ async def test_new_connection_is_refused_until_the_link_loss_is_handled() -> Non
         b.let_loss.clear()
         b.up.clear()
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(wire(HELLO_A.to_frame()))
+        writer.write(handshake(HELLO_A))
         received = b""
         while data := await reader.read(4096):
             received += data

@@ -208,20 +208,20 @@ async def test_suspended_p_vol_accepts_flush_from_s_vol_still_in_pair_state() ->
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
-async def test_resync_to_full_disk_backs_off_until_space_is_available(bad: str) -> None:
-    tries: dict[int, float] = {}
+async def test_resync_to_full_disk_waits_until_space_is_available(bad: str) -> None:
+    tries: list[tuple[PairState, float]] = []
 
     async def full(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        tries.setdefault(site.replica.record.committed.epoch, asyncio.get_running_loop().time())
+        tries.append((site.replica.state, asyncio.get_running_loop().time()))
         raise SpaceExhausted("ENOSPC")
 
     async with stretched_pair() as pair:
         site = {"a": pair.a, "b": pair.b}[bad]
         site.disk.volume.write = full  # type: ignore[method-assign]
         await try_on(pair, pair.a, 1, "new")
-        await wait_until(lambda: len(tries) >= 7, what="seven failed copies")
-        *_, before, last = tries.values()
-        assert last - before > 0.08, "8 s of simulated time"
+        await wait_until(lambda: len(tries) >= 7, what="seven failed writes")
+        assert {state for state, _ in tries[-3:]} == {PairState.PSUE}, "test writes, which hosts do not wait for"
+        assert tries[-1][1] - tries[-3][1] > 0.035, "two pauses of 2 s of simulated time"
         await wait_until(
             lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="one state at both"
         )

@@ -209,6 +209,7 @@ async def test_restart_releases_reservation(at: Setting, mine: int, other: int) 
     assert await execute(at.hosts[mine], RESERVE) is GOOD
     at.pair.wire.cut()
     await at.pair.connect()
+    await wait_until(lambda: not at.pair.a.replica.group.is_partitioned, what="the end of the tiebreak")
     await at.pair.armed()
     assert await at.holder() == mine
 

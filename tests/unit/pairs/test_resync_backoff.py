@@ -1,0 +1,97 @@
+"""An automatic resync waits until the peer's disk works, and backs off across connections."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import FenceLevel, PairState
+from storage_model.pair.timeouts import RESYNC_STABLE_SECONDS
+from storage_model.protocol.link_frames import FrameType
+from storage_model.volume import Buffer, MediumFailure
+from tests.support.pair_in_memory import Pair
+
+
+class Timer:
+    """A clock that a test sets, and a sleep function that records its delays and returns at once."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.delays: list[float] = []
+
+    async def sleep(self, seconds: float) -> None:
+        self.delays.append(seconds)
+        await asyncio.sleep(0.001)
+
+
+@pytest.fixture
+def timer() -> Timer:
+    return Timer()
+
+
+@pytest.fixture
+async def pair(request: pytest.FixtureRequest, timer: Timer) -> AsyncIterator[Pair]:
+    pair = Pair(getattr(request, "param", FenceLevel.NEVER), quorum=False)
+    await pair.start()
+    pair.a.control.group.enable_auto_resync(timer.sleep)
+    pair.a.replica.peer.clock = lambda: timer.now
+    await pair.mirror()
+    yield pair
+    await pair.stop()
+
+
+async def flap(pair: Pair) -> None:
+    pair.wire.cut()
+    await pair.until(PairState.PSUE)
+    await pair.connect()
+    await pair.until(PairState.PAIR)
+
+
+async def test_first_flap_resyncs_at_once_and_further_ones_back_off(pair: Pair, timer: Timer) -> None:
+    await flap(pair)
+    assert timer.delays == []
+    for _ in range(5):
+        await flap(pair)
+    assert timer.delays == [2, 4, 8, 10, 10]
+    timer.now += RESYNC_STABLE_SECONDS + 1
+    await flap(pair)
+    assert len(timer.delays) == 5
+
+
+@pytest.mark.parametrize("pair", [FenceLevel.DATA], indirect=True)
+async def test_resync_is_not_delayed_if_hosts_cannot_write_without_it(pair: Pair, timer: Timer) -> None:
+    for _ in range(3):
+        await flap(pair)
+    assert timer.delays == []
+
+
+async def test_writes_stay_unreplicated_until_the_peers_disk_completes_a_write(
+    pair: Pair, timer: Timer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        raise MediumFailure("the disk is broken")
+
+    pair.wire.cut()
+    await pair.until(PairState.PSUE)
+    assert await pair.a.write(3, "alone")
+    monkeypatch.setattr(pair.b.disk.volume, "write", fail)
+    pair.wire.carried.clear()
+    await pair.connect()
+    await wait_until(lambda: len(timer.delays) >= 3, what="several failed probes")
+    assert not any(frame.type is FrameType.PROPOSE for frame in pair.wire.carried)
+    monkeypatch.undo()
+    await pair.until(PairState.PAIR)
+    assert await pair.b.medium(3) == "alone"
+
+
+async def test_probe_does_not_change_the_s_vol(pair: Pair) -> None:
+    assert await pair.a.write(3, "mirrored")
+    pair.wire.cut()
+    await pair.until(PairState.PSUE)
+    assert await pair.a.write(3, "alone")
+    await pair.wire.connect()
+    pair.wire.cut_at(lambda frame: frame.type is FrameType.PROPOSE, delivered=False)
+    await wait_until(lambda: not pair.wire.up, what="the resync's proposal")
+    assert any(frame.type is FrameType.DISK_PROBE for frame in pair.wire.carried)
+    assert await pair.b.medium(3) == "mirrored"
