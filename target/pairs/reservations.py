@@ -14,6 +14,7 @@ Invariants:
 import logging
 from asyncio import Event, Lock, Semaphore
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Protocol, TypeVar
 
@@ -112,6 +113,10 @@ class _PeerRequest:
     requester: ITNexus
     tag: int
     is_aborted: bool = False
+
+
+class _LinkLost(PairRefused):
+    """The link failed before the peer answered a reservation frame."""
 
 
 class _ReservationConflict(Exception):
@@ -252,7 +257,7 @@ class PairReservations:
 
     async def _lead(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
         """Commit a PR OUT request as the pair's leader, one at a time. Return True for GOOD, False for a conflict."""
-        replica, unit = self._replica, self.unit
+        replica, unit, lost = self._replica, self.unit, None
         async with replica.change_lock:
             if not replica.is_leader or replica.role is PairRole.SMPL:
                 raise PairRefused(Refusal.BUSY)
@@ -275,6 +280,12 @@ class PairReservations:
                     aborts_done = await self._commit(proposal)
                 except _ReservationConflict:
                     return False
+                except _LinkLost as error:
+                    if request.port_offset != self._first_port:
+                        raise  # the requester is at the peer, and cannot get a result
+                    lost = error
+        if lost is not None:
+            aborts_done = await self._commit_after_link_loss(proposal, lost)
         if proposal.effects.aborts:
             await aborts_done.wait()
             await self._wait_for_peer_aborts()
@@ -318,6 +329,25 @@ class PairReservations:
         await self._save(replace(self.record, prepared=proposal))
         return await self._propose(proposal)
 
+    async def _commit_after_link_loss(self, proposal: ReservationProposal, error: _LinkLost) -> Event:
+        """Finish an update whose vote was lost with the link, if this array continues to accept writes.
+
+        A write in the same situation succeeds too. Return as :meth:`_commit` does, or raise ``error``.
+        """
+        await self._wait_out_link_loss()
+        async with self._replica.change_lock:
+            with suppress(PairRefused):
+                await self.resolve_in_doubt()
+        if self.record.committed != proposal.update:
+            raise error
+        return self._abort(proposal.effects.aborts, proposal.effects)
+
+    async def _wait_out_link_loss(self) -> None:
+        """Wait until the pair is suspended or its tiebreak is decided. Raises InTransition on a timeout."""
+        if not self._replica.is_connected:
+            await self._replica.handle_link_loss("the peer is unreachable")
+        await self._replica.group.wait_for_tiebreak()
+
     async def resolve_in_doubt(self) -> None:
         """Commit or abort the reservation update that was prepared but whose outcome is unknown, if there is one.
 
@@ -357,18 +387,24 @@ class PairReservations:
 
     async def _wait_for_peer_aborts(self) -> None:
         """Wait until the preempted commands have ended at the peer too, as PREEMPT AND ABORT requires (I6)."""
-        if not self._can_commit_alone:
+        if self._can_commit_alone:
+            return
+        try:
             await self._request(FrameType.ABORTED)
+        except _LinkLost:
+            await self._wait_out_link_loss()
+            if not self._can_commit_alone:
+                raise
 
     async def _request(self, kind: FrameType, payload: str = "") -> Frame:
         replica = self._replica
         if replica.peer.pair is None:
-            raise PairRefused(Refusal.NO_VOTE, "the replication link went down")
+            raise _LinkLost(Refusal.NO_VOTE, "the replication link went down")
         frame = Frame(kind, replica.peer.pair.ldev, epoch=replica.record.committed.epoch, payload=payload.encode())
         try:
             return await replica.link.request(frame)
         except LinkDown as error:
-            raise PairRefused(Refusal.NO_VOTE, str(error)) from None
+            raise _LinkLost(Refusal.NO_VOTE, str(error)) from None
 
     # Frames from the peer, and forwarding
 

@@ -325,6 +325,7 @@ async def test_link_loss_at_any_frame_of_preempt_never_admits_two_hosts(
     at.pair.wire.cut_at(is_type(kind), delivered=delivered)
     answer = await first.preempt(second, action=PREEMPT_AND_ABORT)
     await at.pair.quiet()
+    assert answer is GOOD or winner == "b"  # the P-VOL's array accepts writes, so it must be able to fence too
     if answer is GOOD:
         assert first.let_in and not second.let_in
     else:
