@@ -109,7 +109,7 @@ def test_queues_share_a_full_link_equally_and_control_frames_wait_briefly(rate: 
         out.load("data0", Traffic.COPY, 4, MIB)
         out.load("data1", Traffic.LOCAL_HOSTS, 8, 4 * MIB)
         back.load("data0", Traffic.LOCAL_HOSTS, 32, MIB)
-        await asyncio.sleep(6)
+        await out.measure(6)
         shares, back_shares = await asyncio.gather(out.measure(10), back.measure(10))
         assert len(shares) == 4
         assert min(shares.values()) > 0.15
@@ -123,10 +123,10 @@ def test_queues_share_a_full_link_equally_and_control_frames_wait_briefly(rate: 
 def test_link_with_high_latency_is_filled_even_if_the_latency_rose_after_connecting(initial_latency: float) -> None:
     async def test() -> None:
         out, back = make_link(125e6, initial_latency)
-        await asyncio.sleep(1)
+        await out.measure(1)
         out.latency = back.latency = 0.15
         out.load("data0", Traffic.LOCAL_HOSTS, 128, MIB)
-        await asyncio.sleep(6)
+        await out.measure(6)
         shares = await out.measure(10)
         assert sum(shares.values()) > 0.85
 
@@ -138,7 +138,7 @@ def test_window_of_a_fast_link_is_not_used_after_the_link_has_become_slow_while_
         out, _ = make_link(1e9, 0.0001)
         await asyncio.gather(*(out.write("data0", Traffic.COPY, 4 * MIB) for _ in range(64)))
         assert out.scheduler.try_admit(4 * MIB)
-        await asyncio.sleep(1.5)
+        await out.measure(1.5)
         out.rate = 5e6
         out.load("data0", Traffic.LOCAL_HOSTS, 32, MIB)
         shares = await out.measure(10)

@@ -22,7 +22,7 @@ class Timer:
 
     async def sleep(self, seconds: float) -> None:
         self.delays.append(seconds)
-        await asyncio.sleep(0.001)
+        await asyncio.sleep(0)
 
 
 @pytest.fixture
