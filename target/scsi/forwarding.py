@@ -44,10 +44,12 @@ async def forward_command(
                     break
                 if isinstance(refusal := admit_again(), TaskOutcome):
                     return refusal
-                command = _make_piece(context, start, length)
+                command, epoch = _make_piece(context, start, length), pair.epoch
                 outcome = await pair.forward(command, writes=context.row.writes, beat=task.peer_heartbeat)
                 if outcome is None:
                     return None
+                if outcome.status is ScsiStatus.BUSY and pair.epoch != epoch and pair.must_forward(writes=True):
+                    continue  # a pair change, such as a new arbiter, has overtaken the command on the link
                 if start + length == total or outcome.status is not ScsiStatus.GOOD:
                     transferred = start + outcome.transfer_length_bytes
                     return TaskOutcome(outcome.status, outcome.data_in, outcome.sense, transferred)

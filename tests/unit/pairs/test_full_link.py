@@ -9,7 +9,7 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairVerb
-from storage_model.protocol.link_frames import FrameType
+from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -88,3 +88,20 @@ async def test_long_write_crosses_a_slow_link_in_pieces(pair: Stretched, name: s
     assert sum(frame.type is kind for frame in pair.wire.carried) == 3
     for each in (pair.a, pair.b):
         assert bytes(await each.disk.volume.read(3 * BLOCK, len(data))) == data
+
+
+async def test_forwarded_write_that_an_arbiter_change_overtakes_does_not_fail(
+    pair: Stretched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    receive = pair.a.receive
+
+    async def receive_after_arbiter_change(frame: Frame) -> None:
+        if frame.type is FrameType.FORWARD:
+            monkeypatch.undo()
+            await pair.lose_witness()
+        await receive(frame)
+
+    monkeypatch.setattr(pair.a, "receive", receive_after_arbiter_change)
+    task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block("new"))
+    assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
+    assert await pair.a.medium(0) == await pair.b.medium(0) == "new"
