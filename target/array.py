@@ -4,16 +4,18 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
 from storage_model.pair.states import PairRole
 from storage_model.protocol.array_report import ArrayReport
+from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import VolumeError
 from target.array_report import build_array_report
 from target.backends import (
@@ -28,8 +30,9 @@ from target.configuration.array_identity import default_iqn, generate_serial, se
 from target.configuration.config import ArrayConfig, serial_from_iqn
 from target.configuration.credentials import load_access_rules, load_link_security, load_witness
 from target.configuration.pair_parameters import (
+    check_backing_store,
     check_sizes,
-    check_stored_pairs,
+    check_state_directory,
 )
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import all_portal_groups
@@ -42,7 +45,9 @@ from target.configuration.volumes import VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
+from target.offline_volumes import OfflineSet, OfflineVolumes
 from target.pair_factory import PairFactory
+from target.pairs.first_contact import Hold
 from target.peer import Peer
 from target.remote_copy.paired_volume import PairedVolume
 from target.remote_copy.replica import Replica
@@ -51,10 +56,10 @@ from target.remote_copy.throttle import Throttle
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.active_nexuses import ActiveNexuses
-from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.state.lun_identity_store import LunIdentityStore
-from target.state.metadata_store import MetadataStore, VolumeReservationStore
+from target.state.metadata_store import MetadataStore, ServedFile, VolumeReservationStore
 from target.state.offline_changes import OfflineChangeDetector
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
@@ -76,6 +81,12 @@ START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after 
 
 def _make_throttle(bytes_per_second: int) -> Throttle:
     return Throttle(bytes_per_second, time.monotonic, asyncio.sleep)
+
+
+def _paired_files(config: ArrayConfig) -> dict[str, Path]:
+    """Return the path of each file-backed replica, by pair name."""
+    files = {volume.name: volume.file for volume in config.volumes}
+    return {pair.name: base_directory(config) / file for pair in config.pairs if (file := files[pair.volume])}
 
 
 class StagedVolume(NamedTuple):
@@ -114,6 +125,7 @@ class Array:
         self.portal: IscsiPortal | None = None
         self._access = AccessControl(random_bytes=os.urandom)
         self._shared_throttle = _make_throttle(config.copy_rate)
+        self._changed_offline: frozenset[str] = frozenset()  # pairs whose files changed while they were not served
         self._offline_changes: OfflineChangeDetector | None = None
         self.urls: list[str] = []
 
@@ -133,21 +145,19 @@ class Array:
             self._server.target_iqn = config.iqn
             self._server.fault_timer = asyncio.get_running_loop().call_later if config.allow_faults else None
             assert self._store is not None
-            stored_pairs = self._store.load_known_pairs()
-            check_stored_pairs(config, stored_pairs)  # validate before any volume is opened
+            check_state_directory(config)
             if config.broker is not None:
                 from target.event_bus import EventBus  # imported lazily: aiomqtt is a sixth of the startup time
 
                 self._events = EventBus(config.broker, config.serial)
                 self._events.start()
-            pairs = {pair.volume: pair for pair in config.pairs}
             if config.remote_copy is not None and security is not None:
                 ports = self._server.port_groups, self._server.peer_port_groups
                 if config.witness is not None:
                     self.witness = load_witness(config.witness, config.remote_copy.peer.host)
                 self.peer = Peer(config.serial, config.remote_copy, self._store, security, *ports, self.witness)
+                self.peer.first_contact.on_change = self._apply_hold
             self._offline_changes = OfflineChangeDetector(self._store)
-            changed_offline = await self._offline_changes.find_changed(self._paired_files())
             self._pair_factory = PairFactory(
                 self._store,
                 self._state_dir,
@@ -155,15 +165,8 @@ class Array:
                 on_changed=self._on_pair_changed,
                 is_reloading=lambda name: name in self.reloading_pairs,
             )
-            self._pair_factory.set_history(stored_pairs, changed_offline)
-            for volume in config.volumes:
-                await self._add_unit(volume, pairs.get(volume.name))
-            check_unique_wwids(self._volumes.values(), self._store)
-            await self._served_files.record(config.volumes)
-            await self._offline_changes.clear()
-            check_sizes(config, {name: volume.size_bytes for name, volume in self._volumes.items()})
-            await self.start_pairs(config.pairs)
-            await self._flush_after_crash()
+            await self._start_volumes()
+            await self.flush_after_crash(self._volumes.keys())
             if self.peer is not None:
                 await self.peer.start()
             for unit in self.units.values():
@@ -191,12 +194,92 @@ class Array:
         self._config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
         self._sanitize_store = SanitizeStore(self._store, config.background_rate)
         self._served_files = ServedFiles(self._store, base_directory(config))
+        self._offline = OfflineVolumes(self._store, self._served_files, self._backends, self._open_volume)
 
-    async def _add_unit(self, config: VolumeConfig, pair: PairConfig | None) -> None:
-        assert self._pair_factory is not None
-        if pair is not None:
-            self._pair_factory.check_file(self._config, config, pair)
-        volume = self._volumes[config.name] = await self._open_volume(config, self._config)
+    async def _start_volumes(self) -> None:
+        """Open the volumes and start their pairs. Offline volumes are removed from the configuration in effect."""
+        assert self._store is not None
+        configured = self._config
+        await self._load_history(configured)
+        offline = await self._offline.open_all(configured, configured.volumes, self._volumes)
+        if offline.volumes and not (self._volumes or offline.pairs):  # nothing to serve, and no pair to report
+            raise UserError(next(iter(offline.volumes.values())))
+        config = self._config = offline.remove_from(configured)
+        pairs = {pair.volume: pair for pair in config.pairs}
+        for volume in config.volumes:
+            self._add_unit(volume, pairs.get(volume.name))
+        check_unique_wwids(self._volumes.values(), self._store)
+        await self._offline.fence(offline.pairs)
+        self.set_offline(offline)
+        await self._record_files()
+        check_sizes(config, {name: volume.size_bytes for name, volume in self._volumes.items()})
+        await self.start_pairs(config.pairs)
+
+    async def _load_history(self, config: ArrayConfig) -> None:
+        """Load the stored pairs, and find those whose files have changed since they were last served."""
+        assert self._store is not None and self._pair_factory is not None and self._offline_changes is not None
+        files = _paired_files(config)
+        touched = {pair.name for pair in config.pairs if pair.volume in self._offline.touched}
+        untouched = {name: file for name, file in files.items() if name not in touched}
+        self._changed_offline = (self._changed_offline & touched) | await self._offline_changes.find_changed(untouched)
+        self._stored_pairs = self._store.load_known_pairs()
+        self._pair_factory.set_history(self._stored_pairs, self._changed_offline)
+
+    async def probe_offline(self, config: ArrayConfig) -> OfflineSet:
+        """Try the offline volumes again for a reload, and return the part of ``config`` that stays offline.
+
+        Raises UserError if ``config`` contradicts a pair that is online.
+        """
+        check_state_directory(config)
+        await self._load_history(config)
+        names, opened = self._offline.current.volume_names, dict[str, BackingStore]()
+        try:
+            offline = await self._offline.open_all(config, [v for v in config.volumes if v.name in names], opened)
+        finally:
+            await self._offline.close(opened)
+        self._offline.check_none_added(offline)
+        return offline
+
+    def set_offline(self, offline: OfflineSet) -> None:
+        """Replace the placeholder LUs with those of ``offline``. Call before volumes that have returned are served."""
+        before, self._offline.current = self._offline.current, offline
+        if self.peer is not None:
+            self.peer.offline_pairs = offline.pairs.keys()
+        for problem in offline.list_problems():
+            log.error("%s", problem)
+        for volume in before.volumes.keys() - offline.volumes.keys():
+            del self.units[volume.lun]
+            self._server.on_inventory_changed(volume.lun)
+        for unit in self._offline.make_units():
+            if self.units.setdefault(unit.lun, unit) is unit:
+                self._server.on_inventory_changed(unit.lun)
+
+    async def _record_files(self) -> None:
+        """Record the backing stores in use. Delete their mtimes from the last shutdown, except for offline pairs."""
+        assert self._offline_changes is not None
+        stores = self._volumes.items()
+        opened = {name: ServedFile(True, persistent_volume_id(store), store.size_bytes) for name, store in stores}
+        await self._served_files.record((*self._config.volumes, *self._offline.current.volumes), opened)
+        pairs = self._offline.current.pairs
+        self._changed_offline = self._changed_offline.intersection(pairs)
+        untouched = {name for name, volume in pairs.items() if volume not in self._offline.touched}
+        await self._offline_changes.clear(keep=untouched | self._changed_offline)
+
+    def _apply_hold(self) -> None:
+        """Apply the hold that precedes the first contact with the peer to the LUs whose pairs have no record."""
+        assert self.peer is not None
+        contact = self.peer.first_contact
+        hold = {
+            Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
+            Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
+        }.get(contact.hold)
+        luns = {volume.name: volume.lun for volume in self._config.volumes}
+        for replica in self.peer.replicas:
+            if unit := self.units.get(luns[replica.identity.volume_name]):
+                unit.set_offline(hold if replica.record.is_blank and not replica.is_rolled_back else None)
+
+    def _add_unit(self, config: VolumeConfig, pair: PairConfig | None) -> None:
+        volume = self._volumes[config.name]
         volume_id = get_volume_id(volume)
         unit = self.units[config.lun] = self._make_unit(config, volume, volume_id)
         if pair is not None:
@@ -254,6 +337,7 @@ class Array:
         assert self.peer is not None and self._pair_factory is not None
         volume = self.peer.remove(pair.name).replica.volume
         set_paired(volume, False)
+        unit.set_offline(None)
         unit.pair, unit.volume = None, self._backends.wrap_volume(pair.volume, volume)
         self._pair_factory.close_bitmap(pair.name)
         if self._events is not None:
@@ -269,17 +353,18 @@ class Array:
             self._publish(control.replica)
 
     async def _open_volume(self, config: VolumeConfig, array: ArrayConfig) -> BackingStore:
+        """Open a backing store, and check it against the stored pairs. Raises UserError, VolumeError or OSError."""
+        assert self._pair_factory is not None
+        for pair in (pair for pair in array.pairs if pair.volume == config.name):
+            self._pair_factory.check_file(array, config, pair)
         self._served_files.check(config, self._config.volumes)
-        return await self._backends.open(config, array)
-
-    def _paired_files(self) -> dict[str, Path]:
-        """Return the path of each file-backed replica, by pair name."""
-        files = {volume.name: volume.file for volume in self._config.volumes}
-        return {
-            pair.name: base_directory(self._config) / file
-            for pair in self._config.pairs
-            if (file := files[pair.volume]) is not None
-        }
+        volume = await self._backends.open(config, array)
+        try:
+            check_backing_store(array, config, persistent_volume_id(volume), volume.size_bytes, self._stored_pairs)
+        except UserError:
+            await volume.close()
+            raise
+        return volume
 
     def _select_throttle(self, copy_rate: int | None) -> Throttle:
         """Return a new throttle for ``copy_rate`` bytes per second, or the array's shared throttle if it is None."""
@@ -305,8 +390,10 @@ class Array:
     def report(self, nexus: ITNexus) -> ArrayReport:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         assert self.portal is not None
-        config = self._config
-        problems = () if self.peer is None else (*self.peer.list_problems(), *self.witness.list_problems())
+        config = replace(self._config, volumes=(*self._config.volumes, *self._offline.current.volumes))
+        problems = self._offline.current.list_problems()
+        if self.peer is not None:
+            problems += (*self.peer.list_problems(), *self.witness.list_problems())
         return build_array_report(
             config, base_directory(config), self._started_at, self._server, self.portal, problems, nexus
         )
@@ -324,11 +411,6 @@ class Array:
     def set_config(self, config: ArrayConfig) -> None:
         """Replace the configuration that :attr:`config` returns. The caller applies the changes to the array."""
         self._config = config
-
-    def check_stored_pairs(self, config: ArrayConfig) -> None:
-        """Raise UserError if ``config`` contradicts the pairs in the metadata store."""
-        assert self._store is not None
-        check_stored_pairs(config, self._store.load_known_pairs())
 
     @asynccontextmanager
     async def stage_volumes(
@@ -370,7 +452,7 @@ class Array:
     def attach_pairs(self, pairs: Sequence[PairConfig], units: Mapping[str, LogicalUnit]) -> None:
         """Attach all of ``pairs`` to their ``units`` (by volume name), or none. Raises UserError."""
         assert self._store is not None and self._pair_factory is not None
-        self._pair_factory.set_history(self._store.load_known_pairs(), changed_offline=frozenset())
+        self._pair_factory.set_history(self._store.load_known_pairs(), self._changed_offline)
         volumes = {volume.name: volume for volume in self._config.volumes}
         attached: list[PairConfig] = []
         try:
@@ -398,7 +480,7 @@ class Array:
         for group in all_portal_groups(config.portals, config.portal_groups):
             self.portal.redirect(group.tag, group.redirect)
             self.portal.advertise(group.tag, group.advertise)
-        await self._served_files.record(config.volumes)
+        await self._record_files()
 
     async def remove_volume(self, config: VolumeConfig) -> None:
         """Stop serving a volume and close it. Commands in flight are aborted after ``DRAIN_TIMEOUT_SECONDS``."""
@@ -454,7 +536,7 @@ class Array:
             self._store.record_clean_shutdown()
         if self._offline_changes is not None:
             files, replicas = (
-                self._paired_files(),
+                _paired_files(self._config),
                 (replica for replica in self._replicas() if replica.role is not PairRole.SMPL),
             )
             clean = (replica.identity.name for replica in replicas if replica.identity.volume_name in closed)
@@ -468,8 +550,8 @@ class Array:
         if self._state is not None:
             self._state.close()
 
-    async def _flush_after_crash(self) -> None:
-        """Flush the writes that a crashed process left in the page cache.
+    async def flush_after_crash(self, names: Collection[str]) -> None:
+        """Flush the writes that a crashed process left in the page cache of the volumes ``names``.
 
         If the flush fails, the replica has lost writes, and both arrays must know that before a resync copies from it.
         """
@@ -477,7 +559,7 @@ class Array:
         flushes = [
             replicas.get(name, volume).flush
             for name, volume in self._volumes.items()
-            if isinstance(volume, FileVolume) and (volume.needs_first_flush or volume.has_lost_writes)
+            if name in names and isinstance(volume, FileVolume) and (volume.needs_first_flush or volume.has_lost_writes)
         ]
         await flush_all(flushes, START_FLUSH_TIMEOUT_SECONDS)
 

@@ -4,13 +4,13 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
 from storage_model.errors import UserError
+from storage_model.pair.change_log import describe_lost_record
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.pair.record import PairRecord
+from storage_model.pair.record import PairRecord, with_rolled_back
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
@@ -23,8 +23,8 @@ from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import (
     PairParameters,
     StoredPair,
+    configured_parameters,
     first_new_region,
-    is_volume_replaced,
 )
 from target.configuration.pairs import PairConfig, consistency_groups
 from target.configuration.volume_files import base_directory
@@ -42,7 +42,9 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.state.metadata_store import MetadataStore
 from target.state.wwid_store import reset_if_other_volume
 from target.volumes.bitmap_file import BitmapFile
+from target.volumes.block_device import is_missing_device
 from target.volumes.file_volume import FileVolume
+from target.volumes.pair_marker import PairMarker
 from target.volumes.volume_identity import read_volume_id
 
 log = logging.getLogger("pairvol.array")
@@ -75,11 +77,6 @@ def _may_have_lost_writes(replica: Replica) -> bool:
     return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
 
 
-def _mark_rolled_back(record: PairRecord, serial: str) -> PairRecord:
-    """Return a copy of ``record`` in which the replica at the array ``serial`` is rolled back."""
-    return replace(record, rolled_back=tuple(sorted({*record.rolled_back, serial})))
-
-
 class PairFactory:
     """The builder of each pair's replica, dirty bitmap, reservations and control. Owns the open bitmap files.
 
@@ -102,6 +99,7 @@ class PairFactory:
         self._on_changed = on_changed
         self._is_reloading = is_reloading
         self._bitmaps: dict[str, BitmapFile] = {}  # by pair name
+        self._markers: dict[str, PairMarker] = {}  # by pair name
         self._stored_pairs: Mapping[str, StoredPair] = {}
         self._changed_offline: frozenset[str] = frozenset()
 
@@ -118,11 +116,12 @@ class PairFactory:
         if config.file is None:
             return
         path = base_directory(array) / config.file
-        if record.state is not PairState.SMPL and not path.exists():
+        stored = self._stored_pairs.get(pair.name)
+        if stored is not None and not path.exists() and not is_missing_device(path):
             raise UserError(
-                f"volume file {path} is missing, but pair {pair.name} is"
-                f" {record.state.name}: restore it. If the file is lost, run pairctl delete --force on the peer, start"
-                " this array with an empty state directory, and create the pair again from the peer"
+                f"volume file {path} is missing, but pair {pair.name} is {record.state.name}: restore it, or mount its"
+                f" file system. If it is lost, create an empty one (truncate -s {stored.parameters.size_bytes} {path}),"
+                " reload, and resync it from the peer as pairctl status shows"
             )
         self._check_not_truncated(path, pair, record, array.serial)
 
@@ -139,9 +138,7 @@ class PairFactory:
         if not 0 < size < expected or read_volume_id(path) not in (None, stored.parameters.volume):
             return  # an empty file gets a new volume ID; another pair's file is rejected later
         if pair.name not in self._changed_offline:  # otherwise the offline-change record covers it
-            self._store.save_pair_parameters(
-                pair.name, stored.parameters, _mark_rolled_back(record, serial).rolled_back
-            )
+            self._store.save_pair_parameters(pair.name, stored.parameters, with_rolled_back(record, serial).rolled_back)
         raise UserError(
             f"volume file {path}: it has {size} bytes, but pair {pair.name} was created with {expected} bytes: the rest"
             " of its data is lost. Restore the complete file. Alternatively, to resync from the peer, extend the file:"
@@ -179,12 +176,15 @@ class PairFactory:
             wwid,
             pair.is_stretched,
             pair.uses_read_lease,
+            config.thin,
+            config.physical_block_length or 0,
         )
         bitmap = DirtyBitmap(volume.size_bytes)
         file = BitmapFile(self._state_dir / f"{pair.name}.bitmap", self._store.watchdog)
         self._bitmaps[pair.name] = file
         record = reset_if_other_volume(self._store.load_pair(pair.name), array.serial, wwid)
         record, parameters = self._verify_backing_store(array, config, pair, volume, record)
+        record = self._check_marker(identity, volume, record)
         paired = record.state is not PairState.SMPL
         p_vol = record.committed.role_at(array.serial) is PairRole.P_VOL
         new_from = first_new_region(self._stored_pairs.get(pair.name), parameters, p_vol=p_vol)
@@ -199,7 +199,7 @@ class PairFactory:
                 unit.operation is not None or _may_have_lost_writes(replica) or self._is_reloading(pair.name)
             ),
             has_peer_paths=self._has_peer_paths,
-            on_changed=self._on_changed,
+            on_changed=self._on_replica_changed,
             on_access_changed=lambda: announce_changes(self._server, unit),
             on_wwid_changed=lambda: self._server.set_identity(unit, UnitIdentity(replica.wwid)),
         )
@@ -222,6 +222,26 @@ class PairFactory:
         peer_groups = self._server.peer_port_groups
         return not peer_groups or peer_groups.has_groups_outside(self._server.port_groups)
 
+    def _check_marker(self, identity: PairIdentity, volume: BackingStore, record: PairRecord) -> PairRecord:
+        """Return ``record``, marked as rolled back if it is blank although the volume's file is marked as a replica."""
+        if not isinstance(volume, FileVolume):
+            return record
+        marker = self._markers[identity.name] = PairMarker(volume.path)
+        if marker.is_set and record.is_blank:
+            evidence = f"{volume.path} is marked as a replica"
+            log.error("pair %s: %s", identity.name, describe_lost_record(evidence, identity.peer_serial))
+            record = with_rolled_back(record, identity.serial)
+        self._update_marker(identity.name, record)
+        return record
+
+    def _update_marker(self, name: str, record: PairRecord) -> None:
+        if marker := self._markers.get(name):
+            marker.update(record.state is not PairState.SMPL or bool(record.rolled_back))
+
+    def _on_replica_changed(self, replica: Replica) -> None:
+        self._update_marker(replica.identity.name, replica.record)
+        self._on_changed(replica)
+
     def _find_or_create_group(self, array: ArrayConfig, pair: PairConfig, peer: Peer) -> PairGroup:
         """Return the pair's consistency group if ``peer`` already has it, or else a new group."""
         name = pair.group if pair.group in consistency_groups(array.pairs) else ""
@@ -234,18 +254,16 @@ class PairFactory:
     def _verify_backing_store(
         self, array: ArrayConfig, config: VolumeConfig, pair: PairConfig, volume: Volume, record: PairRecord
     ) -> tuple[PairRecord, PairParameters]:
-        """Return the pair's record and current parameters. Raises UserError if the backing store cannot be used.
+        """Return the pair's record and current parameters.
 
         If the backing store was replaced, or was modified while the array was stopped, the returned record marks the
         local replica as rolled back.
         """
-        assert array.remote_copy is not None
-        kind = volume.size_bytes, volume.block_length, config.quorum
-        identity = persistent_volume_id(volume)
-        parameters = PairParameters(identity, config.name, *kind, pair.group, array.remote_copy.peer_serial)
-        is_replaced = is_volume_replaced(array, pair, parameters, self._stored_pairs)
+        parameters = configured_parameters(array, pair, config, persistent_volume_id(volume), volume.size_bytes)
+        stored = self._stored_pairs.get(pair.name)
+        is_replaced = stored is not None and stored.parameters.volume not in ("", parameters.volume)
         if is_replaced or pair.name in self._changed_offline:
-            record = _mark_rolled_back(record, array.serial)
+            record = with_rolled_back(record, array.serial)
             log.error(
                 "pair %s: %s %s; the replica rejects host I/O until you choose the resync source (see pairctl status)",
                 pair.name,
@@ -259,6 +277,7 @@ class PairFactory:
     def close_bitmap(self, pair_name: str) -> None:
         """Close the bitmap file of a pair that has been detached."""
         self._bitmaps.pop(pair_name).close()
+        self._markers.pop(pair_name, None)
 
     def close(self) -> None:
         """Close the bitmap files of all pairs."""

@@ -6,6 +6,7 @@ import time
 import uuid
 from collections.abc import Collection, Iterator, Mapping
 
+from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import PairRole
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
@@ -19,6 +20,7 @@ from target.link.heartbeat import Heartbeat
 from target.link.transport import LinkTransport
 from target.pairs.alua_sync import AluaSync
 from target.pairs.control import PairControl
+from target.pairs.first_contact import FirstContact
 from target.pairs.group import PairGroup
 from target.remote_copy.replica import Replica
 from target.runtime.machine_identity import read_boot_id
@@ -68,6 +70,14 @@ class Peer:
             key=security.key,
             tls=security.tls,
         )
+        self.link.get_created_pairs = self._created_pairs
+        self.link.on_refused_as_replacement = self._on_refused_as_replacement
+        self.offline_pairs: Collection[str] = ()
+        """The names of the stored pairs that have no replica because their volumes are offline."""
+        self.first_contact = FirstContact(
+            witness or NoWitness(), (serial, config.peer_serial), store.identity, asyncio.sleep
+        )
+        self._refusal_task: asyncio.Task[None] | None = None
         self._generations = GenerationExchange(store, (serial, config.peer_serial), self.link, asyncio.sleep)
         self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
         self._registers = WitnessRegisters(
@@ -109,7 +119,13 @@ class Peer:
         elif self._peer_pairs is not None and (missing := self.controls.keys() - self._peer_pairs.keys()):
             unmatched = ", ".join(sorted(self._peer_pairs.keys() - self.controls.keys()))
             instead = f", but has {unmatched}; give each pair the same name on both arrays" if unmatched else ""
+            instead = (
+                instead or "; if it is configured there, run pairctl status at that array to see why it is offline"
+            )
             yield f"array {peer} has no pair {', '.join(sorted(missing))}{instead}"
+        yield from filter(None, [self.first_contact.problem])
+        problems = ((name, control.pair.handshake.problem) for name, control in self.controls.items())
+        yield from (f"{name}: {problem}" for name, problem in problems if problem)
         yield from (f"{', '.join(group.replicas)}: {group.problem}" for group in self.groups if group.problem)
         yield from self._failover.list_problems(peer)
 
@@ -150,10 +166,13 @@ class Peer:
     async def start(self) -> None:
         """Start the replication link, by listening or by connecting in the background. Raises UserError."""
         self._failover.start()
+        is_stretched = any(replica.identity.is_stretched for replica in self.replicas)
+        self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=is_stretched)
         await self.link.start(self._config.listen, self._config.peer)
 
     async def stop(self) -> None:
         """Stop the tasks that need the link, then the link, and then the pairs' operations in flight."""
+        await self.first_contact.stop()
         await self._generations.stop()
         await self._failover.stop(self.groups)
         await self.link.stop()
@@ -161,8 +180,7 @@ class Peer:
             await group.stop()
         for control in self.controls.values():
             await control.stop()
-        if self._handshake_task is not None:
-            await asyncio.gather(self._handshake_task, return_exceptions=True)
+        await asyncio.gather(*filter(None, (self._handshake_task, self._refusal_task)), return_exceptions=True)
 
     def _expected_identity(self) -> str | None:
         """Return the array identity that the peer must present when it connects, or None if any is acceptable.
@@ -170,7 +188,22 @@ class Peer:
         While any pair exists or has a state change in doubt, only the array that it was created with is accepted.
         """
         paired = any(replica.role is not PairRole.SMPL or replica.is_in_doubt for replica in self.replicas)
-        return self._peer_identity if paired else None
+        return self._peer_identity if paired or self.offline_pairs else None
+
+    def _created_pairs(self) -> tuple[str, ...]:
+        names = (name for name, control in self.controls.items() if control.replica.record.committed.wwid)
+        return (*names, *self.offline_pairs)
+
+    def _on_refused_as_replacement(self, hello: Hello) -> None:
+        if self._refusal_task is None or self._refusal_task.done():
+            self._refusal_task = asyncio.create_task(self._detect_lost_records(hello))
+
+    async def _detect_lost_records(self, hello: Hello) -> None:
+        """Stop serving each volume that has no record of a pair that the peer has created. Ends the initial hold."""
+        for name in hello.created_pairs:
+            if control := self.controls.get(name):
+                await control.replica.save_record_lost(f"array {hello.serial} has one")
+        self.first_contact.on_contact()
 
     def _on_link_up(self, hello: Hello) -> None:
         if hello.identity != self._peer_identity:
@@ -186,6 +219,7 @@ class Peer:
         The identity must be durable before any pair change is prepared. Otherwise, after a crash, a different array
         with the same serial number could pass for this peer.
         """
+        await self._detect_lost_records(hello)
         await self._store.save_peer_identity(hello.serial, hello.identity)
         self._generations.reset_peer()
         self._registers.set_peer_identity(hello.identity)
@@ -209,6 +243,11 @@ class Peer:
             )
         for replica in replicas:
             await replica.save_rolled_back(serials)
+        if hello.peer_serial in serials and self.offline_pairs:  # the peer marks its own offline replicas
+            records = {name: self._store.load_pair(name) for name in self.offline_pairs}
+            await self._store.save_pairs(
+                {name: with_rolled_back(record, hello.peer_serial) for name, record in records.items()}
+            )
         self._handshake_task = None
         self._start_handshakes(hello)
 
@@ -282,4 +321,6 @@ def _describe_pair(control: PairControl) -> AdvertisedPair:
         identity.volume_id,
         identity.is_stretched,
         identity.uses_leases,
+        identity.is_thin,
+        identity.physical_block_length,
     )

@@ -3,6 +3,8 @@
 A reload validates the new configuration, opens the added volumes, replaces the changed pairs and grows volumes. If any
 of these steps fails, the old configuration remains in effect, except that a volume that has grown stays larger. Only
 then does it remove and add LUNs and apply the remaining settings.
+
+An offline volume is not part of the configuration in effect, so a reload that finds it usable adds it like a new one.
 """
 
 import asyncio
@@ -75,7 +77,8 @@ async def reload_array(array: Array, config: ArrayConfig) -> None:
     config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
     config = keep_equivalent_paths(old, config)
     check_no_misplaced_files(config)
-    array.check_stored_pairs(config)
+    offline = await array.probe_offline(config)
+    config = offline.remove_from(config)
     volumes = volume_changes(old, config)
     sizes = {volume.name: _new_size_bytes(array, volume, config.source) for volume in volumes.retained}
     growing = [volume for volume in volumes.retained if sizes[volume.name] != array.volumes[volume.name].size_bytes]
@@ -87,6 +90,8 @@ async def reload_array(array: Array, config: ArrayConfig) -> None:
         await _change_pairs(array, config, pairs, units, {volume: sizes[volume.name] for volume in growing})
     for volume in volumes.removed:
         await array.remove_volume(volume)
+    array.set_offline(offline)
+    await array.flush_after_crash({volume.name for volume in volumes.added})
     for added in staged:
         array.add_volume(added)
     await array.apply_settings(old, *access, {volume.lun for volume in volumes.retained})

@@ -120,10 +120,11 @@ async def _refresh_status(session: IscsiSession, units: list[PairUnit], args: ar
 async def _fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
     """Query the array for its problem messages, such as link or witness errors, to show with the pair status.
 
-    The query is sent only if one of the pairs is disconnected or stretched. Otherwise the result is empty.
+    The query is sent only if one of the pairs is disconnected, is unpaired or is stretched.
     """
     for unit in units:
-        if StatusFlag.LINK_UP not in unit.status.flags or unit.status.is_stretched:
+        status = unit.status
+        if StatusFlag.LINK_UP not in status.flags or status.state is PairState.SMPL or status.is_stretched:
             with suppress(PairRefused):
                 return (await report_array(session, unit.lun, args.timeout_seconds)).problems
     return ()

@@ -129,6 +129,7 @@ def build_pair_command(args: argparse.Namespace) -> PairControlOut:
         case "create":
             options |= PairOption.REMOTE_P_VOL if args.remote_p_vol else PairOption.NONE
             options |= PairOption.NO_COPY if args.no_copy else PairOption.NONE
+            options |= PairOption.FORCE if args.force else PairOption.NONE
             fence = FenceLevel[args.fence.upper()] if args.fence else None
             return PairControlOut(PairOut.CREATE, options, fence)
         case "split" if not args.simplex:
@@ -257,6 +258,7 @@ def _add_state_change_verbs(verbs: Subparsers) -> None:
     create.add_argument(
         "--no-copy", "-nocopy", action="store_true", help="skip the initial copy; the volumes must be identical"
     )
+    create.add_argument("--force", action="store_true", help="copy even from an array that has lost its pair record")
     split = _add_verb(verbs, "split", "suspend replication: COPY or PAIR to PSUS (pairsplit)")
     mode = split.add_mutually_exclusive_group()
     mode.add_argument("-r", dest="writable", action="store_false", help="make the S-VOL read-only (default)")

@@ -12,7 +12,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_json import pair_as_json
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 
 _HEADER = "(Port#,TID, LU),Seq#,LDEV#.P/S,Status,Fence, %,P-LDEV# M"
 STATES = {state.name: state for state in PairState} | {"SSUS": PairState.PSUS}
@@ -201,6 +201,8 @@ def format_protection(units: Sequence[PairUnit]) -> list[str]:
 
 def _disconnected_remark(unit: PairUnit, link_up: bool, problems: Sequence[str]) -> str:
     name, peer = unit.status.pair_name, unit.status.peer_serial
+    if unit.status.host_service is HostService.OFFLINE:
+        return f"{name}: offline: hosts are not served here until you fix the cause and reload the array"
     if link_up or any(problem.startswith(f"array {peer} has no pair") for problem in problems):
         return f"{name}: the pair is not {'yet connected' if unit.peer else 'configured'} at array {peer}"
     down = f"the link to array {peer} is down{format_suspended_since(unit.status)}"

@@ -37,6 +37,7 @@ _REJECTED = frozenset(
         Refusal.NOT_CONFIGURED,
         Refusal.VOLUMES_DIFFER,
         Refusal.FENCES_DIFFER,
+        Refusal.OFFLINE,
         Refusal.NOT_QUORUM,
         Refusal.PEER_UNREACHABLE,
         Refusal.IN_DOUBT,

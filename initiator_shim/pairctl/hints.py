@@ -2,6 +2,7 @@
 
 from datetime import datetime
 
+from storage_model.pair.change_log import describe_lost_record
 from storage_model.pair.extents import Extents
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, good_side, sides_needing_force
@@ -29,6 +30,8 @@ _DEFAULT_HINTS = {
     Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
     Refusal.OWNED: "; the P-VOL moves when a host of the other site wins a RESERVE",
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
+    Refusal.RECORD_LOST: "; create the pair from the array that has the data, or use --force to overwrite that data",
+    Refusal.OFFLINE: "; see pairctl status for the cause, fix it, and reload the array",
     Refusal.STALE: "; use --force to make it the resync source anyway",
     Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
     Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
@@ -121,6 +124,8 @@ def recovery_hints(status: PairStatus) -> list[str]:
     All lines that suggest a resync command suggest the same one.
     """
     name, flags, resync = status.pair_name, status.flags, resync_hint(status)
+    if status.role is PairRole.SMPL and flags & StatusFlag.ROLLED_BACK:
+        return [f"{name}: {describe_lost_record('it was created before', status.peer_serial)}"]
     own, other = ("p", "s") if status.role is PairRole.P_VOL else ("s", "p")
     lines = [
         f"{name}: disk failed: the {_SIDE_LABELS[side]} at array {serial} has lost writes; fix the disk, then {resync}"

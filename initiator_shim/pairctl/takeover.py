@@ -73,6 +73,8 @@ _NEEDS_FORCE_MESSAGE = "the peer is unreachable; use takeover --force, which may
 def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
     """Plan the takeover of one pair. ``force`` allows a forced takeover. Raises TakeoverImpossible."""
     linked = bool(status.flags & StatusFlag.LINK_UP)
+    if status.host_service is HostService.OFFLINE:
+        raise _refusal_error(EX_VOLCUR, Refusal.OFFLINE, status)
     if status.role is PairRole.SMPL:
         raise _refusal_error(EX_INVSTP, Refusal.NOT_PAIRED, status)
     # A stretched P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.

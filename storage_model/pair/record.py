@@ -198,7 +198,11 @@ class PairRecord:
     The request stated whether the S-VOL had writes of its own, so the S-VOL rejects further writes.
     """
     rolled_back: tuple[str, ...] = ()
-    """The arrays that were restored to an earlier state (see ``generation``). Their replicas may lack any region."""
+    """The arrays that were restored to an earlier state (see ``generation``). Their replicas may lack any region.
+
+    In SMPL, it names the local array if that has lost its record of the pair. The volume then serves no host until the
+    pair is created again.
+    """
     disk_failed: tuple[str, ...] = ()
     """The arrays whose disks have lost acknowledged writes.
 
@@ -218,6 +222,11 @@ class PairRecord:
 
     They are not dirty, because either replica may be the correct one. Only an operator's resync copies them.
     """
+
+    @property
+    def is_blank(self) -> bool:
+        """True if this array has never taken part in a change of the pair, or has lost its record of that."""
+        return not self.committed.epoch and self.prepared is None
 
     def is_stale(self, serial: str) -> bool:
         """Return True if the replica at the array ``serial`` is known or assumed to lack acknowledged writes."""
@@ -383,6 +392,11 @@ def fence_record(record: PairRecord, peer_serial: str) -> PairRecord:
     return replace(suspend_record(record, 0), ahead=ahead, is_peer_ahead_assumed=is_assumed)
 
 
+def with_rolled_back(record: PairRecord, serial: str) -> PairRecord:
+    """Return a copy of ``record`` in which the replica at the array ``serial`` is rolled back."""
+    return replace(record, rolled_back=tuple(sorted({*record.rolled_back, serial})))
+
+
 def with_disk_failed(record: PairRecord, serials: Collection[str]) -> PairRecord:
     """Return a copy of ``record`` noting that the disks of the arrays ``serials`` have lost acknowledged writes.
 
@@ -416,7 +430,8 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     if value.state is PairState.PAIR and record.state is PairState.PSUE:
         return replace(record, committed=value, prepared=None)
     is_unresolved = value.state in (PairState.PSUS, PairState.PSUE) and not value.superseded
-    rolled_back = record.rolled_back if is_unresolved else ()
+    stays_unpaired = value.state is record.state is PairState.SMPL
+    rolled_back = record.rolled_back if is_unresolved or stays_unpaired else ()
     # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
     is_psue = value.state is PairState.PSUE
     stays_suspended = is_psue or value.state is record.state is PairState.PSUS

@@ -33,6 +33,9 @@ class PairIdentity:
     """True for an active/active pair, which hosts read and write through both arrays."""
     uses_leases: bool = False
     """True if an array of a stretched pair may serve reads under a lease, without a round trip to the peer."""
+    is_thin: bool = True
+    physical_block_length: int = 0
+    """The physical block length that hosts see, in bytes; 0 if it equals the logical block length."""
 
     @property
     def is_won_by_claim(self) -> bool:

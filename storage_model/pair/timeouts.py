@@ -108,6 +108,9 @@ ARBITER_POLL_SECONDS: Final = 0.5
 ARBITER_MAX_FAILED_POLLS: Final = 10
 """Number of arbiter checks for which a newly synchronized pair waits until both arrays reach the witness. After that,
 the P-VOL's array becomes the arbiter, and the pair does not survive the loss of that array automatically."""
+FIRST_CONTACT_SECONDS: Final = 3.0
+"""Time for which an array with a new state directory waits for its peer before it serves volumes that are configured
+for a pair. If the site was rebuilt, the peer or the witness reports in this time that the pairs exist."""
 TAKEOVER_PUBLISH_RETRY_SECONDS: Final = 0.5
 """Interval between attempts to record a forced takeover at the witness."""
 TAKEOVER_RETRIES_PER_POLL: Final = 10

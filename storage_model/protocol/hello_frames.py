@@ -17,7 +17,7 @@ from storage_model.volume import Buffer
 
 VERSIONS = (2,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
-MAX_HELLO_LENGTH = 1 << 20
+MAX_HELLO_LENGTH = 3 << 19
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""
 KEY_FEATURE = "key"
 """Required feature: both arrays must authenticate with the shared key."""
@@ -33,7 +33,8 @@ class AdvertisedPair:
     ``ldev`` is the sender's number for its volume, and ``volume_id`` is that volume's own identity, outside the pair.
     The other fields are the pair's settings. ``group`` is the consistency group, or "" for none. ``fence`` is the fence
     level for a newly created pair. ``stretched`` means active/active: hosts write at both arrays. ``leased`` means that
-    reads are served under a lease, without confirmation from the peer.
+    reads are served under a lease, without confirmation from the peer. ``physical`` is the physical block length in
+    bytes, or 0 if it equals ``block_length``.
     """
 
     name: str
@@ -46,6 +47,8 @@ class AdvertisedPair:
     volume_id: str = ""
     stretched: bool = False
     leased: bool = False
+    thin: bool = True
+    physical: int = 0
 
     def to_json(self) -> dict[str, object]:
         """Return the JSON object that represents this pair in HELLO and PAIRS."""
@@ -60,6 +63,8 @@ class AdvertisedPair:
             "medium": self.volume_id,
             **({"stretched": True} if self.stretched else {}),
             **({"leased": True} if self.leased else {}),
+            **({} if self.thin else {"thin": False}),
+            **({"physical": self.physical} if self.physical else {}),
         }
 
     @classmethod
@@ -76,6 +81,8 @@ class AdvertisedPair:
             str(document["medium"]),
             bool(document.get("stretched")),
             bool(document.get("leased")),
+            bool(document.get("thin", True)),
+            int(document.get("physical", 0)),
         )
 
 
@@ -96,6 +103,10 @@ class Hello:
     nonce: str = ""
     required: tuple[str, ...] = ()
     generation: Generation = field(default=Generation())
+    peer_identity: str | None = None
+    """The identity that the receiver must have, or None if the sender accepts any."""
+    created_pairs: tuple[str, ...] = ()
+    """The names of the pairs that exist, or have existed, according to the sender's records."""
 
     def to_frame(self) -> Frame:
         """Encode the HELLO as a frame."""
@@ -108,6 +119,8 @@ class Hello:
             "required": self.required,
             "counts": [self.generation.own, self.generation.peer],
             "pairs": [pair.to_json() for pair in self.pairs],
+            "peer_identity": self.peer_identity,
+            "created_pairs": self.created_pairs,
         }
         return Frame(FrameType.HELLO, payload=json.dumps(document).encode())
 
@@ -128,6 +141,8 @@ class Hello:
                 str(document["nonce"]),
                 tuple(str(feature) for feature in document["required"]),
                 Generation(int(own), int(peer)),
+                None if (expected := document.get("peer_identity")) is None else str(expected),
+                tuple(str(name) for name in document.get("created_pairs", ())),
             )
         # OverflowError: JSON Infinity.
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:

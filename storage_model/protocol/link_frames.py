@@ -214,6 +214,8 @@ class ReadyFlag(IntFlag):
     NONE = 0
     IS_SOURCE = 1
     """The receiver's volume is the source of the initial copy."""
+    FORCED = 2
+    """The operator accepts a source whose array has lost its record of the pair."""
 
 
 class Answer(IntEnum):

@@ -6,7 +6,7 @@ example, if one site drops ``quorum``, two hosts can win the RESERVE; and a subs
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from typing import Any
 
 from storage_model.errors import UserError
@@ -36,6 +36,10 @@ class PairParameters:
     quorum: bool
     group: str
     peer_serial: str
+    stretched: bool = False
+    reads: str = "confirmed"
+    provisioning: str = "thin"
+    physical: int = 512
 
     def encode(self) -> str:
         """Return the parameters as one line of JSON, for the metadata store."""
@@ -45,21 +49,44 @@ class PairParameters:
     def decode(cls, text: str) -> "PairParameters":
         """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed."""
         try:
-            fields: dict[str, Any] = json.loads(text)
-            return cls(**{name: kind(fields[name]) for name, kind in _FIELD_TYPES.items()})
+            values = json.loads(text)
+            kinds: dict[str, Any] = {field.name: field.type for field in fields(cls)}
+            return cls(**{name: kind(values[name]) for name, kind in kinds.items()})
         except (KeyError, TypeError, ValueError, RecursionError) as error:
             raise ValueError(f"invalid stored pair parameters: {text[:80]!r}: {error!r}") from None
 
 
-_FIELD_TYPES = {
-    "volume": str,
-    "volume_name": str,
-    "size_bytes": int,
-    "block_length": int,
-    "quorum": bool,
-    "group": str,
-    "peer_serial": str,
+PAIR_KEYS = {
+    "volumes.quorum": "quorum",
+    "volumes.block": "block_length",
+    "volumes.physical": "physical",
+    "volumes.provisioning": "provisioning",
+    "volumes.size": "size_bytes",
+    "pairs.group": "group",
+    "pairs.stretched": "stretched",
+    "pairs.reads": "reads",
+    "remote_copy.peer_serial": "peer_serial",
 }
+"""The configuration keys that cannot change while a pair exists, each with its field of ``PairParameters``."""
+
+
+def configured_parameters(
+    config: ArrayConfig, pair: PairConfig, volume: VolumeConfig, volume_id: str, size_bytes: int
+) -> PairParameters:
+    """Return the parameters that ``config`` gives the pair on a backing store with this ID and size."""
+    return PairParameters(
+        volume_id,
+        volume.name,
+        size_bytes,
+        volume.block_length,
+        volume.quorum,
+        pair.group,
+        "" if config.remote_copy is None else config.remote_copy.peer_serial,
+        pair.is_stretched,
+        "lease" if pair.uses_read_lease else "confirmed",
+        "thin" if volume.thin else "full",
+        volume.physical_block_length or volume.block_length,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,83 +97,79 @@ class StoredPair:
     parameters: PairParameters
 
 
-def check_stored_pairs(config: ArrayConfig, stored_pairs: Mapping[str, StoredPair]) -> None:
-    """Raise UserError if ``config`` omits or contradicts a persisted pair, or has pairs but no state directory.
-
-    ``stored_pairs`` is keyed by pair name. Call this before opening any volume, so that no file is modified.
-    """
+def check_state_directory(config: ArrayConfig) -> None:
+    """Raise UserError if ``config`` has pairs but no state directory."""
     if config.pairs and config.state_dir is None:
         raise UserError(f"{config.source}: array.state_dir is missing; pairs need it to persist their state")
-    pairs = {pair.name: (number, pair) for number, pair in enumerate(config.pairs)}
-    volumes = {volume.name: (number, volume) for number, volume in enumerate(config.volumes)}
+
+
+def find_conflicts(config: ArrayConfig, stored_pairs: Mapping[str, StoredPair]) -> dict[str, str]:
+    """Return a message with the fix for each stored pair that ``config`` omits or contradicts, by pair name."""
+    pairs = {pair.name: number for number, pair in enumerate(config.pairs)}
+    volumes = {volume.name: number for number, volume in enumerate(config.volumes)}
+    conflicts = {}
     for name, stored in stored_pairs.items():
         if name not in pairs:
-            raise _missing_pair_error(config.source, name, stored)
-        number, pair = pairs[name]
-        _check_pair(config, number, pair, *volumes[pair.volume], stored)
+            conflicts[name] = _describe_missing_pair(config.source, name, stored)
+        elif conflict := _find_conflict(config, pairs[name], volumes[config.pairs[pairs[name]].volume], stored):
+            conflicts[name] = conflict
+    return conflicts
 
 
-def _missing_pair_error(source: str, name: str, stored: StoredPair) -> UserError:
-    return UserError(
+def _describe_missing_pair(source: str, name: str, stored: StoredPair) -> str:
+    return (
         f"{source}: [[pairs]] has no {name}, but this array holds a replica of that pair in state {stored.state.name};"
         f' restore the section (name = "{name}", volume = "{stored.parameters.volume_name}"). To remove the pair, run'
         f" pairctl delete {name} before removing the section"
     )
 
 
-def _check_pair(
-    config: ArrayConfig, number: int, pair: PairConfig, volume_number: int, volume: VolumeConfig, stored: StoredPair
-) -> None:
-    parameters, size = stored.parameters, volume.size_bytes or stored.parameters.size_bytes
-    peer = config.remote_copy.peer_serial if config.remote_copy is not None else ""
-    comparisons = (
-        (f"volumes[{volume_number}].quorum", volume.quorum, parameters.quorum),
-        (f"volumes[{volume_number}].block", volume.block_length, parameters.block_length),
-        (f"volumes[{volume_number}].size", min(size, parameters.size_bytes), parameters.size_bytes),  # may grow
-        (f"pairs[{number}].group", pair.group, parameters.group),
-        ("remote_copy.peer_serial", peer, parameters.peer_serial),
-    )
-    for key, current, original in comparisons:
-        if current != original:
-            raise UserError(
-                f"{config.source}: {key} = {_format_toml(current)}, but pair {pair.name} ({stored.state.name}) was"
-                f" created with {_format_toml(original)}; restore that value, or run pairctl delete {pair.name} before"
-                " changing it and then create the pair again"
+def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, stored: StoredPair) -> str:
+    pair, volume, original = config.pairs[pair_number], config.volumes[volume_number], stored.parameters
+    size_bytes = min(volume.size_bytes or original.size_bytes, original.size_bytes)  # a volume may grow
+    current = configured_parameters(config, pair, volume, original.volume, size_bytes)
+    for key, field in PAIR_KEYS.items():
+        value, expected = getattr(current, field), getattr(original, field)
+        if value != expected:
+            location = key.replace("volumes", f"volumes[{volume_number}]").replace("pairs", f"pairs[{pair_number}]")
+            return (
+                f"{config.source}: {location} = {_format_toml(value)}, but pair {pair.name} ({stored.state.name}) was"
+                f" created with {_format_toml(expected)}; restore that value. To change it, run pairctl delete"
+                f" {pair.name} first, and create the pair again afterwards"
             )
+    return ""
 
 
 def _format_toml(value: object) -> str:
     return json.dumps(value)
 
 
-def is_volume_replaced(
-    config: ArrayConfig, pair: PairConfig, current: PairParameters, stored_pairs: Mapping[str, StoredPair]
-) -> bool:
-    """Return True if the pair's backing store is not the one that the pair was created with, judging by volume ID.
+def check_backing_store(
+    config: ArrayConfig, volume: VolumeConfig, volume_id: str, size_bytes: int, stored_pairs: Mapping[str, StoredPair]
+) -> None:
+    """Raise UserError if a backing store with this ID and size contradicts a stored pair.
 
-    Raises UserError if the backing store belongs to another pair. Also raises UserError if the size has changed, unless
-    this is the original backing store and it has grown.
+    It does if it is the replica of a pair that ``volume`` is not configured for. It also does if its size differs from
+    the pair's, unless this is the original backing store and it has grown.
     """
-    stored = stored_pairs.get(pair.name)
-    if stored is None:
-        return False
-    number, volume = next((n, each) for n, each in enumerate(config.volumes) if each.name == pair.volume)
-    where = f"{config.source}: " + (volume.remote_url or f"volumes[{number}].file = {_format_toml(volume.file)}")
-    grown = current.size_bytes > stored.parameters.size_bytes and current.volume == stored.parameters.volume
-    if current.size_bytes != stored.parameters.size_bytes and not grown:
-        raise UserError(
-            f"{where} has {current.size_bytes} bytes, but pair {pair.name} was created with"
-            f" {stored.parameters.size_bytes}; restore the complete original file"
-        )
-    if stored.parameters.volume in ("", current.volume):
-        return False
-    for name, other in stored_pairs.items():
-        if other.parameters.volume == current.volume:
+    name = next((pair.name for pair in config.pairs if pair.volume == volume.name), "")
+    file = f"volumes[{config.volumes.index(volume)}].file = {_format_toml(volume.file)}"
+    where, stored = f"{config.source}: {volume.remote_url or file}", stored_pairs.get(name)
+    if stored is not None:
+        original = stored.parameters
+        if size_bytes != original.size_bytes and not (
+            size_bytes > original.size_bytes and volume_id == original.volume
+        ):
             raise UserError(
-                f"{where} is the replica of pair {name}, not of {pair.name}; check whether two files were swapped, and"
-                " give each volume its original file"
+                f"{where} has {size_bytes} bytes, but pair {name} was created with {original.size_bytes}; restore the"
+                " complete original file, or use an empty one of that size"
             )
-    return True
+    for other_name, other in stored_pairs.items():
+        if volume_id and other.parameters.volume == volume_id and other_name != name:
+            raise UserError(
+                f"{where} is the replica of pair {other_name}, not of {name or 'an unpaired volume'}; check whether two"
+                " files were swapped, and give each volume its original file and [[pairs]] section"
+            )
 
 
 def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:

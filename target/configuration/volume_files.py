@@ -33,10 +33,10 @@ def check_no_misplaced_files(config: ArrayConfig) -> None:
     base = base_directory(config)
     used = {(base / volume.file).name for volume in config.volumes if volume.file is not None}
     for volume in config.volumes:
-        if volume.file is None or (base / volume.file).exists():
+        if volume.file is None or os.path.exists(base / volume.file):
             continue
         for candidate in _candidate_paths(config, volume.file, used):
-            if candidate.is_file():
+            if os.path.isfile(candidate):
                 raise UserError(
                     f"volume {volume.name}: {base / volume.file} is missing, but {candidate} exists."
                     f" To serve the existing file, set file={os.path.abspath(candidate)}; to create an empty volume,"

@@ -7,7 +7,7 @@ keepalive PINGs and detects a dead peer. It passes pair-related frames on withou
 import hmac
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.options.secret import Secret
@@ -40,6 +40,7 @@ from target.link.authentication import ConnectionKeys, derive_connection_keys
 _MAX_REASON_LENGTH = 300
 _MIN_HELLO_BYTES = 32 << 10
 """HELLO is padded to this length, so that the link does not come up on a path that drops full-size packets."""
+_PEER_REFUSES = "the peer refuses the link: "
 _FAST_PATH_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED, FrameType.FORWARD_WRITES, FrameType.ANSWER)
 _NONCE = re.compile("[0-9a-f]{64}")
 
@@ -63,6 +64,8 @@ class LinkFailed:
     """Event: the link has failed. Send the remaining data, then close. ``reason`` is one line for the log."""
 
     reason: str
+    refusing_peer: Hello | None = None
+    """The authenticated peer's HELLO, if it refuses this array because it shares pairs with a predecessor."""
 
 
 LinkEvent = LinkOpened | Frame | RequestsDone | LinkFailed
@@ -81,8 +84,7 @@ class LinkProtocol:
         assert (KEY_FEATURE in hello.required) == bool(hello.nonce) == (key is not None)
         self.channel_binding = b""
         self.version = 0
-        self._hello = hello
-        self._peer_identity = peer_identity
+        self._hello = hello = replace(hello, peer_identity=peer_identity)
         self._key = key
         self._keys: ConnectionKeys | None = None
         self._peer: Hello | None = None
@@ -144,7 +146,7 @@ class LinkProtocol:
         if frame.type is FrameType.REFUSED:
             self._has_failed = True
             reason = bytes(frame.payload[: 4 * _MAX_REASON_LENGTH]).decode(errors="replace")
-            return [LinkFailed("the peer refuses the link: " + _sanitize_reason(reason))]
+            return [LinkFailed(_PEER_REFUSES + _sanitize_reason(reason))]
         if self._peer is None:
             return self._receive_hello(frame)
         if not self._is_established:
@@ -184,14 +186,6 @@ class LinkProtocol:
                 f"array {peer.serial} expects array {peer.peer_serial}, this is array {self._hello.serial}",
                 0,
             )
-        if self._peer_identity not in (None, peer.identity):
-            # This peer lacks the votes that the original one persisted, so an epoch could be committed twice.
-            raise RemoteProtocolError(
-                f"array {peer.serial} is not the one that array {self._hello.serial} shares pairs with: its state"
-                " directory was lost or replaced, or a second array has its serial number. If it was lost, delete the"
-                " pairs here (pairctl delete --force) and create them again",
-                0,
-            )
 
     def _check_features(self, peer: Hello) -> None:
         self.version = negotiate_version(self._hello.versions, peer.versions)
@@ -228,7 +222,22 @@ class LinkProtocol:
         if not self.channel_binding:
             self._send_mac = FrameMac(keys.send_key)
 
-    def _open(self, peer: Hello) -> LinkOpened:
+    def _open(self, peer: Hello) -> LinkOpened | LinkFailed:
+        """Complete the handshake, unless one array is not the one that the other shares pairs with.
+
+        Such an array lacks the votes that the original one persisted, so an epoch could be committed twice. It is
+        refused only after authentication, so that it can trust the peer's list of pairs.
+        """
+        for refusing, refused in ((self._hello, peer), (peer, self._hello)):
+            if refusing.peer_identity not in (None, refused.identity):
+                self._has_sent_hello = True  # do not discard it
+                reason = (
+                    f"array {refused.serial} is not the one that array {refusing.serial} shares pairs with: its state"
+                    " directory was lost or replaced, or a second array has its serial number. If it was lost, run"
+                    f" pairctl delete --force and pairctl create at array {refusing.serial}"
+                )
+                failed = self._fail(reason)
+                return LinkFailed(_PEER_REFUSES + failed.reason, peer) if refusing is peer else failed
         self._is_established = True
         self._stream.max_payload_length = MAX_PAYLOAD_LENGTH
         self._stream.can_preallocate = True  # before the handshake, an announced length allocates no memory

@@ -119,6 +119,10 @@ class LinkTransport:
         self.on_disk_stall = on_disk_stall
         self.is_stretched = is_stretched
         self.get_peer_identity = get_peer_identity
+        self.get_created_pairs: Callable[[], tuple[str, ...]] = tuple
+        """Returns the value of ``Hello.created_pairs``."""
+        self.on_refused_as_replacement: Callable[[Hello], None] = lambda hello: None
+        """Receives the HELLO of a peer that refuses this array because it shares pairs with a predecessor."""
         self._get_generation = get_generation
         self._get_pairs = get_pairs
         self.scheduler = LinkScheduler()
@@ -373,6 +377,7 @@ class LinkTransport:
     def make_hello(self) -> Hello:
         """Build a connection's HELLO with the current generation numbers and pairs, and a new nonce if a key is set."""
         hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
+        hello = replace(hello, created_pairs=self.get_created_pairs())
         if any(pair.stretched for pair in hello.pairs):
             hello = replace(hello, required=(STRETCHED_FEATURE,))
         if self.key is None:

@@ -336,7 +336,7 @@ class PairControl:
     def _handle_ready(self, flags: ReadyFlag) -> Frame:
         """Answer the peer's query whether the local volume can be paired."""
         try:
-            check_pairable(self.replica, is_source=ReadyFlag.IS_SOURCE in flags)
+            check_pairable(self.replica, is_source=ReadyFlag.IS_SOURCE in flags, is_forced=ReadyFlag.FORCED in flags)
         except PairRefused as error:
             return encode_refusal(error)
         return Frame(FrameType.ANSWER)

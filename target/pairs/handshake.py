@@ -3,6 +3,7 @@
 ``Reconnection`` runs these steps for all pairs of a group. The replica counts as connected only after the last step.
 """
 
+import json
 import logging
 
 from storage_model.pair.record import PairEpoch, PairRefused
@@ -60,11 +61,7 @@ class Handshake:
         if advertised is None:
             return
         if difference := self.volume_mismatch:
-            log.warning(
-                "pair %s: local and peer volumes do not match: %s; they cannot be mirrored",
-                replica.identity.name,
-                difference,
-            )
+            log.warning("pair %s: %s", replica.identity.name, self.problem)
             if replica.state is not PairState.SMPL:  # the volumes matched when the pair was created
                 self.peer_pair, self.reject_reason = None, difference
                 return
@@ -93,24 +90,31 @@ class Handshake:
 
     @property
     def volume_mismatch(self) -> str:
-        """A description of how the peer's volume differs in size, block length or mode; empty if it does not."""
-        replica, advertised = self._replica, self.peer_pair
-        if advertised is None:
+        """The first configuration key in which the peer's volume differs, with both values; empty if there is none."""
+        replica, peer = self._replica, self.peer_pair
+        if peer is None:
             return ""
         volume, identity = replica.volume, replica.identity
-        local = _describe_volume(
-            volume.size_bytes,
-            volume.block_length,
-            quorum=identity.is_quorum,
-            mode=_describe_mode(identity.is_stretched, identity.uses_leases),
-        )
-        remote = _describe_volume(
-            advertised.size_bytes,
-            advertised.block_length,
-            quorum=advertised.quorum,
-            mode=_describe_mode(advertised.stretched, advertised.leased),
-        )
-        return "" if local == remote else f"{local} here, {remote} at array {replica.identity.peer_serial}"
+        physical = identity.physical_block_length or volume.block_length
+        for key, local, remote in (
+            ("size", volume.size_bytes, peer.size_bytes),
+            ("block", volume.block_length, peer.block_length),
+            ("physical", physical, peer.physical or peer.block_length),
+            ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.thin))),
+            ("quorum", identity.is_quorum, peer.quorum),
+            ("stretched", identity.is_stretched, peer.stretched),
+            ("reads", *("lease" if each else "confirmed" for each in (identity.uses_leases, peer.leased))),
+        ):
+            if local != remote:
+                return f"{key} = {json.dumps(local)} here, {json.dumps(remote)} at array {identity.peer_serial}"
+        return ""
+
+    @property
+    def problem(self) -> str:
+        """A message for the operator if the peer's volume differs from the local one; otherwise empty."""
+        difference = self.volume_mismatch or (self.reject_reason if self._replica.link.is_up else "")
+        fix = "they cannot be mirrored until both arrays are configured with the same value"
+        return difference and f"local and peer volumes do not match: {difference}; {fix}"
 
     def send_status(self) -> None:
         """Send PAIR_STATUS: the committed epoch, state, flags, dirty bitmap and reservation state.
@@ -284,11 +288,3 @@ def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_prepared: bool) -
     """
     alone = later.state is PairState.PSUE and later.p_serial == forced.superseded
     return alone and nothing_prepared and later.epoch > forced.epoch
-
-
-def _describe_volume(size_bytes: int, block_length: int, *, quorum: bool, mode: str) -> str:
-    return f"{size_bytes} bytes in blocks of {block_length}{', quorum' if quorum else ''}{mode}"
-
-
-def _describe_mode(stretched: bool, leased: bool) -> str:
-    return ", stretched, with read leases" if leased else ", stretched" if stretched else ""

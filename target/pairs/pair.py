@@ -66,11 +66,13 @@ class Pair:
             await self.reservations.resolve_in_doubt()
 
 
-def check_pairable(replica: Replica, *, is_source: bool) -> None:
-    """Raise PairRefused if the volume is busy, or if it has lost writes and would be a source of the new pair."""
+def check_pairable(replica: Replica, *, is_source: bool, is_forced: bool) -> None:
+    """Raise PairRefused if the volume is busy, or if it would be a source of the new pair and may lack its data."""
     check_not_busy(replica)
     if is_source and replica.has_lost_writes:
         raise PairRefused(Refusal.DISK_FAILED)
+    if is_source and replica.is_rolled_back and not is_forced:
+        raise PairRefused(Refusal.RECORD_LOST)
 
 
 def check_not_busy(replica: Replica) -> None:

@@ -55,8 +55,8 @@ class Reconnection:
             )
         else:
             log.warning(
-                "pair %s: not configured at the peer, or in a consistency group only there (it has no group here);"
-                " it stays disconnected until both arrays configure the pair with the same name and group",
+                "pair %s: not configured at the peer, offline there, or in a consistency group only there; it stays"
+                " disconnected until both arrays serve the pair with the same name and group",
                 ", ".join(self._pairs),
             )
         for name, pair in self._pairs.items():

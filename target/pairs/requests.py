@@ -264,7 +264,7 @@ class Requests:
             else:
                 await self._keep_ownership(change, epochs)
             return change.replica.record.committed.epoch
-        await self._check_new_pairs(epochs)
+        await self._check_new_pairs(epochs, is_forced=change.request.force)
         await self._votes.commit(epochs, lambda: self._check_before_vote(change, epochs))
         return epochs[change.pair_name].epoch
 
@@ -382,25 +382,26 @@ class Requests:
             if reservations is not None and reservations.is_in_use:
                 raise PairRefused(Refusal.RESERVED)
 
-    async def _check_new_pairs(self, epochs: EpochsByPair) -> None:
+    async def _check_new_pairs(self, epochs: EpochsByPair, *, is_forced: bool) -> None:
         """Raise PairRefused unless both arrays can pair every volume that is still in SMPL."""
         names = [name for name in epochs if self._replicas[name].role is PairRole.SMPL]
-        checks = (self._check_can_pair(self._pairs[name], epochs[name]) for name in names)
+        checks = (self._check_can_pair(self._pairs[name], epochs[name], is_forced) for name in names)
         for name, result in zip(names, await gather(*checks, return_exceptions=True), strict=True):
             if isinstance(result, PairRefused) and len(epochs) > 1:
                 raise PairRefused(result.refusal, f"pair {name} refused, so no pair of group {self._name} was changed")
             if result is not None:
                 raise result
 
-    async def _check_can_pair(self, pair: Pair, value: PairEpoch) -> None:
+    async def _check_can_pair(self, pair: Pair, value: PairEpoch, is_forced: bool) -> None:
         replica, peer = pair.replica, pair.replica.peer.pair
         if difference := pair.handshake.volume_mismatch:
             raise PairRefused(Refusal.VOLUMES_DIFFER, difference)
         if peer is None:
             raise PairRefused(Refusal.PEER_UNREACHABLE)
         p_vol_here, both_are_sources = value.p_serial == replica.identity.serial, value.state is PairState.PAIR
-        check_pairable(replica, is_source=p_vol_here or both_are_sources)
+        check_pairable(replica, is_source=p_vol_here or both_are_sources, is_forced=is_forced)
         flags = ReadyFlag.IS_SOURCE if both_are_sources or not p_vol_here else ReadyFlag.NONE
+        flags |= ReadyFlag.FORCED if is_forced else ReadyFlag.NONE
         try:
             reply = await replica.link.request(Frame(FrameType.READY, peer.ldev, flags=flags))
         except LinkDown:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair
-from storage_model.pair.change_log import describe_change
+from storage_model.pair.change_log import describe_change, describe_lost_record
 from storage_model.pair.extents import Extents
 from storage_model.pair.protection import Protection
 from storage_model.pair.record import (
@@ -439,6 +439,15 @@ class Replica:
     async def save_mismatches(self, compute: Callable[[PairRecord], Extents], *, must_be_durable: bool = True) -> None:
         """Replace the stored list of regions that differ with the result of ``compute`` for the current record."""
         await self._save(lambda record: replace(record, mismatches=compute(record)), must_be_durable=must_be_durable)
+
+    async def save_record_lost(self, evidence: str) -> None:
+        """Stop serving the volume if its record is blank, because ``evidence`` shows that the pair was created."""
+        if self.record.is_blank and not self.is_rolled_back:
+            log.error("pair %s: %s", self.identity.name, describe_lost_record(evidence, self.identity.peer_serial))
+            lost = (self.identity.serial,)
+            await self._save(
+                lambda record: replace(record, rolled_back=lost) if record.is_blank else record, must_be_durable=False
+            )
 
     async def save_withdrawn(self, *, must_be_durable: bool = True) -> None:
         """Save the list of nexuses that have withdrawn their claim to own the quorum volume, if the list has changed.

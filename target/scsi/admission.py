@@ -119,5 +119,5 @@ class Admission:
 def _check_accessible(lu: LogicalUnit, row: CommandRow) -> None:
     if lu.operation is not None:
         lu.operation.check_command(row)
-    if row.touches_medium:
+    if row.touches_medium or (lu.offline and (row.operation_code, row.service_action) not in _ANY_REPLICA):
         check_ready(lu)

@@ -213,6 +213,9 @@ class DeviceServer:
         try:
             outcome = self._admit_and_dispatch(lu, task)
         except CheckCondition as error:
+            if lu.offline is not None and lu.offline.wait is not None and error.asc_ascq == lu.offline.code:
+                tasks.add(task)
+                return self._finish(lu, task, self._execute_after(lu.offline.wait, lu, task))
             outcome = build_check_condition(error, lu)
         except VolumeError as error:
             outcome = build_check_condition(map_volume_error(error, task, lu), lu)
@@ -350,6 +353,12 @@ class DeviceServer:
             task.peer_heartbeat = lu.pair.peer_heartbeat
         lu.tasks.add(task)
         return self._finish(lu, task, self._execute_in_order(lu, task))
+
+    async def _execute_after(
+        self, wait: Callable[[], Awaitable[object]], lu: LogicalUnit, task: ScsiTask
+    ) -> TaskOutcome:
+        await wait()
+        return await self._execute_in_order(lu, task)
 
     async def _execute_in_order(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
         await self._wait_until_enabled(lu, task)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from threading import Lock
 from types import TracebackType
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -71,8 +71,10 @@ CREATE TABLE IF NOT EXISTS lun_mapping (nexus TEXT PRIMARY KEY, wwids TEXT NOT N
 CREATE TABLE IF NOT EXISTS persistent_reservation (volume_id TEXT PRIMARY KEY, state TEXT NOT NULL) STRICT;
 -- The WWIDs of the replicas of deleted pairs, which may differ from their volume IDs.
 CREATE TABLE IF NOT EXISTS retained_wwid (volume_id TEXT PRIMARY KEY, wwid TEXT NOT NULL) STRICT;
--- Every volume file that the array has served. served is 1 if the last configuration had the file.
-CREATE TABLE IF NOT EXISTS volume_file (file TEXT PRIMARY KEY, served INTEGER NOT NULL) STRICT;
+-- Every volume file or URL that the array has served. served is 1 if the last configuration had it.
+CREATE TABLE IF NOT EXISTS volume_file (
+    file TEXT PRIMARY KEY, served INTEGER NOT NULL, volume_id TEXT NOT NULL, size_bytes INTEGER NOT NULL
+) STRICT;
 -- Data that is never read: it tests the disk, and reserves space.
 CREATE TABLE IF NOT EXISTS scratch (id INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
 -- The size and mtime of a pair's file at a clean shutdown; detects changes made while the array was stopped.
@@ -92,6 +94,14 @@ _RECOVERY_HINT = (
 )
 
 _Statement: TypeAlias = tuple[str, tuple[object, ...]]
+
+
+class ServedFile(NamedTuple):
+    """A backing store that the array has served. ``is_configured`` is True if the last configuration had it."""
+
+    is_configured: bool
+    volume_id: str
+    size_bytes: int
 
 
 class MetadataStore:
@@ -397,18 +407,17 @@ class MetadataStore:
         what = f"the persistent reservation of pair {name}"
         await self._execute(what, "INSERT OR REPLACE INTO pair_reservation VALUES (?, ?, ?)", row)
 
-    def load_files(self) -> dict[str, bool]:
-        """Return every volume file that the array has ever served, mapped to True if the last configuration had it."""
-        return {str(file): bool(served) for file, served in self._fetch_all("SELECT file, served FROM volume_file")}
+    def load_files(self) -> dict[str, ServedFile]:
+        """Return every backing store that the array has ever served, by path or URL."""
+        rows = self._fetch_all("SELECT file, served, volume_id, size_bytes FROM volume_file")
+        return {str(file): ServedFile(bool(served), volume_id, size) for file, served, volume_id, size in rows}
 
-    async def save_files(self, served: Mapping[str, bool]) -> None:
-        """Durably store for each given volume file whether the array now serves it.
-
-        The entries of other files are unchanged. Raises MediumFailure.
-        """
-        statement = "INSERT OR REPLACE INTO volume_file VALUES (?, ?)"
+    async def save_files(self, served: Mapping[str, ServedFile]) -> None:
+        """Durably store the given backing stores. The entries of others are unchanged. Raises MediumFailure."""
+        statement = "INSERT OR REPLACE INTO volume_file VALUES (?, ?, ?, ?)"
         if served:
-            await self._execute_all("the list of volume files", [(statement, row) for row in served.items()])
+            rows = [(statement, (file, *entry)) for file, entry in served.items()]
+            await self._execute_all("the list of volume files", rows)
 
     def load_file_stats(self) -> dict[str, tuple[int, int]]:
         """Return (size in bytes, mtime in ns) of each pair's file at the last clean shutdown, by pair name."""

@@ -7,7 +7,7 @@ compared at startup. The record is cleared before the first write, so no compari
 import asyncio
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from storage_model.volume import VolumeError
@@ -38,14 +38,15 @@ class OfflineChangeDetector:
         await self._store.save_file_stats(dict.fromkeys(name for name, same in unchanged.items() if same))
         return frozenset(name for name, same in unchanged.items() if same is False)
 
-    async def clear(self) -> None:
-        """Durably delete the sizes and mtimes stored at the last shutdown. Raises MediumFailure.
+    async def clear(self, keep: Collection[str] = ()) -> None:
+        """Durably delete the sizes and mtimes stored at the last shutdown, except those of the offline pairs ``keep``.
 
         Call this before the first write to a volume. Otherwise, after a crash, the array's own writes would look like
-        offline changes.
+        offline changes. Raises MediumFailure.
         """
-        await self._store.save_file_stats(dict.fromkeys(self._file_stats))
-        self._file_stats = {}
+        kept = {name: recorded if name in keep else None for name, recorded in self._file_stats.items()}
+        await self._store.save_file_stats(kept)
+        self._file_stats = {name: recorded for name, recorded in kept.items() if recorded is not None}
 
     async def record(self, files: Mapping[str, Path]) -> None:
         """Store the size and mtime of each pair's file for the next start. Call at shutdown, after the last write.

@@ -1,14 +1,14 @@
-"""A record of served volume files, so that one on an unmounted file system is not recreated empty. [IO]"""
+"""A record of served volume files, so that a removed or unmounted one is not recreated empty. [IO]"""
 
 import logging
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.configuration.volumes import VolumeConfig
-from target.state.metadata_store import MetadataStore
+from target.state.metadata_store import MetadataStore, ServedFile
 from target.volumes.block_device import is_block_device, is_missing_device
 
 log = logging.getLogger("pairvol.array")
@@ -34,8 +34,13 @@ class ServedFiles:
             size = path.stat().st_size
         except FileNotFoundError:
             name = self._stored_path(volume.file)
-            if name in self._served and not is_missing_device(path):
-                _report_missing(path, beside_metadata=not os.path.dirname(name))
+            served = self._served.get(name)
+            # Beside the metadata, a file cannot be unmounted. If its volume was removed too, the deletion was intended.
+            if served and (served.is_configured or os.path.dirname(name)) and not is_missing_device(path):
+                raise UserError(
+                    f"volume file {path} is missing: is its file system mounted? To serve a new, empty one:"
+                    f" touch {path}"
+                ) from None
             return
         except OSError:  # opening the file gives a better error
             return
@@ -57,12 +62,21 @@ class ServedFiles:
             if name not in sizes or sizes[name] not in (None, _file_size(path)):
                 yield path
 
-    async def record(self, volumes: Iterable[VolumeConfig]) -> None:
-        """Record the files that are now served, and warn once about each file that no longer belongs to a volume."""
-        now = {self._stored_path(volume.file) for volume in volumes if volume.file is not None}
-        changes = {name: name in now for name in now | self._served.keys() if self._served.get(name) != (name in now)}
-        self._warn_orphaned(sorted(changes.keys() - now))
-        self._served |= changes
+    def find(self, volume: VolumeConfig) -> ServedFile | None:
+        """Return the entry of the volume's file or URL, or None if the array has never served it."""
+        return self._served.get(self._key(volume))
+
+    async def record(self, volumes: Iterable[VolumeConfig], opened: Mapping[str, ServedFile]) -> None:
+        """Record the configured ``volumes``, and warn once about each file that no longer belongs to a volume.
+
+        ``opened`` describes the open backing stores, by volume name. The entry of an offline volume is unchanged.
+        """
+        configured = {key: opened.get(volume.name) for volume in volumes if (key := self._key(volume))}
+        now = {key: entry._replace(is_configured=key in configured) for key, entry in self._served.items()}
+        now |= {key: entry for key, entry in configured.items() if entry is not None}
+        changes = {key: entry for key, entry in now.items() if self._served.get(key) != entry}
+        self._warn_orphaned(sorted(changes.keys() - configured.keys()))
+        self._served = now
         try:
             await self._store.save_files(changes)
         except VolumeError as error:
@@ -79,22 +93,12 @@ class ServedFiles:
                     path,
                 )
 
+    def _key(self, volume: VolumeConfig) -> str:
+        return volume.remote_url or ("" if volume.file is None else self._stored_path(volume.file))
+
     def _stored_path(self, file: str) -> str:
         base, path = os.path.abspath(self._base), os.path.abspath(self._base / file)
         return os.path.relpath(path, base) if Path(path).is_relative_to(base) else path
-
-
-def _report_missing(path: Path, *, beside_metadata: bool) -> None:
-    """Report a missing volume file that the array has served before.
-
-    Raises UserError, because the file's file system may be unmounted. If the file was in the same directory as the
-    metadata, it must have been deleted instead, so only a warning is logged.
-    """
-    if not beside_metadata:
-        raise UserError(
-            f"volume file {path} is missing: is its file system mounted? To serve a new, empty one: touch {path}"
-        )
-    log.warning("volume file %s was removed; creating a new, empty file", path)
 
 
 def _file_size(path: Path) -> int | None:

@@ -48,9 +48,9 @@ def build_status(array: Array, event_log: EventLog) -> dict[str, Any]:
     ``link`` is null without a peer; pairs have the keys of ``pairctl --json``.
     """
     pairs = [
-        {"lun": lun, **pair_as_json(unit.pair.status())}
+        {"lun": lun, **pair_as_json(status)}
         for lun, unit in sorted(array.units.items())
-        if unit.pair is not None
+        if (status := unit.pair.status() if unit.pair is not None else unit.offline and unit.offline.status)
     ]
     link = None if array.peer is None else {"peer": array.peer.link.hello.peer_serial, "up": array.peer.link.is_up}
     return {

@@ -48,7 +48,8 @@ async def pair_control_in(context: CommandContext) -> TaskOutcome:
     if action is PairIn.REPORT_ARRAY:
         return context.data_in(context.server.build_report(context.task.nexus).encode(), allocation_length)
     pair = context.lu.pair
-    status = pair.status() if pair is not None else _unpaired_status(context.lu)
+    stored = None if context.lu.offline is None else context.lu.offline.status
+    status = pair.status() if pair is not None else stored or _unpaired_status(context.lu)
     status = replace(status, stale_lun_sessions=min(len(context.lu.stale_nexuses), 0xFFFF))
     return context.data_in(status.encode(), allocation_length)
 
@@ -60,6 +61,8 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
     if context.server.is_read_only(context.task.nexus):
         # Pair operations can overwrite the volume, so they require write permission.
         raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+    if lu.offline is not None and lu.pair is None:
+        raise _map_refusal(Refusal.OFFLINE)
     if command.service_action in _LOCAL_ACTIONS:
         return await _execute_local_action(context, command)
     claim = None

@@ -26,7 +26,9 @@ _UNMAP_GRANULARITY_BYTES = 4096
 
 
 def check_ready(lu: LogicalUnit) -> None:
-    """Raise NOT READY if the medium is ejected or the LU is stopped (SBC-3 4.4)."""
+    """Raise NOT READY if the medium is ejected or the LU is offline or stopped (SBC-3 4.4)."""
+    if lu.offline is not None:
+        raise CheckCondition(SenseKey.NOT_READY, lu.offline.code)
     if not lu.is_loaded:
         raise CheckCondition(SenseKey.NOT_READY, AscAscq.MEDIUM_NOT_PRESENT)
     if not lu.is_started:

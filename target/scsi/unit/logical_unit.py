@@ -1,6 +1,6 @@
 """A SCSI logical unit (LU): its volume, its identity and its per-LU state (SAM-5 4.7.4)."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -250,6 +250,17 @@ class UnitIdentity:
         return self.designators or unit_designators(f"{self.product} {self.serial}", self.vendor)
 
 
+@dataclass(frozen=True, slots=True)
+class Offline:
+    """The state of a logical unit that can be discovered, but rejects all other commands with NOT READY."""
+
+    code: AscAscq
+    status: PairStatus | None = None
+    """The stored state of the volume's pair, for an LU that has no ``pair``."""
+    wait: Callable[[], Awaitable[object]] | None = None
+    """If the state is brief, a function that waits for its end. Commands then wait instead of failing."""
+
+
 class LogicalUnit:
     """The state of one logical unit. The handlers in ``target.scsi.commands`` access its attributes directly.
 
@@ -316,8 +327,9 @@ class LogicalUnit:
         """
         self._is_started = self._is_loaded = True
         self._operation: BackgroundOperation | None = None
+        self.offline: Offline | None = None
         self.is_accessible = True
-        """False while the LU is stopped, ejected, or blocked by SANITIZE or FORMAT UNIT. Cached for the data path."""
+        """False while the LU is offline, stopped, ejected, or blocked by SANITIZE or FORMAT UNIT."""
         self.operation_store: OperationStore = NullOperationStore()
         self.throttle: ThrottleFunction = no_throttle
         self._is_read_only = write_protected
@@ -418,8 +430,13 @@ class LogicalUnit:
         self._operation = value
         self._update_accessible()
 
+    def set_offline(self, offline: Offline | None) -> None:
+        """Take the LU offline or, with None, bring it online."""
+        self.offline = offline
+        self._update_accessible()
+
     def _update_accessible(self) -> None:
-        self.is_accessible = self._is_started and self._is_loaded and self._operation is None
+        self.is_accessible = self._is_started and self._is_loaded and self._operation is None and self.offline is None
 
     def on_capacity_changed(self) -> None:
         """Update the block count after the volume has grown, and notify every nexus by unit attention (SBC-3 4.7)."""

@@ -156,7 +156,7 @@ async def test_size_mismatch_of_one_volume_prevents_creating_the_group(tmp_path:
         await arrays.b.stop()
         before, _, after = arrays.b.config.read_text().partition("lun = 1\n")
         arrays.b.config.write_text(f"{before}lun = 1\n{after.replace('1MiB', '2MiB', 1)}")
-        (arrays.b.state / "data01.vol").unlink()
+        (arrays.b.state / "data01.vol").write_bytes(b"")
         await arrays.b.start()
         await arrays.linked()
         for array in (arrays.a, arrays.b):

@@ -7,13 +7,14 @@ import pytest
 
 from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import ProcessFailed
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from tests.support.pair_of_arrays import BLOCK, pair_of_arrays
+from target.link.proxy import CutMode
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays, sense_of
 
 DATA = PairSpec("data", size="2MiB")
+NEEDS_OPERATOR = (2, 0x0403)
 RECORD = b"precious".ljust(BLOCK, b".")
 
 
@@ -39,13 +40,43 @@ async def test_array_without_its_state_directory_is_rejected_until_the_pair_is_d
         assert arrays.equal()
 
 
-async def test_missing_volume_file_of_a_pair_is_not_recreated(tmp_path: Path) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("evidence", ["peer", "file"])
+async def test_rebuilt_array_serves_nothing_until_it_is_paired_again(tmp_path: Path, evidence: str) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         await arrays.create()
+        await arrays.a.write(0, 7, RECORD)
         await arrays.a.stop()
-        (arrays.a.state / "data.vol").unlink()
-        with pytest.raises(ProcessFailed, match=r"data\.vol is missing, but pair data is PSUE: restore it"):
-            await arrays.a.start()
+        for file in arrays.a.state.glob("*" if evidence == "peer" else "metadata.sqlite*"):
+            file.unlink()
+        if evidence == "file":
+            arrays.cable.cut(CutMode.RESET)
+        await arrays.a.start()
+        assert sense_of(await arrays.a.write(0, 7, RECORD)) == NEEDS_OPERATOR
+        await wait_until(lambda: "has no record of the pair" in arrays.a.log, what="the reason in the log")
+        arrays.cable.cut(CutMode.RESET)
+        await arrays.a.stop()
+        await arrays.a.start()
+        assert sense_of(await arrays.a.read(0, 7)) == NEEDS_OPERATOR
+        await arrays.b.control(0, PairOut.DELETE, PairOption.FORCE)
+        await arrays.restore_link()
+        assert sense_of(await arrays.a.read(0, 7)) == NEEDS_OPERATOR
+        for array, options in ((arrays.a, PairOption.NONE), (arrays.b, PairOption.REMOTE_P_VOL)):
+            assert await create_refusal(array, options) is Refusal.RECORD_LOST
+        await arrays.b.control(0, PairOut.CREATE)
+        await arrays.mirroring()
+        assert arrays.a.file("data")[7 * BLOCK : 8 * BLOCK] == RECORD
+
+
+async def create_refusal(array: ArrayUnderTest, options: PairOption) -> Refusal | None:
+    """Return the refusal of a create, once the arrays have caught up with each other."""
+
+    async def attempt() -> Refusal | None:
+        with pytest.raises(PairRefused) as refused:
+            await array.control(0, PairOut.CREATE, options)
+        return refused.value.refusal if refused.value.refusal is not Refusal.PEER_UNREACHABLE else None
+
+    return await wait_until(attempt, what="a refusal")
 
 
 async def test_missing_bitmap_marks_every_region_dirty(tmp_path: Path) -> None:

@@ -1,12 +1,10 @@
 """Detection of restored backups, replaced or truncated volume files, and edited pair configuration."""
 
-import asyncio
 import os
 import re
 import shutil
 import sqlite3
 import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -78,17 +76,17 @@ async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s
         assert (await arrays.a.read(0, 8)).data_in == NEW and arrays.equal()
 
 
-def refused_start(array: ArrayUnderTest) -> str:
-    """Start the array, which must exit with status 2, and return its one error line."""
-    command = [sys.executable, "-m", "target", "--config", str(array.config)]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    lines = [line for line in ended.stderr.splitlines() if line.startswith("pairvol-array: ")]
-    assert ended.returncode == 2 and len(lines) == 1 and "Traceback" not in ended.stderr, ended.stderr
-    return lines[0]
+async def start_offline(array: ArrayUnderTest) -> str:
+    """Start the array, whose LUN 0 must be offline, stop it again, and return the log lines with the cause."""
+    before = len(array.log)
+    await array.start()
+    assert sense_of(await array.read(0, 0)) == MANUAL_INTERVENTION_REQUIRED
+    await array.stop()
+    return "\n".join(line for line in array.log[before:].splitlines() if "is offline" in line)
 
 
 @pytest.mark.slow
-async def test_edited_configuration_is_refused_at_the_start(tmp_path: Path) -> None:
+async def test_edited_configuration_takes_the_volume_offline(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("q", quorum=True), PairSpec("data")) as arrays:
         for lun in (0, 1):
             await arrays.create(lun)
@@ -102,7 +100,7 @@ async def test_edited_configuration_is_refused_at_the_start(tmp_path: Path) -> N
             (exchanged, 'volumes[0].file = "data.vol" is the replica of pair data, not of q'),
         ):
             array.config.write_text(edited)
-            assert message in await asyncio.to_thread(refused_start, array)
+            assert message in await start_offline(array)
         array.config.write_text(text)
         await array.start()
         await arrays.linked()
@@ -163,7 +161,7 @@ async def test_truncated_and_extended_volume_is_marked_rolled_back(tmp_path: Pat
         await (arrays.a.kill() if killed else arrays.a.stop())
         volume = arrays.a.state / "data.vol"
         os.truncate(volume, 1 << 20)
-        line = await asyncio.to_thread(refused_start, arrays.a)
+        line = await start_offline(arrays.a)
         assert (
             "it has 1048576 bytes, but pair data was created with 4194304 bytes: the rest of its data is lost" in line
         )
@@ -190,9 +188,9 @@ async def test_volume_is_trusted_again_when_the_original_file_is_back(tmp_path: 
         whole = volume.rename(tmp_path / "whole")
         shutil.copy2(whole, volume)
         os.truncate(volume, 1 << 20)
-        assert "the rest of its data is lost" in await asyncio.to_thread(refused_start, arrays.b)
+        assert "the rest of its data is lost" in await start_offline(arrays.b)
         whole.rename(volume)
-        (arrays.b.state / "more.vol").write_bytes(bytes(4 << 20))  # the failed start did not examine this file
+        (arrays.b.state / "more.vol").write_bytes(bytes(4 << 20))
         await arrays.b.start()
         await arrays.linked()
         assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags

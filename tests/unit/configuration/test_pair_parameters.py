@@ -1,13 +1,20 @@
 """A configuration that conflicts with a stored pair is refused in one line: file, key, both values and the fix."""
 
-from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from storage_model.errors import UserError
 from storage_model.pair.states import PairState
 from target.configuration.config import parse_config
-from target.configuration.pair_parameters import PairParameters, StoredPair, check_stored_pairs, is_volume_replaced
+from target.configuration.pair_parameters import (
+    PAIR_KEYS,
+    PairParameters,
+    StoredPair,
+    check_backing_store,
+    find_conflicts,
+)
+from target.configuration.table import ConfigTable
 
 CONFIG = """
 [array]
@@ -40,7 +47,7 @@ KNOWN = {"p0": StoredPair(PairState.PSUS, P0), "p1": StoredPair(PairState.PAIR, 
 
 
 def test_unchanged_configuration_is_accepted() -> None:
-    check_stored_pairs(parse_config(CONFIG, "b.toml"), KNOWN)
+    assert not find_conflicts(parse_config(CONFIG, "b.toml"), KNOWN)
     assert PairParameters.decode(P0.encode()) == P0
 
 
@@ -52,6 +59,9 @@ def test_unchanged_configuration_is_accepted() -> None:
         ('group = "g"', 'group = "h"', 'b.toml: pairs[0].group = "h", but pair p0 (PSUS) was created with "g"'),
         ('peer_serial = "30095"', 'peer_serial = "30094"', 'b.toml: remote_copy.peer_serial = "30094"'),
         ('file = "d.img"', 'file = "d.img"\nblock = 4096', "b.toml: volumes[1].block = 4096, but pair p1"),
+        ('file = "d.img"', 'file = "d.img"\nphysical = 4096', "volumes[1].physical = 4096, but pair p1"),
+        ('file = "d.img"', 'file = "d.img"\nprovisioning = "full"', 'provisioning = "full", but pair p1'),
+        ('volume = "d"', 'volume = "d"\nstretched = true', "pairs[1].stretched = true, but pair p1"),
         ('name = "p1"', 'name = "p2"',
          'b.toml: [[pairs]] has no p1, but this array holds a replica of that pair in state PAIR'),
         ('[[pairs]]\nname = "p0"\nvolume = "q"\ngroup = "g"\n', "", '(name = "p0", volume = "q")'),
@@ -59,21 +69,57 @@ def test_unchanged_configuration_is_accepted() -> None:
 )  # fmt: skip
 def test_edited_configuration_is_refused_with_the_fix(before: str, after: str, message: str) -> None:
     assert before in CONFIG
-    with pytest.raises(UserError) as error:
-        check_stored_pairs(parse_config(CONFIG.replace(before, after, 1), "b.toml"), KNOWN)
-    assert message in str(error.value) and "pairctl delete" in str(error.value) and "\n" not in str(error.value)
+    conflict, *_ = find_conflicts(parse_config(CONFIG.replace(before, after, 1), "b.toml"), KNOWN).values()
+    assert message in conflict and "pairctl delete" in conflict and "\n" not in conflict
 
 
-def test_swapped_or_resized_file_is_refused_and_a_replaced_one_is_detected() -> None:
+def test_swapped_resized_or_unpaired_replica_is_refused() -> None:
     config = parse_config(CONFIG, "b.toml")
-    (p0, _) = config.pairs
-    assert not is_volume_replaced(config, p0, P0, KNOWN)
-    assert not is_volume_replaced(config, p0, replace(P0, volume="c" * 32), {})
-    assert is_volume_replaced(config, p0, replace(P0, volume="c" * 32), KNOWN)
+    for volume_id in (P0.volume, "c" * 32):
+        check_backing_store(config, config.volumes[0], volume_id, P0.size_bytes, KNOWN)
     with pytest.raises(UserError, match=r'volumes\[0\]\.file = "q\.img" is the replica of pair p1, not of p0'):
-        is_volume_replaced(config, p0, replace(P0, volume=P1.volume), KNOWN)
+        check_backing_store(config, config.volumes[0], P1.volume, P0.size_bytes, KNOWN)
     with pytest.raises(UserError, match="has 4096 bytes, but pair p0 was created with 1048576"):
-        is_volume_replaced(config, p0, replace(P0, size_bytes=4096), KNOWN)
+        check_backing_store(config, config.volumes[0], P0.volume, 4096, KNOWN)
+    unpaired = parse_config(CONFIG[: CONFIG.rindex("[[pairs]]")], "b.toml")
+    with pytest.raises(UserError, match="is the replica of pair p1, not of an unpaired volume"):
+        check_backing_store(unpaired, unpaired.volumes[1], P1.volume, P1.size_bytes, KNOWN)
+
+
+OTHER_KEYS = {
+    "identifies the pair, the array or the backing store, which are compared with the stored ones": """
+        pairs.name pairs.volume array.serial array.state_dir volumes.name volumes.file volumes.nbd volumes.rbd
+    """,
+    "rejected for a paired volume": "volumes.memory volumes.write_protected volumes.removable volumes.encrypted",
+    "only a default: the pair's epoch has the value in force": "pairs.fence",
+    "may differ between the arrays and change at a restart without affecting a pair's data": """
+        array.iqn array.portals array.background_rate array.copy_rate array.allow_faults pairs.copy_rate
+        volumes.lun volumes.ldev volumes.faults volumes.ceph_conf volumes.ceph_user
+        remote_copy.listen remote_copy.peer remote_copy.key_file remote_copy.key_env remote_copy.certificate_file
+        remote_copy.private_key_file remote_copy.ca_file
+    """,
+    "the arrays verify at run time that they use the same witness": """
+        witness.endpoints witness.ca_file witness.certificate_file witness.private_key_file witness.user
+        witness.password_file witness.password_env
+    """,
+    "a section": "array volumes pairs remote_copy witness",
+    "a section that only controls access to this array, or monitoring": "access discovery portal_groups events http",
+}
+"""The configuration keys that are not stored with a pair, by reason."""
+
+
+def test_every_configuration_key_is_classified(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If hosts can see a new key, or safety depends on it, add it to PAIR_KEYS and compare it in the handshake."""
+    keys, take = set[str](), ConfigTable.take
+
+    def recording_take(table: ConfigTable, key: str, *args: Any, **kwargs: Any) -> Any:
+        section = table._path.partition("[")[0]
+        keys.add(section if section in ("discovery", "events", "http") else f"{section}.{key}".lstrip("."))
+        return take(table, key, *args, **kwargs)
+
+    monkeypatch.setattr(ConfigTable, "take", recording_take)
+    parse_config(CONFIG + '[witness]\nendpoints = ["http://192.0.2.9"]', "b.toml")
+    assert sorted(keys) == sorted([*PAIR_KEYS, *" ".join(OTHER_KEYS.values()).split()])
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "x", '{"volume": 1}'])

@@ -7,10 +7,11 @@ import pytest
 
 from storage_model.errors import UserError
 from target.configuration.volumes import VolumeConfig
-from target.state.metadata_store import MetadataStore
+from target.state.metadata_store import MetadataStore, ServedFile
 from target.state.served_files import ServedFiles
 
 MIB = 1 << 20
+STORES = {"v": ServedFile(True, "a" * 32, MIB)}
 
 
 @pytest.fixture
@@ -24,7 +25,7 @@ def volume(file: str, size_bytes: int | None = MIB) -> VolumeConfig:
 
 
 async def test_missing_file_is_an_error_even_if_the_state_directory_moved(store: MetadataStore, tmp_path: Path) -> None:
-    await ServedFiles(store, tmp_path / "before").record([volume("disk/v.img")])
+    await ServedFiles(store, tmp_path / "before").record([volume("disk/v.img")], STORES)
     moved = ServedFiles(store, tmp_path / "after")
     for spelled in ("disk/v.img", "./disk/v.img", f"{tmp_path}/after/disk/v.img"):
         with pytest.raises(UserError, match=r"after/\S*v\.img is missing: is its file system mounted\?"):
@@ -35,20 +36,19 @@ async def test_missing_file_is_an_error_even_if_the_state_directory_moved(store:
     moved.check(volume("disk/v.img"), [])
 
 
-async def test_missing_file_next_to_the_metadata_is_only_logged(
-    store: MetadataStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The metadata is in the same directory, so an unmounted file system cannot be the cause."""
+async def test_removed_file_is_recreated_only_if_its_volume_was_removed(store: MetadataStore, tmp_path: Path) -> None:
     files = ServedFiles(store, tmp_path)
-    await files.record([volume("v.img")])
-    files.check(volume("./v.img"), [])
-    assert "v.img was removed; creating a new, empty file" in caplog.text
+    await files.record([volume("v.img")], STORES)
+    with pytest.raises(UserError, match=r"v\.img is missing.* touch "):
+        files.check(volume("./v.img"), [])
+    await files.record([], {})
+    files.check(volume("v.img"), [])
 
 
 async def test_missing_device_is_left_for_open_to_report(store: MetadataStore, tmp_path: Path) -> None:
     """The error would suggest creating a file, which in /dev would be in memory."""
     files = ServedFiles(store, tmp_path)
-    await files.record([volume("/dev/no-such-device")])
+    await files.record([volume("/dev/no-such-device")], STORES)
     files.check(volume("/dev/no-such-device"), [])
 
 

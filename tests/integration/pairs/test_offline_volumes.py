@@ -1,0 +1,89 @@
+"""A volume that has failed, or that contradicts its stored pair, is offline while the array serves the others."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.pair_client import PairRefused
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairState, Refusal
+from storage_model.protocol.pair_cdb import PairOption, PairOut
+from storage_model.protocol.pair_status import HostService, StatusFlag
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays, sense_of
+from tests.support.pair_reload import reload
+
+NEEDS_OPERATOR = (2, 0x0403)
+RECORD = b"precious".ljust(BLOCK, b".")
+
+
+async def describe(array: ArrayUnderTest, lun: int) -> tuple[bytes, ...]:
+    """Return the serial number page and the capacity of a LUN."""
+    cdbs = bytes.fromhex("12018000ff00"), bytes.fromhex("9e100000000000000000000000200000")
+    return tuple([bytes((await array.execute(lun, cdb, b"", 255)).data_in) for cdb in cdbs])
+
+
+async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replacements(tmp_path: Path) -> None:
+    specs = PairSpec("lost"), PairSpec("plain", is_paired=False), PairSpec("kept")
+    async with pair_of_arrays(tmp_path, *specs) as arrays:
+        a, b = arrays.a, arrays.b
+        for lun in (0, 2):
+            await arrays.create(lun)
+        await a.write(0, 7, RECORD)
+        before = [await describe(b, lun) for lun in (0, 1)]
+        await b.stop()
+        files = [b.state / "lost.vol", b.state / "plain.vol"]
+        for file in files:
+            file.unlink()
+        await b.start()
+        await arrays.mirroring(2)
+        assert "not reloaded" not in await reload(b)
+        for lun, file in enumerate(files):
+            assert sense_of(await b.read(lun, 7)) == sense_of(await b.execute(lun, bytes(6))) == NEEDS_OPERATOR
+            assert await describe(b, lun) == before[lun] and not file.exists()
+        assert (await b.status(0)).host_service is HostService.OFFLINE
+        with pytest.raises(PairRefused) as refused:
+            await b.control(0, PairOut.DELETE, PairOption.FORCE)
+        assert refused.value.refusal is Refusal.OFFLINE
+        for file in files:
+            file.touch()
+        assert "not reloaded" not in await reload(b)
+
+        async def is_replaced() -> bool:
+            return StatusFlag.PEER_ROLLED_BACK in (await a.status(0)).flags
+
+        await wait_until(is_replaced, what="the new file known at the peer")
+        await a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+        await arrays.mirroring(0)
+        assert (await b.read(0, 7)).data_in == RECORD
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["stretched", "unmounted", "restored"])
+async def test_whole_group_is_offline_until_a_reload_finds_it_usable(tmp_path: Path, fault: str) -> None:
+    specs = [PairSpec(name, group="db", stretched=True) for name in ("data", "log")]
+    async with pair_of_arrays(tmp_path, *specs) as arrays:
+        b, file, text = arrays.b, arrays.b.state / "data.vol", arrays.b.config.read_text()
+        await arrays.a.control(0, PairOut.CREATE, PairOption.GROUP)
+        for lun in (0, 1):
+            await arrays.mirroring(lun)
+        await b.stop()
+        if fault == "stretched":
+            b.config.write_text(text.replace("stretched = true", ""))
+        else:
+            file.rename(tmp_path / "away")
+        await b.start()
+        for lun in (0, 1):
+            assert sense_of(await b.write(lun, 7, RECORD)) == NEEDS_OPERATOR
+            assert (await arrays.a.write(lun, 7, RECORD)).status == 0
+        b.config.write_text(text)
+        if fault != "stretched":
+            (tmp_path / "away").rename(file)
+        if fault == "restored":
+            os.utime(file, (0, 0))
+        assert "not reloaded" not in await reload(b)
+        assert (StatusFlag.ROLLED_BACK in (await b.status(0)).flags) is (fault == "restored")
+        if fault != "restored":
+            await b.until(1, PairState.PAIR)
+            assert (await b.read(1, 7)).data_in == RECORD
