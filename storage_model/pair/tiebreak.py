@@ -100,7 +100,7 @@ def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, nu
 
     - No such change: a takeover epoch, numbered ``number``, that is based on the committed epoch.
     - A change that stays in PAIR: a takeover epoch that is based on that change. The peer may have committed the change
-      and reported success to a new quorum owner.
+      and acted on it.
     - A change that leaves PAIR: the epoch of that change itself, so that both arrays continue with the same epoch.
 
     In the first two cases, raises PairRefused if the local replica is not up to date.

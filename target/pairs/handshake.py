@@ -282,9 +282,8 @@ class Handshake:
 def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_prepared: bool) -> bool:
     """Return True if one array took over (epoch ``forced``) while the other kept committing alone (epoch ``later``).
 
-    This is a split brain, although ``later`` has the higher number. It happens, for example, if the array that was
-    replaced grants ownership of a quorum volume. ``nothing_prepared`` is True if the array that took over has no epoch
-    in doubt. If it has one, ``later`` may be that very epoch, so the result is False.
+    This is a split brain, although ``later`` has the higher number. ``nothing_prepared`` is True if the array that took
+    over has no epoch in doubt. If it has one, ``later`` may be that very epoch, so the result is False.
     """
     alone = later.state is PairState.PSUE and later.p_serial == forced.superseded
     return alone and nothing_prepared and later.epoch > forced.epoch
