@@ -9,11 +9,11 @@ from initiator_shim.pairctl.hints import data_hints
 from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import MAX_EXTENTS
-from storage_model.pair.states import PairState, PairVerb, Side
+from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.volume import MediumFailure, NotReady
 from target.remote_copy.unreadable import SKIP_BYTES
-from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site
+from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, refusal
 from tests.support.stretched_in_memory import Registers, Stretched
 
 SIZE = REGIONS * REGION_BYTES
@@ -101,6 +101,11 @@ async def test_restart_resumes_with_the_region_of_the_bad_block(pair: Pair, is_f
         await p_vol.do(PairVerb.RECOVER, good_side=Side.S_VOL if is_fetch else Side.P_VOL)
     await until_reported(pair)
     assert p_vol.replica.copy.progress is not None and p_vol.replica.copy.progress.total_regions == 1
+
+
+async def test_split_is_rejected_while_the_s_vol_lacks_a_block(pair: Pair) -> None:
+    await start_copy(pair, is_fetch=False)
+    assert await refusal(pair.b.do(PairVerb.SPLIT)) is Refusal.COPYING
 
 
 async def test_list_is_bounded_and_the_copy_still_completes(pair: Pair) -> None:
