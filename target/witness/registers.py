@@ -275,7 +275,9 @@ class WitnessRegisters:
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 self._trust = WitnessTrust.UNKNOWN
         else:
-            self._failed_polls = 0 if advance or enroll else self._failed_polls
+            if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
+                log.info("witness: reachable again")
+            self._failed_polls = 0  # the poll after a failure has tested a write
         self._is_healthy = self._trust is WitnessTrust.TRUSTED and self._is_same_witness
 
     async def _check_same_witness(self) -> None:
