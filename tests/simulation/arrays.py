@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from random import Random
 from typing import Any, NoReturn
+from unittest.mock import patch
 
 import initiator_shim.portal
 import target.array
@@ -23,6 +24,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel
 from storage_model.volume import VolumeError
 from target.array import Array
+from target.backends import Backends
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig
@@ -34,8 +36,6 @@ from target.pairs.control import PairControl
 from target.remote_copy import copy_task, dirty_regions
 from target.remote_copy.disk_watchdog import WatchedIo
 from target.scsi.unit.block_range_lock import BlockRange
-from target.state.sanitize_store import SanitizeStore
-from target.state.served_files import ServedFiles
 from target.witness.endpoint import Endpoint
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
 from tests.simulation.event_loop import PROCESS, Process
@@ -79,6 +79,7 @@ def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
     parts: list[tuple[Any, str, Any]] = [
         (target.pair_factory, "BitmapFile", SimulatedBitmapFile),
         (target.pair_factory, "persistent_volume_id", attrgetter("volume_id")),
+        (target.array, "persistent_volume_id", attrgetter("volume_id")),
         (target.array, "get_volume_id", attrgetter("volume_id")),
         (target.array, "load_witness", lambda config, other: etcd.seen_by(config.endpoints[0].host)),
         (target.peer, "read_boot_id", _boot_id),
@@ -97,26 +98,36 @@ def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
         yield
 
 
-class _Composed(Array):
-    """The real ``Array``, with a simulated state directory and simulated volumes."""
+class _SimulatedBackends(Backends):
+    """The factory for backing stores, which opens volumes on a simulated disk."""
 
-    def __init__(self, config: ArrayConfig, machine: "SimulatedArray") -> None:
-        super().__init__(config)
+    def __init__(self, machine: "SimulatedArray") -> None:
+        super().__init__()
         self._machine = machine
 
-    def _open_state(self) -> None:
-        self._state_dir = self._machine.state.as_path()
-        self._store = self._machine.state.open_metadata(self._config.serial)
-        self._sanitize_store = SanitizeStore(self._store, self._config.background_rate)
-        self._served_files = ServedFiles(self._store, self._state_dir)
-
-    async def _open_volume(self, config: VolumeConfig, array: ArrayConfig) -> Any:
+    async def open(self, config: VolumeConfig, array: ArrayConfig) -> Any:
         assert config.size_bytes is not None
         disk = self._machine.disk
         if config.name not in disk.volumes:
             volume_id = self._machine.new_volume_id()
             disk.volumes[config.name] = SimulatedVolume(disk, config.name, config.size_bytes, volume_id)
         return disk.volumes[config.name]
+
+
+class _Composed(Array):
+    """The real ``Array``, with a simulated state directory and simulated volumes."""
+
+    def __init__(self, config: ArrayConfig, machine: "SimulatedArray") -> None:
+        super().__init__(config)
+        self._backends = _SimulatedBackends(machine)
+        self._simulated_state = machine.state
+
+    def _open_state(self) -> None:
+        store = self._simulated_state.open_metadata(self._config.serial)
+        self._state_dir = None  # there is no directory to create and lock
+        with patch.object(target.array, "MetadataStore", lambda *_, **__: store):
+            super()._open_state()
+        self._state_dir = self._simulated_state.as_path()
 
 
 @dataclass(frozen=True)
