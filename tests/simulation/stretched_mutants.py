@@ -1,10 +1,26 @@
 """Simulator mutants for stretched pairs. Each omits one safeguard, and the simulator must catch it."""
 
+import asyncio
+import random
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import target.pairs.control
+import target.pairs.requests
+import target.remote_copy.status_report
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from target.failover.partition import PartitionClaims
+from target.failover.self_fencing import SelfFencing
+from target.link.scheduler import LinkScheduler
+from target.link.transport import LinkTransport
+from target.pairs.control import PairControl
+from target.pairs.group import PairGroup
+from target.pairs.resync_backoff import ResyncBackoff
+from target.pairs.scsi2_reserve import ReserveHolder
 from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.forwarded_writes import ForwardedWrites
 from target.state.metadata_store import MetadataStore
@@ -47,6 +63,45 @@ def _told_when_sent(original: Method) -> Method:
     return heard
 
 
+def _does_nothing(original: Method) -> Method:
+    return lambda *arguments: None
+
+
+def _returns_at_once(original: Method) -> Method:
+    async def skip(*arguments: Any, **named: Any) -> bool:
+        return True
+
+    return skip
+
+
+def _link_dropped_late(original: Method) -> Method:
+    return lambda self, reason: asyncio.get_running_loop().call_later(1.0, original, self, reason)
+
+
+def _deleting_array_keeps_wwid(original: Method) -> Method:
+    def forced_epoch(replica: Any, value: Any) -> Any:
+        epoch = original(replica, value)
+        return replace(epoch, wwid_holder=replica.identity.serial) if epoch.state is PairState.SMPL else epoch
+
+    return forced_epoch
+
+
+def _one_request_per_register(original: Method) -> Method:
+    async def set_if_absent(self: Any, register: str, value: str) -> Any:
+        await asyncio.sleep(0.001 * random.random())
+        return await self._witness.set_if_absent(register, value)
+
+    return set_if_absent
+
+
+def _protected_if_arbiter_is_witness(original: Method) -> Method:
+    def build_pair_status(replica: Any) -> Any:
+        status = original(replica)
+        return replace(status, protection=Protection.PROTECTED) if status.arbiter is Arbiter.WITNESS else status
+
+    return build_pair_status
+
+
 STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "goes-on-without-asking": ((WitnessRegisters, "set_if_absent", _named_without_asking),),
     "reads-unconfirmed": (
@@ -56,5 +111,15 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "power-loss-forgotten": ((MetadataStore, "record_startup", _power_never_lost),),
     "register-used-again": ((WitnessRegisters, "new_register", _one_register_for_ever),),
     "told-without-an-answer": ((ForwardedWrites, "_on_reply", _told_when_sent),),
+    "failed-state-directory-ignored": ((SelfFencing, "_isolate", _does_nothing),),
+    "unsaved-suspension-confirmed": ((LinkTransport, "set_offline", _link_dropped_late),),
+    "stale-replica-keeps-wwid": ((target.pairs.requests, "_forced_epoch", _deleting_array_keeps_wwid),),
+    "conflict-from-stale-replica": ((PairControl, "confirm_rejection", _returns_at_once),),
+    "link-not-scheduled": ((LinkScheduler, "set_window", _does_nothing),),
+    "resync-without-backoff": ((ResyncBackoff, "wait", _returns_at_once),),
+    "tiebreak-per-pair": ((PartitionClaims, "set_if_absent", _one_request_per_register),),
+    "no-handover-at-stop": ((PairGroup, "hand_over", _returns_at_once),),
+    "quorum-owner-survives-reset": ((ReserveHolder, "on_reset", _returns_at_once),),
+    "protected-without-witness": ((target.pairs.control, "build_pair_status", _protected_if_arbiter_is_witness),),
 }
 """Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""
