@@ -60,6 +60,7 @@ def _start_host(sites: Sites, array: SimulatedArray, write_bytes: int, depth: in
                 verdict = judge(await client.execute(LUNS[BULK], cdb, data, 0, HOST_COMMAND_TIMEOUT_SECONDS))
             except SessionError:
                 verdict = Verdict.PATH_FAILED
+            sites.journal.note(name, "writes slot", slot, verdict.name)
             if verdict is Verdict.GOOD:
                 written[array.name] += write_bytes
             elif verdict in (Verdict.NOT_EXECUTED, Verdict.RETRY):

@@ -241,13 +241,25 @@ class MultipathHost(HostMachine):
             sense = parse_sense(outcome)
             result = ScsiStatus(outcome.status).name if sense is None else f"{sense.sense_key:X}/{sense.asc_ascq:04X}"
             self._journal.note(sent.who, kind.name, command.pair, value, "fails with", result)
-            if verdict in (Verdict.NOT_EXECUTED, Verdict.CONFLICT):
+            if _promises_no_effect(kind, outcome):
                 oracle.not_executed(value, result)
                 return verdict
             command.failed.append(value)
         if kind is not Kind.READ or verdict is Verdict.GOOD:
             oracle.add(command.wwid, command.lba, Operation(sent.who, kind, value, sent.expected, sent.began, ended))
         return verdict
+
+
+def _promises_no_effect(kind: Kind, outcome: ScsiOutcome) -> bool:
+    """Return True if a failed write or COMPARE AND WRITE must not have been executed.
+
+    A plain write is harmless to repeat, so the documentation lets it take effect despite BUSY or NOT READY.
+    """
+    sense = parse_sense(outcome)
+    key = None if sense is None else sense.sense_key
+    if outcome.status == ScsiStatus.BUSY or key == SenseKey.NOT_READY:
+        return kind is Kind.SWAP
+    return judge(outcome) in (Verdict.NOT_EXECUTED, Verdict.CONFLICT)
 
 
 def _encode(command: _Command, operation: Operation) -> tuple[int, bytes, bytes, int]:

@@ -192,6 +192,8 @@ class StretchedCluster:
         self.set_think_time(0.7)
         if random.random() < 0.3:
             await self._check_availability(fault, survivor)
+        elif fault.part is Part.WITNESS and random.random() < 0.3:
+            await self._stop_as_planned(fault, random.choice(self.sites.arrays))
         elif fault.part in (Part.WITNESS, Part.HOST) or fault.mode is Mode.SLOW:
             await self._test_protection(fault)
         self._is_redundant = False
@@ -298,10 +300,11 @@ class StretchedCluster:
         candidates = [fault.array.peer]
         if fault.part is Part.LINK and fault.mode is not Mode.SLOW:
             candidates.append(fault.array.name)
+            self.sites.etcd.loses_next_create = self._random.random() < 0.5  # which cancels the P-VOL's head start
         seconds = STALL_FAILOVER_SECONDS if fault.mode in (Mode.STALLED, Mode.SLOW) else FAILOVER_SECONDS
         problem = f"{fault}: no write, read and PREEMPT AND ABORT at {' or '.join(candidates)} within {seconds:.0f} s"
         survivor: str = await self._within(seconds, problem, map(self._serve_node, candidates))
-        problem = f"{fault}: {survivor} serves its cluster node, but not its other hosts"
+        problem = f"{fault}: {survivor} serves its cluster node, but not all hosts and volumes"
         await self._within(STALL_FAILOVER_SECONDS, problem, [self._serve_others(survivor)])
         return survivor
 
@@ -315,8 +318,9 @@ class StretchedCluster:
     async def _serve_others(self, array: str) -> None:
         await self._fencers.clear(array)
         for host in self.hosts[len(self._nodes) :]:
-            await host.complete(Kind.WRITE, DATA, array)
-            await host.complete(Kind.READ, DATA, array)
+            for pair in self._pairs:  # their P-VOLs were at one array, so they must continue at one site
+                await host.complete(Kind.WRITE, pair, array)
+                await host.complete(Kind.READ, pair, array)
 
     async def _check_availability(self, fault: Fault, array: str) -> None:
         """Check that attempts at recovery do not block the surviving array's hosts for most of the time."""
@@ -330,6 +334,15 @@ class StretchedCluster:
             await asyncio.sleep(0.5)
         if blocked > seconds / 2:
             self._journal.violated(f"{fault}: writes at {array} were blocked for {blocked:.0f} of {seconds:.0f} s")
+
+    async def _stop_as_planned(self, fault: Fault, array: SimulatedArray) -> None:
+        """Stop an array with SIGTERM. Its peer must continue, with or without the witness."""
+        await asyncio.sleep(self._random.choice((0.0, _DETECTION_SECONDS)))
+        self._journal.fault("array stopped", array.name)
+        await array.stop()
+        problem = f"{fault}: {array.peer} does not serve its hosts after a planned stop of {array.name}"
+        await self._within(FAILOVER_SECONDS, problem, [self._write_all(array.peer, self._pairs)])
+        array.start()
 
     async def _test_protection(self, fault: Fault) -> None:
         """If pairctl reports the pairs as protected in spite of ``fault``, kill an array to test that claim."""

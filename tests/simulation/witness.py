@@ -23,6 +23,8 @@ class SimulatedEtcd:
     def __init__(self, network: Network, random: Random, journal: Journal) -> None:
         self.machine = network.machine(WITNESS)
         self.data: _Data = {}
+        self.loses_next_create = False
+        """Whether the next guarded create is lost on its way. That request resets the flag."""
         self.late_rate = 0.0
         """Probability that a request is delayed by up to 5 s."""
         self.named: Callable[[], None] = lambda: None
@@ -84,6 +86,7 @@ class SimulatedStore(NoWitness):
         super().__init__()
         self._etcd = etcd
         self._machine = machine
+        self._batches: dict[tuple[str, str], tuple[_Data, asyncio.Task[_Data | None]]] = {}
 
     async def read(self, key: str) -> str | None:
         return await self._etcd.ask(self._machine, lambda data: data.get(key))
@@ -97,10 +100,31 @@ class SimulatedStore(NoWitness):
         return await self._etcd.ask(self._machine, do)
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        def do(data: _Data) -> GuardedResult:
-            if data.get(guard) == expected:
-                data.setdefault(key, value)
-                asyncio.get_running_loop().call_soon(self._etcd.named)
-            return GuardedResult(data.get(guard), data.get(key))
+        """Create a key, in one transaction with the other calls of this event-loop iteration that have its guard."""
+        if (guard, expected) not in self._batches:
+            keys: _Data = {}
+            self._batches[guard, expected] = keys, asyncio.create_task(self._create_all(keys, guard, expected))
+        keys, transaction = self._batches[guard, expected]
+        keys.setdefault(key, value)
+        if (data := await asyncio.shield(transaction)) is None:
+            raise StoreUnreachable("no answer")
+        return GuardedResult(data.get(guard), data.get(key))
 
-        return await self._etcd.ask(self._machine, do)
+    async def _create_all(self, keys: _Data, guard: str, expected: str) -> _Data | None:
+        """Send one transaction. Return the store's data after it, or None if the outcome is unknown."""
+
+        def do(data: _Data) -> _Data:
+            if data.get(guard) == expected:
+                data.update(keys | data)
+                asyncio.get_running_loop().call_soon(self._etcd.named)
+            return dict(data)
+
+        del self._batches[guard, expected]
+        if self._etcd.loses_next_create:
+            self._etcd.loses_next_create = False
+            await asyncio.sleep(_ANSWER_SECONDS)
+            return None
+        try:
+            return await self._etcd.ask(self._machine, do)
+        except StoreUnreachable:
+            return None
