@@ -60,6 +60,10 @@ class InStandby(VolumeError):
     """Another array serves the volume. Reported as NOT READY, standby (2/04/0B), so that multipath changes paths."""
 
 
+class OutcomeUnknown(VolumeError):
+    """A command that must not be repeated may or may not have taken effect. The host's connection is dropped."""
+
+
 class NotStarted(VolumeError):
     """A batched write was not started. Each of its commands must be retried individually."""
 

@@ -1,7 +1,8 @@
 """Payloads of FORWARD, FORWARD_WRITES and CONFIRM, which the S-VOL's array of a stretched pair sends to its peer.
 
 Sizes are in bytes. FORWARD: CDB (16), version of the sender's reservation state (8), Data-Out. Its answer: SCSI status
-(1), sense data length (1), transfer length implied by the CDB (4), sense data, Data-In.
+(1), sense data length (1), transfer length implied by the CDB (4), sense data, Data-In. The status is TASK ABORTED
+if the command may or may not have taken effect.
 
 CONFIRM: byte offset (8) and length (4) of each extent that was read. If the arrays are not mirroring, the answer is
 REFUSED and carries ``Frame.reservation_seq``.
@@ -16,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 
@@ -38,6 +40,13 @@ class ForwardedCommand:
     data_out: Buffer = field(default=b"", repr=False)
     data_in_length: int = 0
     reservation_version: int = 0
+
+    def non_idempotent_extent(self, block_length: int) -> tuple[int, int] | None:
+        """Return the byte offset and length that a COMPARE AND WRITE or ORWRITE writes, or None for other commands."""
+        if self.cdb[0] not in (OperationCode.COMPARE_AND_WRITE, OperationCode.ORWRITE_16):
+            return None
+        lba, count = int.from_bytes(self.cdb[2:10], "big"), int.from_bytes(self.cdb[10:14], "big")
+        return (lba * block_length, count * block_length) if count else None
 
     def encode(self) -> bytes:
         """Encode the command as a frame's payload."""

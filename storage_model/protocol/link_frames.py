@@ -177,6 +177,8 @@ class WriteFlag(IntFlag):
     FUA = 1
     ZEROS = 2
     """Unmap the range. The frame has no payload."""
+    FORWARDED = 4
+    """The write of a COMPARE AND WRITE or ORWRITE that the receiver has forwarded. The P-VOL already has the data."""
 
 
 class StateFlag(IntFlag):

@@ -58,7 +58,7 @@ from target.iscsi.text_phase import TextPhase
 from target.runtime.completion import Completion
 from target.runtime.sendable import Sendable
 from target.scsi.unit.lun_mask import LunMask
-from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
+from target.scsi.unit.task import OUTCOME_UNKNOWN, ScsiTask, TaskOutcome, TaskResult
 
 Event: TypeAlias = (
     Command | TaskManagementReceived | LoginCompleted | LogoutReceived | PingAnswered | ConnectionEnded | PduRejected
@@ -432,6 +432,10 @@ class Connection:
         assert self._tasks is not None
         if command.task.is_aborted or self.phase is not _FULL_FEATURE:
             self._tasks.drop(command)
+        elif outcome.status is OUTCOME_UNKNOWN:
+            self._tasks.drop(command)
+            reason = f"LUN {command.lun}: a failure of replication has left the outcome of a command unknown"
+            self.drop(reason, AsyncEvent.ALL_CONNECTIONS_DROPPED)
         else:
             self._tasks.complete(command, outcome)
 

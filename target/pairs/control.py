@@ -2,7 +2,7 @@
 
 import logging
 from asyncio import create_task
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Protocol
 
@@ -35,6 +35,7 @@ from target.remote_copy.status_report import build_pair_status
 from target.remote_copy.throttle import VerifyProgress
 from target.remote_copy.verify_task import VerifyTask
 from target.scsi.unit.command_row import MediumAccess
+from target.scsi.unit.task import ScsiTask
 
 log = logging.getLogger("pairvol.pair")
 
@@ -139,6 +140,11 @@ class PairControl:
         S-VOL in between may have newer data.
         """
         return self.epoch == epoch or (self.replica.allows_all_access and self.pair.last_s_vol_epoch < epoch)
+
+    async def write_once(self, task: ScsiTask, offset_bytes: int, write: Callable[[], Awaitable[None]]) -> None:
+        """Call ``write`` for a command that its host must not repeat, and hold it until its outcome is known."""
+        pair, epoch = self.pair, self.epoch
+        await pair.p_vol.local_writes.write_once(task, offset_bytes, write, lambda: pair.last_s_vol_epoch < epoch)
 
     def link_transfer(self, *, from_peer: bool) -> Transfer:
         """Return the queue entry with which a command of a local host, or of the peer's, waits for the link."""

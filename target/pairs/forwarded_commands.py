@@ -27,17 +27,21 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import InTransition
 from target.link.inflight_limit import InflightLimit
 from target.link.interface import LinkDown
 from target.remote_copy.host_access import check_read, check_write
+from target.remote_copy.in_doubt_writes import AwaitedWrites
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
 from target.runtime.completion import Completion
+from target.scsi.unit.task import OUTCOME_UNKNOWN
 
 log = logging.getLogger("pairvol.pair")
 
 _BUSY_OUTCOME = ForwardedOutcome(ScsiStatus.BUSY)
-"""The outcome of a command that may or may not have executed, or that has expired. The host retries it."""
+"""The outcome of a command that was not executed. The host retries it."""
+_UNKNOWN_OUTCOME = ForwardedOutcome(OUTCOME_UNKNOWN)
 
 _WRITE_16: Final = Struct(">BxQI2x")
 _OUTGOING_LIMITS = 128, 8 << 20
@@ -73,7 +77,8 @@ class ForwardingUnit(Protocol):
 class CommandForwarder:
     """Both ends of forwarding for one pair: sends commands at the S-VOL and executes them at the P-VOL."""
 
-    def __init__(self, replica: Replica, p_vol: PrimaryVolume) -> None:
+    def __init__(self, replica: Replica, p_vol: PrimaryVolume, awaited_writes: AwaitedWrites) -> None:
+        self._awaited_writes = awaited_writes
         self._replica = replica
         self._p_vol = p_vol
         self._unit: ForwardingUnit | None = None
@@ -91,9 +96,12 @@ class CommandForwarder:
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
         """Execute a host's command at the P-VOL's array and return its outcome. Raises CheckCondition or VolumeError.
 
-        If the link fails or the P-VOL has moved, a write ends with BUSY, and a read returns None so that the caller
-        routes it again. ``beat`` is the number of the peer's heartbeat that dates the command; None means the latest
-        one. The peer uses it to reject a command that is too old. The caller holds a slot of ``outgoing_limit``.
+        If the link fails or the P-VOL has moved, a read returns None so that the caller routes it again. A write ends
+        with BUSY if it was not executed. If it may have been, a plain write raises InTransition, and a command that
+        must not be repeated is held (``in_doubt_writes``).
+
+        ``beat`` is the number of the peer's heartbeat that dates the command; None means the latest one. The peer uses
+        it to reject a command that is too old. The caller holds a slot of ``outgoing_limit``.
         """
         replica = self._replica
         if replica.peer.pair is None or replica.peer.heartbeat is None:
@@ -102,19 +110,39 @@ class CommandForwarder:
             if replica.role is PairRole.S_VOL:
                 (check_write if writes else check_read)(replica)
             return _BUSY_OUTCOME if writes else None
+        beat = replica.peer.heartbeat.last_received if beat is None else beat
+        extent = command.non_idempotent_extent(replica.volume.block_length)
+        if extent is None:
+            outcome = await self._send(command, beat)
+            if outcome is not None and outcome.status is not OUTCOME_UNKNOWN:
+                return outcome
+            if outcome is not None and writes:
+                raise InTransition("the peer did not report the result of a forwarded write; the host must retry")
+            return _BUSY_OUTCOME if writes else None
+        with self._awaited_writes.expect(*extent) as write:
+            outcome = await self._send(command, beat) or _BUSY_OUTCOME
+            if outcome.status is not OUTCOME_UNKNOWN:
+                return outcome
+            if await self._awaited_writes.was_executed(write):
+                return ForwardedOutcome(ScsiStatus.GOOD, transfer_length_bytes=len(command.data_out))
+            return _BUSY_OUTCOME
+
+    async def _send(self, command: ForwardedCommand, beat: int) -> ForwardedOutcome | None:
+        """Send a command to the peer. Return its outcome, which may be unknown, or None if the peer has no P-VOL."""
+        replica = self._replica
+        payload = replace(command, reservation_version=replica.reservation_seq).encode()
         try:
-            beat = replica.peer.heartbeat.last_received if beat is None else beat
-            payload = replace(command, reservation_version=replica.reservation_seq).encode()
-            frame = replica.make_frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
-            reply = await replica.link.request(frame)
+            reply = await replica.link.request(
+                replica.make_frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
+            )
         except LinkDown as error:
             await replica.handle_link_loss(str(error) or "the replication link went down")
             await asyncio.sleep(0)  # let the link's own handler of the loss run first
-            return _BUSY_OUTCOME if writes else None
+            return _UNKNOWN_OUTCOME
         if reply.flags == Answer.DONE:
             return ForwardedOutcome.decode(reply.payload)
         async with replica.change_lock:  # wait for the swap that made the peer refuse
-            return _BUSY_OUTCOME if writes else None
+            return _UNKNOWN_OUTCOME if reply.flags == Answer.DISK_STALLED else None
 
     async def handle_command(self, frame: Frame) -> Frame:
         """Execute a host command that the S-VOL's array has forwarded, and return the reply frame.
@@ -135,8 +163,8 @@ class CommandForwarder:
         )
         if peer_is_current and replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and not replica.is_fenced:
             outcome = await self._unit.execute(command)
-        if replica.is_fenced:
-            outcome = _BUSY_OUTCOME  # the peer won the tiebreak, and will serve the retry
+            if replica.is_fenced:
+                outcome = _UNKNOWN_OUTCOME  # the peer won the tiebreak, so its replica decides
         return Frame(FrameType.ANSWER, payload=outcome.encode())
 
     async def handle_writes(self, frame: Frame) -> None:
@@ -185,6 +213,7 @@ class CommandForwarder:
 
     def on_link_down(self) -> None:
         """Abort the peer's commands, whose replies can no longer be delivered. Their hosts retry them."""
+        self._p_vol.local_writes.on_link_down()
         if self._unit is not None:
             self._unit.abort_forwarded()
 

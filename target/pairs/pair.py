@@ -27,8 +27,8 @@ class Pair:
         self.reservations = reservations
         self.tasks = BackgroundTasks(replica.identity.name)
         self.p_vol = PrimaryVolume(replica)
-        self.forwarding = CommandForwarder(replica, self.p_vol)
         self.s_vol = SecondaryVolume(replica)
+        self.forwarding = CommandForwarder(replica, self.p_vol, self.s_vol.awaited_writes)
         self.lu_sync = LuSync(replica, self.tasks, wait_for)
         self.resync = Resync(replica, self.p_vol, self.tasks, lambda value: self.on_copy_done(value))
         self.reserve_holder = (

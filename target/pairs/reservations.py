@@ -39,7 +39,7 @@ from storage_model.reservations.request import PrOutRequest, Scsi2Action
 from storage_model.standards.scsi_cdb import PersistentReserveOut
 from storage_model.standards.scsi_persistent_reservation import TransportId
 from storage_model.standards.scsi_sense import AscAscq
-from storage_model.volume import MediumFailure, VolumeError
+from storage_model.volume import MediumFailure, OutcomeUnknown, VolumeError
 from target.link.interface import LinkDown
 from target.pairs.messages import decode_pr_outcome, encode_pr_error, encode_pr_refusal
 from target.remote_copy.confirmed_reads import check_up_to_date
@@ -134,6 +134,8 @@ class PairReservations:
         self._store = store
         self._first_port = target_port_offset(replica.identity.serial, replica.identity.peer_serial)
         self._peer_requests: list[_PeerRequest] = []
+        self._local_requests: dict[tuple[ITNexus, int], Event | None] = {}
+        """The PR OUT requests of local hosts, by requester and tag. Once applied, each has the event of its aborts."""
         self._forward_slots = Semaphore(MAX_FORWARDED_REQUESTS)
         self._pending_aborts: list[Event] = []
         self.startup_version = record.updates[0].version
@@ -191,9 +193,8 @@ class PairReservations:
             result = self._try_without_vote(request)
             if result is not None:
                 return result
-            leads = replica.is_leader
             try:
-                return await (self._lead(request, aborted) if leads else self._forward(request, aborted))
+                return await self._submit(request, aborted)
             except PairRefused as refused:
                 is_partitioned = refused.refusal is Refusal.PEER_UNREACHABLE and replica.group.is_partitioned
                 # RESERVE is idempotent, and cluster software stops its node if a renewal fails.
@@ -206,6 +207,47 @@ class PairReservations:
             async with replica.change_lock:
                 pass  # wait for the swap that is moving the leader
         raise PairRefused(Refusal.BUSY)
+
+    async def _submit(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
+        """Lead or forward a PR OUT request once. Raises PairRefused with BUSY if it can be submitted again.
+
+        On a stretched pair, a PR OUT that a failure leaves in doubt is held until its outcome is known, because a
+        repeated REGISTER or PREEMPT would conflict with its own effect. Raises OutcomeUnknown if that fails.
+        """
+        replica, key = self._replica, (request.requester, request.tag)
+        leads, version = replica.is_leader, self.record.committed.version
+        self._local_requests[key] = None
+        try:
+            return await (self._lead(request, aborted) if leads else self._forward(request, aborted))
+        except (PairRefused, VolumeError) as error:
+            if isinstance(error, PairRefused):
+                is_in_doubt = error.refusal is Refusal.NO_VOTE
+            else:
+                is_in_doubt = not leads or self.record.prepared is not None
+            if not (is_in_doubt and replica.identity.is_stretched) or isinstance(request.service_action, Scsi2Action):
+                raise
+            with suppress(CheckCondition, PairRefused, VolumeError):
+                if await self._has_taken_effect(request):
+                    return True
+                is_in_doubt = not replica.is_leader or self.record.committed.version != version
+            if is_in_doubt:
+                raise OutcomeUnknown("replication failed during a PERSISTENT RESERVE OUT") from None
+            raise PairRefused(Refusal.BUSY) from None
+        finally:
+            self._local_requests.pop(key, None)
+
+    async def _has_taken_effect(self, request: PrOutRequest) -> bool:
+        """Wait until no update is in doubt. Return True if ``request`` is then known to be complete at both arrays."""
+        await self.wait_until_current()
+        aborts_done = self._local_requests.get((request.requester, request.tag))
+        if aborts_done is None:
+            return False
+        if request.service_action is PersistentReserveOut.PREEMPT_AND_ABORT:
+            if not self._replica.is_leader:
+                return False  # only the leader learns when the preempted commands have ended at both arrays
+            await aborts_done.wait()
+            await self._wait_for_peer_aborts()
+        return True
 
     def _try_without_vote(self, request: PrOutRequest) -> bool | None:
         """Answer a PR OUT request without contacting the peer, if it would not change the reservation state.
@@ -552,7 +594,10 @@ class PairReservations:
         effects = proposal.effects
         await self._save(ReservationRecord(proposal.update))
         self._establish_attentions(effects.attentions)
-        return self._abort(effects.aborts, effects)
+        aborts_done = self._abort(effects.aborts, effects)
+        if (effects.requester, effects.tag) in self._local_requests:
+            self._local_requests[effects.requester, effects.tag] = aborts_done
+        return aborts_done
 
     async def _save(self, record: ReservationRecord) -> None:
         before = self.record.committed

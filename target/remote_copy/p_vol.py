@@ -23,7 +23,9 @@ from storage_model.protocol.link_frames import (
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, DirectVolume, MediumFailure, NotReady, VolumeError
 from target.link.interface import LinkDown
+from target.remote_copy.disk_watchdog import DiskStalled
 from target.remote_copy.host_access import check_read, check_unmirrored_write, check_write
+from target.remote_copy.in_doubt_writes import LocalWrites
 from target.remote_copy.replica import Replica
 from target.remote_copy.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
 from target.remote_copy.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, WriteBatch, describe_mirror_failure
@@ -44,6 +46,7 @@ class PrimaryVolume:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
+        self.local_writes = LocalWrites(replica)
         self._checkpoint_lock = Lock()
         self._batch: WriteBatch | None = None
         self._tasks = BackgroundTasks(replica.identity.name)
@@ -283,19 +286,25 @@ class PrimaryVolume:
         """
         replica = self._replica
         flags = (_FUA if fua or peer_fua else 0) | (_ZEROS if data is None else 0)
+        once = self.local_writes.by_offset.get(offset_bytes)
         frame = self._replica.make_frame(
             FrameType.WRITE, offset_bytes, length_bytes, flags, b"" if data is None else data
         )
-        # Send in parallel with the local write, unless leases let the peer's hosts read the data at once.
-        pending_reply = None if replica.identity.uses_leases else replica.link.request(frame)
+        # Send in parallel with the local write, unless the peer may rely on the P-VOL having the data.
+        pending_reply = None if replica.identity.uses_leases or once is not None else replica.link.request(frame)
         try:
             await self._write_local(offset_bytes, length_bytes, data, fua)
         except BaseException as error:
             replica.dirty.end_write(regions, equal=False)
+            if once is not None and isinstance(error, DiskStalled):
+                once.may_be_applied = True
             if isinstance(error, VolumeError):
                 await replica.handle_disk_error(error)
                 replica.raise_if_failing_over(error)
             raise
+        if once is not None:
+            once.may_be_applied = True
+            frame.flags |= WriteFlag.FORWARDED if once.is_forwarded else 0
         await self._wait_for_ack(replica.link.request(frame) if pending_reply is None else pending_reply, regions)
 
     async def _wait_for_ack(self, pending_reply: Awaitable[Frame], regions: range) -> None:

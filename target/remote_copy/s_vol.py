@@ -3,7 +3,7 @@
 import logging
 from asyncio import Lock
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -23,6 +23,7 @@ from storage_model.volume import Buffer, DirectVolume, InTransition, MediumFailu
 from target.link.interface import LinkDown
 from target.remote_copy.forwarded_writes import ForwardedWrites
 from target.remote_copy.host_access import write_rejection
+from target.remote_copy.in_doubt_writes import AwaitedWrites
 from target.remote_copy.read_repair import ReadRepair
 from target.remote_copy.replica import Replica
 from target.remote_copy.verify_task import CHUNK_REGIONS, compute_digests
@@ -31,7 +32,7 @@ from target.runtime.background_tasks import gather_all
 log = logging.getLogger("pairvol.pair")
 
 # Enum operations are slow in Python 3.11, and would dominate the cost of a write.
-_ZEROS, _FUA = int(WriteFlag.ZEROS), int(WriteFlag.FUA)
+_ZEROS, _FUA, _OF_FORWARDED_COMMAND = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(WriteFlag.FORWARDED)
 _WRITES, _FORWARDED = FrameType.WRITES, FrameType.FORWARDED
 
 _PROBED_STATES = (PairState.PSUE,)
@@ -53,6 +54,7 @@ class SecondaryVolume:
         """True from the time a replicated write is reported to the peer as stalled until all such I/O has completed."""
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self.forwarded_writes = ForwardedWrites(replica)
+        self.awaited_writes = AwaitedWrites(replica)
         self.read_repair = ReadRepair(replica)
 
     def try_apply_write(self, frame: Frame) -> bool:
@@ -200,6 +202,7 @@ class SecondaryVolume:
         if frame.type is FrameType.STATE:
             if frame.pair_state == PairState.COPY:
                 replica.peer.note_report(frame.epoch, CopyReport(frame.regions_left))
+            self.awaited_writes.on_resync()
             followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
             return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
         if frame.type is FrameType.DISK_PROBE:
@@ -210,11 +213,13 @@ class SecondaryVolume:
             return Frame(FrameType.ANSWER)
         if frame.type in (FrameType.DIGEST, FrameType.READ):
             return await self._read(frame)
+        is_awaited = frame.type is FrameType.WRITE and frame.flags & _OF_FORWARDED_COMMAND
         replica.saving.clean.begin_write()
         try:
-            if replica.saving.clean.may_be_set:
-                await replica.saving.clean.clear()
-            await self._apply_write(frame)
+            with self.awaited_writes.applying(frame.offset_bytes, frame.length_bytes) if is_awaited else nullcontext():
+                if replica.saving.clean.may_be_set:
+                    await replica.saving.clean.clear()
+                await self._apply_write(frame)
         finally:
             replica.saving.clean.end_write()
         return Frame(FrameType.ANSWER)

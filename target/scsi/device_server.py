@@ -28,6 +28,7 @@ from storage_model.volume import (
     MediumFailure,
     MirroredVolume,
     NotStarted,
+    OutcomeUnknown,
     SpaceExhausted,
     VolumeError,
 )
@@ -46,7 +47,7 @@ from target.scsi.unit.fault_injection import CallLater, FaultInjector
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
 from target.scsi.unit.lun_identity import LunIdentities
 from target.scsi.unit.lun_mask import LunMask, MaskedUnits
-from target.scsi.unit.task import CopyManagerTask, ScsiTask, TaskBatch, TaskOutcome, TaskResult
+from target.scsi.unit.task import OUTCOME_UNKNOWN, CopyManagerTask, ScsiTask, TaskBatch, TaskOutcome, TaskResult
 from target.scsi.unit.task_set import abort
 from target.scsi.unit.unit_attention import RESET_CONDITIONS
 
@@ -342,6 +343,8 @@ class DeviceServer:
             return await rest
         except CheckCondition as error:
             return build_check_condition(error, lu)
+        except OutcomeUnknown:
+            return TaskOutcome(OUTCOME_UNKNOWN)
         except VolumeError as error:
             return build_check_condition(map_volume_error(error, task, lu), lu)
         finally:
@@ -410,7 +413,8 @@ class DeviceServer:
         status = self._admission.check(lu, task.nexus, row, task.cdb.ljust(_CDB_LENGTH, b"\0"), None)
         outcome = row.handler(CommandContext(self, lu, task, task.cdb, row)) if status is _GOOD else TaskOutcome(status)
         outcome = outcome if isinstance(outcome, TaskOutcome) else await outcome
-        return TaskOutcome(ScsiStatus.BUSY) if task.is_aborted else outcome
+        is_partial = task.is_aborted and row.operation_code != OperationCode.COMPARE_AND_WRITE
+        return TaskOutcome(OUTCOME_UNKNOWN) if is_partial else outcome
 
     def _admit_and_dispatch(
         self, lu: LogicalUnit, task: ScsiTask, *, is_confirmed: bool = False

@@ -12,6 +12,7 @@ from typing import Final
 from storage_model.protocol.forward_frames import ForwardedCommand
 from storage_model.standards.scsi_cdb import FUA, OperationCode
 from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import InTransition
 from target.scsi.commands import block
 from target.scsi.unit.command_context import CommandContext, ScsiTransport
 from target.scsi.unit.logical_unit import PairCoordinator
@@ -50,6 +51,8 @@ async def forward_command(
                     return None
                 if outcome.status is ScsiStatus.BUSY and pair.epoch != epoch and pair.must_forward(writes=True):
                     continue  # a pair change, such as a new arbiter, has overtaken the command on the link
+                if start and outcome.status in (ScsiStatus.BUSY, ScsiStatus.TASK_SET_FULL):
+                    raise InTransition("the peer has only part of the write")  # BUSY would mean that it has nothing
                 if start + length == total or outcome.status is not ScsiStatus.GOOD:
                     transferred = start + outcome.transfer_length_bytes
                     return TaskOutcome(outcome.status, outcome.data_in, outcome.sense, transferred)

@@ -40,10 +40,10 @@ class Histories:
         """Return the history after a host sends a command."""
         return self._number((value, (*others, operation)) for value, others in self._sets[history])
 
-    def end(self, history: int, number: int, result: int) -> int | None:
+    def end(self, history: int, number: int, result: int | None) -> int | None:
         """Return the history after a command completes, or None if its result is not linearizable.
 
-        ``result`` is the value read, GOOD or MISCOMPARE.
+        ``result`` is the value read, GOOD or MISCOMPARE, or None for a command that must not have taken effect.
         """
         left = []
         for value, operations in self._sets[history]:

@@ -301,6 +301,8 @@ _STRETCHED = (
                Budget(writes=1, reads=1, cuts=1), commands=("write at B", "read at A")),
     _stretched("stretched-compare", "a host at B compares and writes, and the link breaks",
                Budget(compares=1, cuts=1), commands=("compare at B",)),
+    _stretched("stretched-compare-a", "a host at A compares and writes, and the link breaks",
+               Budget(compares=1, cuts=1), commands=("compare at A",)),
     _stretched("stretched-detour", "a host times out a write at one array and retries it at the other",
                Budget(writes=3, detours=1, holds=1), commands=("write at A", "write at B")),
     _stretched("stretched-plain", "as stretched-detour, with writes on the fast path",

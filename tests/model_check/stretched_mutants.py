@@ -16,7 +16,6 @@ from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOut
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
 from storage_model.reservations.request import PrOutRequest
-from storage_model.standards.scsi_task import ScsiStatus
 from target.failover import tiebreak
 from target.failover.tiebreak import Tiebreak
 from target.link.heartbeat import Heartbeat
@@ -28,6 +27,7 @@ from target.pairs.votes import Votes
 from target.remote_copy.clean_flag import CleanFlag
 from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.dirty_regions import DirtyRegions
+from target.remote_copy.in_doubt_writes import AwaitedWrite, AwaitedWrites, LocalWrites
 from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ReplicaGroup
 from target.scsi import forwarding
@@ -126,13 +126,17 @@ def _confirmed_before_the_read() -> Patches:
 
 
 def _forwarded_twice() -> Patches:
-    original = CommandForwarder.forward
+    async def was_executed(self: AwaitedWrites, write: AwaitedWrite) -> bool:
+        return False
 
-    async def forward(self: CommandForwarder, command: ForwardedCommand, **how: Any) -> ForwardedOutcome | None:
-        outcome = await original(self, command, **how)
-        return None if outcome is not None and outcome.status is ScsiStatus.BUSY else outcome
+    return [(AwaitedWrites, "was_executed", was_executed)]
 
-    return [(CommandForwarder, "forward", forward)]
+
+def _written_but_refused() -> Patches:
+    async def write_once(self: LocalWrites, task: Any, offset_bytes: int, write: Any, can_repeat: Any) -> None:
+        await write()
+
+    return [(LocalWrites, "write_once", write_once)]
 
 
 def _gate_held_while_forwarding() -> Patches:
@@ -312,8 +316,10 @@ STRETCHED = (
             _reads_unconfirmed),
     Mutant("confirmed-before-read", "the peer confirms a read before the disk read instead of after it",
             SCOPES["stretched-forward"], _confirmed_before_the_read),
-    Mutant("forwarded-twice", "a forwarded command is rerun after a takeover", SCOPES["stretched-compare"],
+    Mutant("forwarded-twice", "BUSY for a forwarded command that was executed", SCOPES["stretched-compare"],
             _forwarded_twice),
+    Mutant("written-but-refused", "NOT READY for a command that has written", SCOPES["stretched-compare-a"],
+            _written_but_refused),
     Mutant("gate-held", "a forwarded command holds the S-VOL's write gate", SCOPES["stretched-forward"],
             _gate_held_while_forwarding),
     Mutant("survivors-marks-only", "only the survivor's dirty regions are copied", SCOPES["stretched-crash"],

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
+from target.scsi.unit.task import OUTCOME_UNKNOWN
 from target.witness.registers import GuardedResult
 from tests.model_check.array_machine import SERIALS, Command, DiskImage, Output, StretchedView, View
 from tests.model_check.array_ports import BLOCK
@@ -416,8 +417,10 @@ class StretchedWorld(World):
             sense = decode_sense(output.data[3 : 3 + output.data[2]])
             result = MISCOMPARE if sense.sense_key == SenseKey.MISCOMPARE else None
         history = state.beyond.history
-        if result is None:
-            after: int | None = self.histories.give_up(history, host.writing)
+        if result is None and output.what == COMPARE and status != OUTCOME_UNKNOWN:
+            after: int | None = self.histories.end(history, host.writing, None)  # the host will retry it
+        elif result is None:
+            after = self.histories.give_up(history, host.writing)
         else:
             for given_up, again in state.beyond.detours:
                 if again == host.writing:

@@ -29,6 +29,9 @@ class FakePair:
     def try_admit_write(self, length_bytes: int) -> bool:
         return True
 
+    async def write_once(self, task: Any, offset_bytes: int, write: Any) -> None:
+        await write()
+
     def must_forward(self, *, writes: bool) -> bool:
         return False
 

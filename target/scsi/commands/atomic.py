@@ -9,7 +9,14 @@ from asyncio import Event
 
 from storage_model.standards.scsi_cdb import FUA, OperationCode
 from storage_model.volume import AtomicVolume
-from target.scsi.commands.block import CHUNK_BYTES, check_range, check_same_epoch, get_data_out, parse_transfer
+from target.scsi.commands.block import (
+    CHUNK_BYTES,
+    check_range,
+    check_same_epoch,
+    get_data_out,
+    parse_transfer,
+    write_once,
+)
 from target.scsi.commands.supported import check_supported
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import MAXIMUM_ATOMIC_WRITE_BYTES, LogicalUnit
@@ -114,4 +121,4 @@ async def _set_bits(
             return
         check_same_epoch(lu, epoch)
         either = int.from_bytes(before, "big") | int.from_bytes(ones, "big")
-        await lu.volume.write(offset_bytes + start, either.to_bytes(len(ones), "big"), fua=fua)
+        await write_once(lu, task, offset_bytes + start, either.to_bytes(len(ones), "big"), fua=fua)

@@ -392,12 +392,19 @@ async def compare_and_write(context: CommandContext) -> TaskOutcome:
     try:
         _check_equal(await lu.volume.read(lba * lu.block_length, length), data[:length])
         check_same_epoch(lu, epoch)
-        if not task.is_aborted:
-            fua = bool(cdb[1] & FUA) or lu.is_write_through
-            await lu.volume.write(lba * lu.block_length, data[length : 2 * length], fua=fua)
+        if task.is_aborted:
+            return TaskOutcome(ScsiStatus.BUSY)  # only the peer gets this status, for a command that it has forwarded
+        fua = bool(cdb[1] & FUA) or lu.is_write_through
+        await write_once(lu, task, lba * lu.block_length, data[length : 2 * length], fua=fua)
     finally:
         lu.range_lock.release(held)
     return TaskOutcome(transfer_length_bytes=2 * length)
+
+
+async def write_once(lu: LogicalUnit, task: ScsiTask, offset_bytes: int, data: Buffer, *, fua: bool) -> None:
+    """Write the data of a command that its host must not repeat. The caller holds an exclusive lock on the range."""
+    write = partial(lu.volume.write, offset_bytes, data, fua=fua)
+    await (write() if lu.pair is None else lu.pair.write_once(task, offset_bytes, write))
 
 
 def check_same_epoch(lu: LogicalUnit, epoch: int) -> None:

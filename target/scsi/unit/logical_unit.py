@@ -177,6 +177,13 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Return True if a write that passed the access checks in ``epoch`` may still be applied."""
         ...
 
+    async def write_once(self, task: ScsiTask, offset_bytes: int, write: Callable[[], Awaitable[None]]) -> None:
+        """Call ``write`` for a command that its host must not repeat, and hold it until its outcome is known.
+
+        Raises ``OutcomeUnknown`` instead of an error that the host would retry, unless nothing was written.
+        """
+        ...
+
     def link_transfer(self, *, from_peer: bool) -> AbstractContextManager[LinkTransfer]:
         """Return the queue entry with which a command of a local host, or of the peer's, waits for the link."""
         ...

@@ -2,13 +2,15 @@
 
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.volume import Buffer, FileRange
 from target.runtime.completion import Completion
 
+OUTCOME_UNKNOWN: Final = ScsiStatus.TASK_ABORTED
+"""The status of a command that may have taken effect. SCSI has no such status, so a transport drops the connection."""
 PEER_NEXUS = ITNexus("iqn.2026-11.org.pairvol:other-array", bytes(6), 0)
 """The dummy I_T nexus under which forwarded commands run. The peer has checked the real sender's rights."""
 

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from storage_model.standards.iscsi_pdu import (
+    AsyncMessagePdu,
     DataOutPdu,
     Pdu,
     R2TPdu,
@@ -14,8 +15,10 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementResponsePdu,
 )
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
+from target.iscsi.connection import Phase
 from target.iscsi.events import Limits, TaskManagementReceived
 from target.iscsi.outstanding_commands import Command
+from target.scsi.unit.task import OUTCOME_UNKNOWN, TaskOutcome
 from tests.support.iscsi_driver import Driver
 
 ABORT_TASK = TaskFunction.ABORT_TASK
@@ -98,3 +101,10 @@ def test_duplicate_tag_and_requests_over_the_limit_are_rejected() -> None:
     for itt, reason in ((50, RejectReason.TASK_IN_PROGRESS), (51, RejectReason.IMMEDIATE_COMMAND_REJECT)):
         (reject,) = manage(driver, 5, itt)
         assert isinstance(reject, RejectPdu) and reject.reason == reason
+
+
+def test_command_with_an_unknown_outcome_ends_the_connection_without_a_status() -> None:
+    driver = logged_in()
+    driver.send(driver.read(1, 4))
+    responses = driver.complete(driver.commands[0], TaskOutcome(OUTCOME_UNKNOWN))
+    assert [type(each) for each in responses] == [AsyncMessagePdu] and driver.connection.phase is Phase.ENDED
