@@ -56,6 +56,10 @@ class InTransition(VolumeError):
     """A temporary failure, such as a link flap. Reported as NOT READY, ALUA transition (2/04/0A), which hosts retry."""
 
 
+class HoldTimedOut(InTransition):
+    """A tiebreak is still undecided, so the peer may be serving the volume. Reported as NOT READY (2/04/0C)."""
+
+
 class InStandby(VolumeError):
     """Another array serves the volume. Reported as NOT READY, standby (2/04/0B), so that multipath changes paths."""
 

@@ -147,8 +147,8 @@ assert LINK_RECONNECT_BACKOFF_SECONDS[-1] < STARTUP_GRACE_SECONDS, (
 # Host I/O during a failure
 
 MAX_IO_HOLD_SECONDS: Final = 20.0
-"""Maximum time that a host command on a stretched pair waits for the tiebreak. It then fails with NOT READY, ALUA
-transition (2/04/0A), which Linux retries."""
+"""Maximum time that a host command on a stretched pair waits for the tiebreak. It then fails with NOT READY,
+unavailable (2/04/0C), so that multipath software tries the peer, which may have won."""
 RECONNECT_GRACE_SECONDS: Final = 20.0
 """Time after a link loss during which writes that the fence level blocks fail with NOT READY, ALUA transition
 (2/04/0A), which Linux retries. After that they fail with DATA PROTECT, write protected (7/27/00)."""

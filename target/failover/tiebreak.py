@@ -29,7 +29,7 @@ from storage_model.pair.timeouts import (
     STARTUP_GRACE_SECONDS,
     TIEBREAK_RETRY_SECONDS,
 )
-from storage_model.volume import InTransition, VolumeError
+from storage_model.volume import HoldTimedOut, InTransition, VolumeError
 from target.pairs.votes import Votes
 from target.remote_copy.host_access import check_read
 from target.remote_copy.replica import Replica
@@ -158,6 +158,8 @@ class Tiebreak:
                 await self._wait_for(waiting, MAX_IO_HOLD_SECONDS)
             except TimeoutError:
                 waiting.cancel()
+                if self._ready_replicas():  # Linux would retry InTransition on this path for minutes
+                    raise HoldTimedOut("this array reaches neither the peer nor the witness") from None
         ready = self._ready_replicas()
         if ready and self._replicas.is_isolated:
             check_read(ready[0])  # a path failure, because the peer is taking over

@@ -39,7 +39,7 @@ from storage_model.reservations.request import PrOutRequest, Scsi2Action
 from storage_model.standards.scsi_cdb import PersistentReserveOut
 from storage_model.standards.scsi_persistent_reservation import TransportId
 from storage_model.standards.scsi_sense import AscAscq
-from storage_model.volume import MediumFailure, OutcomeUnknown, VolumeError
+from storage_model.volume import HoldTimedOut, MediumFailure, OutcomeUnknown, VolumeError
 from target.link.interface import LinkDown
 from target.pairs.messages import decode_pr_outcome, encode_pr_error, encode_pr_refusal
 from target.remote_copy.confirmed_reads import check_up_to_date
@@ -223,13 +223,14 @@ class PairReservations:
             if isinstance(error, PairRefused):
                 is_in_doubt = error.refusal is Refusal.NO_VOTE
             else:
-                is_in_doubt = not leads or self.record.prepared is not None
+                is_in_doubt = not leads or self.record.prepared is not None or self._local_requests.get(key) is not None
             if not (is_in_doubt and replica.identity.is_stretched) or isinstance(request.service_action, Scsi2Action):
                 raise
-            with suppress(CheckCondition, PairRefused, VolumeError):
-                if await self._has_taken_effect(request):
-                    return True
-                is_in_doubt = not replica.is_leader or self.record.committed.version != version
+            if not isinstance(error, HoldTimedOut):  # a second hold would outlast the host's timeout
+                with suppress(CheckCondition, PairRefused, VolumeError):
+                    if await self._has_taken_effect(request):
+                        return True
+                    is_in_doubt = not replica.is_leader or self.record.committed.version != version
             if is_in_doubt:
                 raise OutcomeUnknown("replication failed during a PERSISTENT RESERVE OUT") from None
             raise PairRefused(Refusal.BUSY) from None

@@ -20,7 +20,7 @@ from storage_model.pair.replica_state import is_copy_target
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import InTransition, NotReady, ReplicationRefused
+from storage_model.volume import HoldTimedOut, InTransition, NotReady, ReplicationRefused
 from target.remote_copy.confirmed_reads import check_up_to_date
 from target.remote_copy.replica import Replica
 from target.scsi.unit.command_row import MediumAccess
@@ -196,15 +196,15 @@ def check_unmirrored_write(replica: Replica) -> None:
 async def check_ready(replica: Replica) -> None:
     """Raise CheckCondition if the state of the pair could make a READ fail (TEST UNIT READY, SPC-4 6.47).
 
-    Raises InTransition if a tiebreak stays undecided. Like a READ, this waits for a tiebreak or a pair change, and a
-    stretched replica has the peer confirm that it has not taken over.
+    Like a READ, this waits for a tiebreak or a pair change, and a stretched replica has the peer confirm that it has
+    not taken over. Raises InTransition if the pair is too busy for that.
     """
     if _is_readable(replica):
         try:
             await check_up_to_date(replica)
         except PairRefused as refused:
             raise unconfirmed_path_error(refused) from None
-        except NotReady:
+        except (NotReady, HoldTimedOut):
             raise path_unavailable() from None
     if not _is_readable(replica) and replica.host_gate.close_count:
         await replica.host_gate.enter()

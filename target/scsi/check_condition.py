@@ -5,6 +5,7 @@ from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, encode_sense, to_sense_data
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import (
+    HoldTimedOut,
     InStandby,
     InTransition,
     MediumFailure,
@@ -29,6 +30,9 @@ def map_volume_error(error: VolumeError, task: ScsiTask, lu: LogicalUnit) -> Che
             return CheckCondition(SenseKey.DATA_PROTECT, AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT)
         case ReplicationRefused():
             return CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+        case HoldTimedOut():
+            unavailable = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_UNAVAILABLE_STATE
+            return CheckCondition(SenseKey.NOT_READY, unavailable)
         case InTransition():
             transition = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION
             return CheckCondition(SenseKey.NOT_READY, transition)

@@ -195,3 +195,13 @@ async def test_restarted_array_is_ready_only_when_it_has_the_current_keys() -> N
         assert not ready.done()
         await pair.connect()
         assert await ready is ScsiStatus.GOOD and await client.keys() == (1, [1])
+
+
+@pytest.mark.parametrize("cdb", [TEST_UNIT_READY, READ, WRITE])
+async def test_array_without_peer_and_witness_reports_a_path_failure_after_the_hold(cdb: bytes) -> None:
+    async with stretched_pair() as pair:
+        pair.registers.reach(pair.b)
+        pair.wire.cut()
+        await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover")
+        pair.a.impatient.set()
+        assert await host(pair.a, "client", 1).answer(cdb, bytes(BLOCK)) == PATH_UNAVAILABLE
