@@ -53,6 +53,7 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     if len(task.data_out) != length:
         # Unlike WRITE, reject a residual, because partial data cannot be written atomically.
         raise invalid_field(12)
+    lu.atomic_writers.add(task.nexus)
     await _enable_read_locking(lu, task)
     held = await lu.range_lock.acquire_exclusive(lba, lba + count)
     try:

@@ -319,6 +319,7 @@ class LogicalUnit:
         self.error_counters = ErrorCounters()
         self.diagnostic_buffers = DiagnosticBuffers()
         self.removal_preventers: set[ITNexus] = set()
+        self.atomic_writers: set[ITNexus] = set()  # the logged-in nexuses that have used WRITE ATOMIC
         self.omits_lun_in_cdb: set[ITNexus] = set()
         """Nexuses whose latest TEST UNIT READY had no SCSI-2 LUN field. Bits 7:5 of their CDB byte 1 are never a LUN.
 

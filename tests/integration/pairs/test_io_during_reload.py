@@ -153,3 +153,18 @@ async def next_payload(client: aiomqtt.Client) -> bytes:
     message = await anext(aiter(client.messages))
     assert str(message.topic) == "pairvol/30095/pair/p" and isinstance(message.payload, bytes)
     return message.payload
+
+
+async def test_pair_is_not_added_while_a_host_uses_atomic_writes(array: Array, tmp_path: Path) -> None:
+    """Linux reads the atomic write limits only once, so its atomic writes would fail from then on."""
+    server, unit = array._server, array.units[0]
+    unit.unit_attentions.take(NEXUS)
+    write_atomic = bytes.fromhex("9c00 0000000000000000 0000 0008 0000")
+    assert (await server.execute(ScsiTask(NEXUS, 0, 1, write_atomic, bytes(4096)))).status == ScsiStatus.GOOD
+    with pytest.raises(UserError, match=r"no WRITE ATOMIC, which iqn.* uses on volume v0; log that host out"):
+        await reload_array(array, config(tmp_path, 2, PAIR))
+    await server.nexus_lost(NEXUS)
+    server.nexus_established(NEXUS)
+    unit.unit_attentions.take(NEXUS)
+    await reload_array(array, config(tmp_path, 2, PAIR))
+    assert unit.unit_attentions.take(NEXUS) == 0x3F03  # INQUIRY DATA HAS CHANGED
