@@ -245,8 +245,8 @@ class Requests:
     async def _commit(self, change: _Change, led: Collection[str]) -> int:
         """Commit a pair change as the leader, and return the resulting epoch number of the addressed pair.
 
-        The caller has locked and quiesced the pairs ``led``. If the peer is disconnected, a standalone array commits
-        alone. Any other disconnected array accepts only a repeated claim by the quorum volume's current owner.
+        The caller has locked and quiesced the pairs ``led``. If the peer is disconnected, a standalone array deletes
+        alone. Otherwise a disconnected array accepts only a repeated claim by the quorum volume's current owner.
         """
         await self._resolve_in_doubt(led)
         epochs = self._next_epochs(change)
@@ -255,12 +255,11 @@ class Requests:
             raise PairRefused(Refusal.BUSY)
         self._check_not_reserved(change, epochs)
         if not all(self._replicas[name].is_connected for name in epochs):
-            if change.replica.is_standalone and change.request.verb is not PairVerb.HAND_OVER:
+            if change.replica.is_standalone and change.request.verb is PairVerb.DELETE:
                 alone = {name: _standalone_epoch(self._replicas[name], value) for name, value in epochs.items()}
                 with self._votes.make_irrevocable():
                     await self._votes.apply(alone, {})
-                if change.request.verb is PairVerb.DELETE:
-                    self._send_status()  # in a split brain the link may be up although the pair is disconnected
+                self._send_status()  # in a split brain the link may be up although the pair is disconnected
             else:
                 await self._keep_ownership(change, epochs)
             return change.replica.record.committed.epoch
@@ -434,7 +433,7 @@ def _forced_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
 
 
 def _standalone_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
-    """Return the epoch ``value`` for a standalone array to commit alone. It inherits the pair's takeover logs.
+    """Return the delete epoch ``value`` for a standalone array to commit alone. It inherits the pair's takeover logs.
 
     A forced takeover is written to the witness only while the committed epoch has ``is_forced``, so that flag is kept
     until then.

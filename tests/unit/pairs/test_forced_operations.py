@@ -8,7 +8,7 @@ import pytest
 from initiator_shim.pairctl.hints import host_service_hints, recovery_hints
 from scripts.harness.waiting import wait_until
 from storage_model.pair.record import PairRecord
-from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_status import StatusFlag
 from tests.support.pair_in_memory import Site, refusal
 from tests.support.stretched_in_memory import Registers, Stretched, read, write
@@ -148,3 +148,10 @@ async def test_array_without_a_record_does_not_inherit_the_wwid(pair: Stretched)
     await pair.connect()
     assert pair.a.replica.role is PairRole.SMPL and pair.a.replica.wwid == "c" * 32
     assert pair.a.replica.record.committed == pair.b.replica.record.committed
+
+
+@pytest.mark.parametrize("source", [Side.P_VOL, Side.S_VOL])
+async def test_standalone_array_refuses_a_resync_without_its_peer(pair: Stretched, source: Side) -> None:
+    await lose_tiebreak(pair)
+    assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=source)) is Refusal.PEER_UNREACHABLE
+    assert await write(pair.b, 1, "b")
