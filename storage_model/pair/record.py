@@ -425,9 +425,13 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     """Return the record that results from committing ``value``. It has no prepared epoch.
 
     ``rolled_back`` stays set until an operator names the resync source, takes over, or deletes the pair. An epoch that
-    was proposed in PAIR does not resume mirroring if a fault has since suspended the pair.
+    was proposed in PAIR does not resume mirroring if a fault has since suspended the pair. If it also moves the
+    P-VOL, the new P-VOL is fenced, because the old one may still be failover-ready and win the witness.
     """
     if value.state is PairState.PAIR and record.state is PairState.PSUE:
+        old_p_serial = record.committed.p_serial
+        if value.p_serial != old_p_serial and old_p_serial not in record.disk_failed:
+            record = fence_record(record, old_p_serial)
         return replace(record, committed=value, prepared=None)
     is_unresolved = value.state in (PairState.PSUS, PairState.PSUE) and not value.superseded
     stays_unpaired = value.state is record.state is PairState.SMPL

@@ -185,6 +185,8 @@ class Replica:
         """
         before, wwid = self.record, self.wwid
         self.set_record(record)
+        if self.is_fenced and before.committed.p_serial == self.identity.peer_serial:
+            self.disk_health.set_fault()  # a swap has promoted a suspended S-VOL, so hand the P-VOL back
         if change := describe_change(before, record, self.identity, fault):
             log.log(logging.WARNING if fault else logging.INFO, "pair %s: %s", self.identity.name, change)
         if (before.committed, before.state) != (record.committed, record.state):

@@ -9,6 +9,7 @@ from initiator_shim.pairctl.takeover import TakeoverMethod, plan_takeover
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
+from storage_model.volume import MediumFailure
 from tests.support.pair_in_memory import answers_proposal, is_type, refusal
 from tests.support.stretched_in_memory import Stretched, read, stretched_pair, try_on
 
@@ -47,3 +48,17 @@ async def test_link_loss_during_swap_leaves_the_winner_serving(pair: Stretched, 
     await pair.connect()
     await pair.armed()
     assert await read(loser, 1) == "new"
+
+
+async def test_s_vol_that_fails_during_swap_does_not_serve_alone_and_hands_back(pair: Stretched) -> None:
+    with pair.wire.slow_from(pair.a, once=lambda: pair.a.replica.is_in_doubt):
+        swap = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RESYNC)))
+        await wait_until(lambda: pair.a.replica.is_in_doubt, what="the prepare")
+        pair.b.disk.volume.broken = True
+        await pair.b.replica.handle_disk_error(MediumFailure("EIO"))
+    await swap
+    promoted = next(each for each in pair.b.disk.records if each.committed.p_serial == pair.b.serial)
+    assert promoted.is_stale(pair.b.serial), "A is still failover-ready, and could win the witness"
+    await wait_until(lambda: pair.a.replica.is_leader, what="the handover")
+    await try_on(pair, pair.a, 1, "new")
+    assert await read(pair.b, 1) == "new"
