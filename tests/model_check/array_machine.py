@@ -22,6 +22,7 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameStream, Frame
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from storage_model.volume import VolumeError
 from target.pairs.control import PairControl
 from target.pairs.group import PairGroup
 from target.pairs.reservations import PairReservations
@@ -68,6 +69,8 @@ class DiskImage:
     flushed: int = -1
     """The content that survives a power loss; -1 if all writes survive."""
     lost_power: bool = False
+    saves_fail: bool = False
+    """Whether every write to the state directory fails."""
     witness_mark: int = 0
     """The persisted witness generation."""
     reservations: tuple[str, ...] = ()
@@ -164,6 +167,15 @@ class StretchedView(NamedTuple):
     """Whether the array holds a lease, so that it would serve a read without confirmation from the peer."""
     promises: bool
     """Whether the array has granted a lease, which must expire before it can take over."""
+    ready: bool
+    """Like ``whole``, but a prepared epoch is allowed if it keeps the pair in PAIR and keeps the arbiter."""
+    wwids: tuple[str, ...] = ()
+    """The WWID of each replica, in scopes with operators."""
+    serves: tuple[str, ...] = ()
+    """The WWID of each replica that accepts writes without the peer, else "", in scopes with operators."""
+    is_isolated: bool = False
+    has_stopped: bool = False
+    """Whether a planned stop has finished, so that the process is about to exit."""
 
 
 def nexus_of(host: int, site: int, *, control: bool = False, login: int = 1) -> ITNexus:
@@ -183,6 +195,7 @@ class _Member:
     def __init__(
         self, lun: int, identity: PairIdentity, image: DiskImage, group: PairGroup, array: "ArrayMachine"
     ) -> None:
+        self._array = array
         self.volume, link = array.volume(image), array.link
         self.pages = {0: bytes([1]) + bytes(PAGE_BYTES - 1)} if image.marked else {}
         bitmap = DirtyBitmap(BLOCK)
@@ -195,6 +208,7 @@ class _Member:
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
         """Store the bitmap pages immediately."""
+        self._array.check_save()
         self.pages.update(pages)
 
     def image(self, record: PairRecord) -> DiskImage:
@@ -417,6 +431,9 @@ class ArrayMachine:
         self.pending_save = dict(records), future
         await asyncio.shield(future)
 
+    def check_save(self) -> None:
+        """Raise VolumeError if a write to the state directory fails now."""
+
     async def _wait_within(self, task: "asyncio.Task[int]", seconds: float) -> int:
         waiter: Future[None] = self.loop.create_future()
         task.add_done_callback(lambda _: _awaken(waiter))
@@ -455,7 +472,8 @@ class ArrayMachine:
             if frame.type is FrameType.WRITE and member.volume.content != content:
                 assert epoch == member.replica.record.committed.epoch, "I5: a write from an old epoch was applied"
         except Exception as error:
-            self.loop.errors.append(f"handling a frame from the peer raised {error!r}")
+            if self.link.is_up or not isinstance(error, VolumeError):  # otherwise a failed save has closed the link
+                self.loop.errors.append(f"handling a frame from the peer raised {error!r}")
 
     async def _execute(self, nexus: ITNexus, command: Command) -> None:
         login = self._logins.get(nexus)

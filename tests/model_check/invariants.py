@@ -3,7 +3,7 @@
 from functools import partial
 
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRecord
 from storage_model.pair.states import PairRole, PairState
 from tests.model_check.array_machine import SERIALS, DiskImage, View, is_host
 from tests.model_check.state import State
@@ -27,6 +27,10 @@ CHECKED = {
     "S4": "once faults stop, mirroring resumes, the replicas are equal and no command is left waiting",
     "S5": "a host that got GOOD remains the only owner, unless its array fails or it does not renew after a reset",
     "S6": "no array is standalone while its peer would serve a read under a lease",
+    "S7": "after a planned stop, the peer serves hosts without the witness",
+    "S8": "while the link is up, every change of a pair record is durable",
+    "W1": "a WWID has one history, unless an operator forced a takeover of a replica that was not known to be stale",
+    "W2": "after a forced command, the witness stops one of two arrays that serve the same WWID",
     "rest": "when connected and quiescent, the arrays agree and nothing is in doubt or waiting; no internal errors",
 }
 
@@ -150,7 +154,7 @@ def _record_moved(site: int, forced: bool, old: PairRecord, new: PairRecord) -> 
     serial = SERIALS[site]
     if old.committed.superseded == serial and new.committed.role_at(serial) is PairRole.P_VOL:
         return f"I10: array {name} is superseded but becomes the P-VOL without being named as the resync source"
-    knows = SERIALS[1 - site] in old.ahead and old.committed.role_at(serial) is PairRole.S_VOL
+    knows = old.is_known_stale(serial) and old.committed.role_at(serial) is PairRole.S_VOL
     if knows and new.committed.superseded not in ("", serial):
         return f"I10: array {name} is known to be stale but is promoted without force"
     if old.committed.superseded == SERIALS[1 - site] and new.committed.superseded == serial:
@@ -158,8 +162,9 @@ def _record_moved(site: int, forced: bool, old: PairRecord, new: PairRecord) -> 
     vote = old.prepared
     if vote is None:
         return ""
-    if new.committed.epoch == vote.epoch and new.committed.superseded == serial:
-        retained: PairEpoch | None = vote  # a forced takeover committed that epoch without this array
+    is_overruled = new.committed.superseded == serial or new.state is PairState.SMPL
+    if new.committed.epoch == vote.epoch and is_overruled:
+        retained: PairEpoch | None = vote  # a forced takeover or delete committed that epoch without this array
     elif new.committed.epoch >= vote.epoch:
         retained = new.committed if new.committed.epoch == vote.epoch else vote
     else:
@@ -190,7 +195,7 @@ def _both(a: View, b: View, *, restored: bool) -> str:
             return f"I1: conflicting commits: A {describe_epoch(one.committed)}; B {describe_epoch(other.committed)}"
         for site, mine in enumerate((a, b)):
             value = mine.records[pair].committed
-            alone = mine.stretched is not None and value.state is PairState.PSUE
+            alone = mine.stretched is not None and value.state not in MIRRORED_STATES
             if value.superseded or alone or restored:
                 continue  # committed unilaterally, by a forced takeover or the tiebreak winner
             for record, whose in (((one, other)[site], "its own"), ((one, other)[1 - site], "the other array's")):
@@ -206,8 +211,10 @@ def _both(a: View, b: View, *, restored: bool) -> str:
 
 
 def _by_force(one: PairRecord, other: PairRecord) -> bool:
-    """Return True if forced takeovers promoted both replicas (split brain), so that their epochs may differ."""
-    return {one.committed.superseded, other.committed.superseded} == set(SERIALS)
+    """Return True if the epochs may differ (split brain): a takeover has crossed another one, or a forced delete."""
+    superseded = {one.committed.superseded, other.committed.superseded}
+    is_deleted = PairState.SMPL in (one.state, other.state)
+    return superseded == set(SERIALS) or (is_deleted and any(superseded))
 
 
 def _is_torn(votes: tuple[PairRecord, ...], records: tuple[PairRecord, ...]) -> bool:

@@ -62,13 +62,14 @@ class LivenessChecker:
         if len({holder and holder.initiator_name for holder in holders}) > 1:
             raise InvariantViolated("S5: the arrays mirror, but disagree on the owner")
 
-    def check_takeover(self, state: State, lasting: LastingFaults) -> None:
+    def check_takeover(self, state: State, lasting: LastingFaults, invariant: str = "S3") -> None:
         """Raise ``InvariantViolated`` unless an array takes over."""
         end = self._new_end(state, lasting)
-        if end is not None and not any(
-            self._world.stretched_view(end, site).alone for site in (0, 1) if site != lasting.dead
-        ):
-            raise InvariantViolated(f"S3: no array serves hosts after a single fault: {self._words(end)}")
+        if end is not None and not any(self._is_serving(end, site) for site in (0, 1) if site != lasting.dead):
+            raise InvariantViolated(f"{invariant}: no array takes over: {self._words(end)}")
+
+    def _is_serving(self, state: State, site: int) -> bool:
+        return self._world.stretched_view(state, site).alone
 
     def _new_end(self, state: State, lasting: LastingFaults) -> State | None:
         """Return the final state, or None if the run reaches a state that is known to recover."""
@@ -116,6 +117,9 @@ class LivenessChecker:
                     if number < world.stretched_view(state, site).ticks:
                         state = world.step(state, ("tick", site, number))
                         yield state
+            for event in list(world.periodic_events(state, lasting)):
+                if world.site_of(event) != lasting.dead:
+                    state = world.step(state, event)
             if not all(state.ends) and world.promised(state):
                 state = world.step(state, ("clocks",))
             if state == before:

@@ -11,6 +11,11 @@ from tests.model_check.array_machine import SERIALS, DiskImage, nexus_of
 FIRST_EPOCH = 2
 
 
+def volume_id(lun: int, site: int) -> str:
+    """Return the WWID that a volume has before it is paired. A pair gets that of its volume at A."""
+    return f"volume {lun} of {'AB'[site]}"
+
+
 @dataclass(frozen=True, slots=True)
 class Budget:
     """Maximum number of events of each kind in one trace. Message deliveries are not limited."""
@@ -37,6 +42,13 @@ class Budget:
     """An operator splits or resyncs only the second pair."""
     openings: int = 0
     """A forced takeover at the P-VOL after a fault has suspended mirroring."""
+    deletes: int = 0
+    forced_deletes: int = 0
+    """A forced delete at an array whose link is down."""
+    stops: int = 0
+    """An array is stopped as planned, and restarts."""
+    bad_saves: int = 0
+    """All writes to an array's state directory fail until it is repaired."""
     crashes: int = 0
     """An array crashes and restarts immediately."""
     restores: int = 0
@@ -110,13 +122,15 @@ class Scope:
     """Number of pairs that form one consistency group. The remaining pairs are independent."""
     stretched: bool = False
     """Whether the pair is stretched (active/active), with a witness for the tiebreak."""
+    operated: bool = False
+    """Whether operators change the stretched pairs, so that their WWIDs are checked."""
     in_turn: bool = False
     """Whether messages are delivered in one fixed order, except for budgeted delays, to limit the number of states."""
     before: str = ""
     """A fault that precedes the initial state.
 
     "blind": both arrays lost the witness and agreed to do without it. "cut": the link failed, one array took over, and
-    the pair recovered.
+    the pair recovered. "split": an operator split the pair.
     """
     plain: bool = False
     """Whether writes use the fast path, on which the transport executes them."""
@@ -167,8 +181,11 @@ class Scope:
         if self.stretched:
             epoch = replace(epoch, fence=FenceLevel.NEVER, arbiter="first")
         record = PairRecord(epoch, self.state, was_in_sync=self.state is PairState.PAIR)
-        other = DiskImage(replace(record, committed=replace(epoch, owner=None)))
-        return DiskImage(record, others=(other,) * (self.pairs - 1))
+        epochs = [epoch, *[replace(epoch, owner=None)] * (self.pairs - 1)]
+        if self.operated:
+            epochs = [replace(each, wwid=volume_id(lun, 0)) for lun, each in enumerate(epochs)]
+        first, *others = (DiskImage(replace(record, committed=each)) for each in epochs)
+        return replace(first, others=tuple(others))
 
 
 # Small scopes have no depth limit. The other depths were measured to give about 100,000 states each. A race between two
@@ -346,8 +363,52 @@ _STRETCHED = (
                Budget(writes=1, restores=1), commands=("write at A",)),
 )  # fmt: skip
 
+
+def _operated(name: str, about: str, budget: Budget, depth: int = 0, *, group: bool = False, **fields: Any) -> Scope:
+    """Create a scope in which operators change a stretched pair or, with ``group``, a group of two."""
+    pairs = {"pairs": 2, "grouped": 2} if group else {}
+    return _stretched(name, about, budget, depth, operated=True, **pairs, **fields)
+
+
+_WRITE_AT_A = ("write at A",)
+_OPERATED = (
+    _operated("planned-swap", "a planned takeover while hosts at both sites write", Budget(swaps=1, writes=2),
+              commands=("write at A", "write at B")),
+    _operated("planned-swap-cut", "a planned takeover, and the link breaks", Budget(swaps=1, cuts=1)),
+    _operated("planned-swap-crash", "a planned takeover, and an array crashes", Budget(swaps=1, crashes=1)),
+    _operated("planned-swap-group", "a planned takeover of a group, and the link breaks", Budget(swaps=1, cuts=1),
+              group=True),
+    _operated("split-cut", "a stretched pair is split and resynced, and the link breaks",
+              Budget(splits=1, resyncs=1, cuts=1)),
+    _operated("split-swap", "a stretched pair is split, written and swapped",
+              Budget(splits=1, swaps=1, writes=1), commands=_WRITE_AT_A),
+    _operated("split-group", "a stretched group is split, and an array crashes", Budget(splits=1, crashes=1), 60,
+              group=True),
+    _operated("delete-cut", "a stretched pair is deleted, and the link breaks", Budget(deletes=1, cuts=1)),
+    _operated("delete-group", "a stretched group is deleted, and an array crashes", Budget(deletes=1, crashes=1),
+              group=True),
+    _operated("forced-delete", "the link breaks, and an operator forces a delete at either array",
+              Budget(forced_deletes=1, cuts=1)),
+    _operated("forced-takeover", "the link breaks, and an operator forces a takeover at the S-VOL",
+              Budget(takeovers=1, cuts=1)),
+    _operated("forced-group", "the link breaks, and an operator forces a takeover of one pair of a group",
+              Budget(takeovers=1, cuts=1), group=True),
+    _operated("forced-split", "a split pair is written, the link breaks, and an operator forces a takeover",
+              Budget(writes=1, cuts=1, takeovers=1), commands=_WRITE_AT_A, before="split"),
+    _operated("planned-stop", "an array is stopped while a host at B writes", Budget(stops=1, writes=1),
+              commands=("write at B",)),
+    _operated("planned-stop-blind", "an array is stopped while there is no witness", Budget(stops=1), before="blind"),
+    _operated("planned-stop-cut", "an array is stopped, and the link breaks", Budget(stops=1, cuts=1), 36),
+    _operated("planned-stop-group", "an array with a group is stopped", Budget(stops=1), group=True),
+    _operated("bad-saves-write", "a state directory fails, and a host at A writes", Budget(bad_saves=1, writes=1),
+              commands=_WRITE_AT_A),
+    _operated("bad-saves-swap", "a state directory fails during a planned takeover", Budget(bad_saves=1, swaps=1)),
+    _operated("bad-saves-cut", "the link breaks, and a state directory fails", Budget(bad_saves=1, cuts=1), 52),
+)  # fmt: skip
+
 SCOPES = {
     scope.name: scope
-    for scope in (*_WHOLE, *_BLINKS, *_LOSSES, *_GROUPS, *_START, *_SHIMS, *_FAILURE, *_WRITES, *_STRETCHED)
+    for scopes in (_WHOLE, _BLINKS, _LOSSES, _GROUPS, _START, _SHIMS, _FAILURE, _WRITES, _STRETCHED, _OPERATED)
+    for scope in scopes
 }
 """All scopes by name. Small ones come first, so that under a time limit the others get their unused time."""

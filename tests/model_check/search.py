@@ -10,6 +10,7 @@ from typing import Any
 
 from tests.model_check.audit import audit
 from tests.model_check.invariants import Checker
+from tests.model_check.operated_world import OperatedChecker, OperatedWorld
 from tests.model_check.scope import Scope
 from tests.model_check.state import State
 from tests.model_check.stretched_array import timeless
@@ -107,7 +108,8 @@ class Search:
     _started: float = 0.0
 
     def __post_init__(self) -> None:
-        self.world = StretchedWorld(self.scope) if self.scope.stretched else World(self.scope)
+        scope = self.scope
+        self.world = (OperatedWorld if scope.operated else StretchedWorld if scope.stretched else World)(scope)
 
     @property
     def states(self) -> int:
@@ -123,8 +125,7 @@ class Search:
 
     def _run(self) -> Outcome:
         self._started = time.monotonic()
-        world = self.world
-        checker = StretchedChecker(world) if isinstance(world, StretchedWorld) else Checker(world)
+        checker = _make_checker(self.world)
         first = self.world.first()
         self._enter(self._first_key(first), 0, 0)
         layer = [0]
@@ -255,6 +256,12 @@ class Search:
             with contextlib.suppress(InvariantViolated):  # raised by the last step
                 state = world.step(state, event)
             yield "; ".join([f"{number:3} {description}", *describe_outputs(world.outputs)])
+
+
+def _make_checker(world: World) -> Checker:
+    if isinstance(world, OperatedWorld):
+        return OperatedChecker(world)
+    return StretchedChecker(world) if isinstance(world, StretchedWorld) else Checker(world)
 
 
 def _delivered(state: State, event: Event) -> Any:

@@ -107,6 +107,8 @@ class Kind:
     """Whether disk reads at B are delayed."""
     congested: bool = False
     """Whether writes wait for the link scheduler."""
+    grouped: int = 0
+    """The number of pairs in the consistency group."""
 
 
 class StretchedArray(ArrayMachine):
@@ -126,7 +128,7 @@ class StretchedArray(ArrayMachine):
         self.now = 0.0
         self.silent_hosts: frozenset[int] = frozenset()
         self.beats = Heartbeat(lambda: self.now)
-        super().__init__(site, image, hosts, FenceLevel.NEVER)
+        super().__init__(site, image, hosts, FenceLevel.NEVER, kind.grouped)
 
     def identity(self, name: str, lun: int, fence: FenceLevel) -> PairIdentity:
         """Return the configured identity of the stretched pair."""
@@ -163,7 +165,7 @@ class StretchedArray(ArrayMachine):
         self.server.transports.append(self)
         for group in self.groups:
             enable_auto_resync(group, self.pass_time)
-            enable_failover(group, self, self.beats, self.pass_time)
+            enable_failover(group, self, self.beats, self.pass_time, self.can_save)
             if self._lost_power:
                 await fence_unless_clean(group.replicas, SERIALS[1 - self.site])
         self._lost_power = False
@@ -270,6 +272,10 @@ class StretchedArray(ArrayMachine):
         self._saving_reservations = tuple(each.encode() for each in (record.committed, record.prepared) if each)
         await self.save_pairs({})
 
+    def can_save(self) -> bool:
+        """Return False while the array cannot write to its state directory."""
+        return True
+
     def new_register(self) -> str:
         """Return an unused register name. It contains the next epoch number, which increases with each vote."""
         return f"{self.replica.next_standalone_epoch}{'ab'[self.site]}"
@@ -330,8 +336,12 @@ class StretchedArray(ArrayMachine):
         arbiter = replica.record.committed.arbiter
         has_arbiter = replica.is_failover_ready and arbiter != "" and not is_p_vol_arbiter(arbiter)
         parted = replica.group.is_partitioned
+        replicas = [member.replica for member in self.members.values()]
+        mirrors = has_arbiter and not parted and all(each.is_failover_ready and each.is_connected for each in replicas)
+        coming = replica.saving.pending_epoch or replica.record.prepared
         stretched_view = StretchedView(
-            whole=has_arbiter and replica.is_connected and replica.has_nothing_prepared and not parted,
+            whole=mirrors and replica.has_nothing_prepared,
+            ready=mirrors and (coming is None or (coming.state, coming.arbiter) == (PairState.PAIR, arbiter)),
             alone=gone_on and not parted and not replica.is_rolled_back,
             asks=self.asked is not None,
             ticks=len(self.sleeping),

@@ -27,11 +27,11 @@ class StretchedChecker(Checker):
         self._looks_out = next(self._states) % self._stretched.scope.outlooks == 0
         super().check_state(before, after)
         a, b = (self._stretched.stretched_view(after, site) for site in (0, 1))
-        if a.alone and b.alone:
+        if a.alone and b.alone and not after.beyond.is_warned:
             raise InvariantViolated("S1: both arrays are standalone")
         if (a.alone and b.leased) or (b.alone and a.leased):
             raise InvariantViolated("S6: one array is standalone while its peer still serves reads under a lease")
-        if after.beyond.faults != 1 or not self._looks_out:
+        if after.beyond.faults != 1 or after.beyond.is_forced or not self._looks_out:
             return
         if any(before.budget[place] != after.budget[place] for place in _DEATHS):
             self._outlook.check_takeover(after, LastingFaults(dead=int(before.arrays[0] == after.arrays[0])))

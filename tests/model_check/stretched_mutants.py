@@ -11,17 +11,20 @@ from storage_model.pair import request as pair_request
 from storage_model.pair import tiebreak as agreed
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
 from storage_model.reservations.request import PrOutRequest
 from target.failover import tiebreak
+from target.failover.forced_takeover import ForcedTakeover
+from target.failover.self_fencing import SelfFencing
 from target.failover.tiebreak import Tiebreak
 from target.link.heartbeat import Heartbeat
 from target.pairs import requests
 from target.pairs.control import PairControl
 from target.pairs.forwarded_commands import CommandForwarder
+from target.pairs.group import PairGroup
 from target.pairs.reservations import PairReservations
 from target.pairs.votes import Votes
 from target.remote_copy.clean_flag import CleanFlag
@@ -294,6 +297,37 @@ def _loser_keeps_its_owner() -> Patches:
     return [(PairReservations, "adopt", adopt)]
 
 
+def _swap_passes_through_copy() -> Patches:
+    original = pair_request.next_epoch
+
+    def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
+        is_swap = pair_request.is_swap_in_pair(record, request)
+        return original(replace(record, state=PairState.PSUS) if is_swap else record, request, **others)
+
+    return [(requests, "next_epoch", next_epoch)]
+
+
+def _p_vol_keeps_the_wwid() -> Patches:
+    def make_delete_epoch(record: PairRecord, number: int, serials: object) -> PairEpoch:
+        return PairEpoch(number, wwid=record.committed.wwid, wwid_holder=record.committed.p_serial)
+
+    return [(pair_request, "make_delete_epoch", make_delete_epoch)]
+
+
+def _force_changes_one_pair() -> Patches:
+    original = requests.Requests._make_change
+
+    def make_change(self: requests.Requests, replica: Replica, request: PairRequest, *others: Any) -> Any:
+        change = original(self, replica, request, *others)
+        return replace(change, names=[replica.identity.name]) if request.verb is PairVerb.TAKEOVER else change
+
+    return [(requests.Requests, "_make_change", make_change)]
+
+
+async def _does_nothing(*arguments: object) -> None:
+    pass
+
+
 STRETCHED = (
     Mutant("goes-on-without-asking", "an array takes over without winning the tiebreak", SCOPES["stretched-link"],
             _goes_on_without_asking),
@@ -369,4 +403,16 @@ STRETCHED = (
             SCOPES["stretched-owner"], _loser_keeps_its_owner),
     Mutant("old-proposal-waits", "an obsolete proposal waits for the locks of an array that has become the leader",
             SCOPES["stretched-crossed"], lambda: [(Votes, "_is_obsolete", lambda *_: False)]),
+    Mutant("swap-through-copy", "a planned takeover leaves PAIR, and so loses the arbiter",
+            SCOPES["planned-swap-crash"], _swap_passes_through_copy),
+    Mutant("unsaved-promise", "an array that cannot save its suspension stays connected and confirms it",
+            SCOPES["bad-saves-cut"], lambda: [(SelfFencing, "_isolate", lambda *_: None)]),
+    Mutant("loser-keeps-the-wwid", "a forced delete leaves the WWID to a P-VOL that has lost the tiebreak",
+            SCOPES["forced-delete"], _p_vol_keeps_the_wwid),
+    Mutant("force-changes-one-pair", "a forced takeover changes only one pair of a stretched group",
+            SCOPES["forced-group"], _force_changes_one_pair),
+    Mutant("force-unpublished", "a forced takeover is not recorded at the witness", SCOPES["forced-takeover"],
+            lambda: [(ForcedTakeover, "_publish", _does_nothing)]),
+    Mutant("stop-without-handover", "a planned stop leaves the P-VOL at the stopped array",
+            SCOPES["planned-stop-blind"], lambda: [(PairGroup, "hand_over", _does_nothing)]),
 )  # fmt: skip

@@ -58,13 +58,17 @@ class StretchedState(NamedTuple):
     """Forwarded frames for A and for B that are still held in the sender's queue."""
     faults: int = 0
     """Faults since the system was last healthy: 0, 1, or 2 for more than one."""
+    is_forced: bool = False
+    """Whether an operator has sent a forced command."""
+    is_warned: bool = False
+    """Whether an operator has forced a takeover of a replica that may be stale, which may fork the history."""
     detours: tuple[tuple[int, int], ...] = ()
     """(timed-out write, its retry) by write number. The retry is 0 until it has been sent."""
     ownership: Ownership = Ownership()
 
 
-_IN_TURN = frozenset("deliver rest saved command answer timer arrive hear unheard beat look".split())
-_FAULTS = frozenset("cuts crashes restores darks pauses blinds forgets".split())
+_IN_TURN = frozenset("deliver rest saved command answer timer arrive hear unheard beat look exit".split())
+_FAULTS = frozenset("bad_saves cuts crashes restores darks pauses blinds forgets".split())
 _COMMANDS = frozenset("reserve write reset".split())
 _OF_HOSTS = frozenset("command answer timer reserve reset write read compare".split())
 _FROM_OUTSIDE = frozenset("crash restore dark arrive stray".split())
@@ -75,6 +79,8 @@ _BLIND = (False, False), (False, True), (True, False)
 
 class StretchedWorld(World):
     """A ``World`` with a stretched pair, a witness and a linearizability check."""
+
+    array_type = StretchedArray
 
     def __init__(self, scope: Any) -> None:
         self._marked = bool(scope.budget.forgets or scope.budget.restores)
@@ -93,8 +99,9 @@ class StretchedWorld(World):
             leased=bool(budget.pings),
             slow=scope.slow,
             congested=scope.congested,
+            grouped=scope.grouped,
         )
-        make = MarkedArray if self._marked else StretchedArray
+        make = MarkedArray if self._marked else self.array_type
         return Automaton(lambda image: make(site, image, hosts, kind))
 
     def first(self) -> State:
@@ -110,6 +117,8 @@ class StretchedWorld(World):
             state = outlook.end(state, LastingFaults(blind=True))
         elif self.scope.before == "cut":
             state = outlook.end(outlook.end(self._cut(state, 0, 0), LastingFaults(cut=True)), LastingFaults())
+        elif self.scope.before == "split":
+            state = outlook.end(self._operate(state, "split", 0), LastingFaults())
         self._backup = state.beyond.names
         if self.scope.budget.forgets:  # advance both witness generations past the backup, as regular polls do
             state = outlook.end(self._look(self._look(state, 0), 1), LastingFaults())
@@ -147,6 +156,8 @@ class StretchedWorld(World):
         """Return the site of the array that the event concerns, or -1 for none."""
         if event[0] in _OF_HOSTS:
             return self.scope.sites[event[1]]
+        if event[0] == "operate":
+            return int(event[2])
         return event[1] if len(event) > 1 and isinstance(event[1], int) else -1
 
     def _ticks(self, state: State) -> Iterator[Event]:
@@ -218,7 +229,7 @@ class StretchedWorld(World):
         state = super()._spend(state, kind)
         if kind not in _FAULTS:
             return state
-        healthy = known and all(state.beyond.reached) and all(self.stretched_view(state, site).whole for site in (0, 1))
+        healthy = known and all(state.beyond.reached) and all(self.stretched_view(state, site).ready for site in (0, 1))
         return self._beyond(state, faults=1 if healthy else 2)
 
     def _wait(self, state: State, site: int) -> State:
@@ -437,6 +448,10 @@ class StretchedWorld(World):
         if host.writing:
             state = self._beyond(state, history=self.histories.give_up(state.beyond.history, host.writing))
         return super()._session_lost(state, number)
+
+    def periodic_events(self, state: State, lasting: LastingFaults) -> Iterator[Event]:
+        """Yield the events that recur for ever, apart from waking array tasks. A fair run has each once per round."""
+        yield from ()
 
     def spontaneous_events(self, state: State) -> Iterator[Event]:
         """Yield the events that occur by themselves, which excludes faults, new commands and waking array tasks."""

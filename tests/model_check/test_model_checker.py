@@ -53,7 +53,13 @@ def test_first_600_states_of_unstretched_scope_have_no_violation(name: str) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["stretched-witness", "stretched-plain", "stretched-challenge"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("stretched-witness", "stretched-plain", "stretched-challenge"),
+        *("planned-swap", "planned-stop", "split-swap", "forced-split", "forced-group", "bad-saves-swap"),
+    ],
+)
 def test_small_scope_of_a_stretched_pair_is_explored_to_the_end(name: str) -> None:
     outcome = run_search(SCOPES[name], Limits(audits=5))
     assert outcome.violation is None, told(outcome)
@@ -74,7 +80,8 @@ def told(outcome: Outcome) -> str:
 
 QUICK_MUTANTS = frozenset(
     "goes-on-without-asking silence-is-refusal forwarded-twice gate-held younger-each-time "
-    "renewal-ignored last-mark-missing promise-broken promises-forgotten read-then-put".split()
+    "renewal-ignored last-mark-missing promise-broken promises-forgotten read-then-put swap-through-copy "
+    "unsaved-promise loser-keeps-the-wwid".split()
 )
 """The stretched-pair mutants that are caught quickly. ``scripts/explore --variants`` checks the others too."""
 

@@ -16,6 +16,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.model_check.array_machine import LINK, Command, Output
 from tests.model_check.history import READ
 from tests.model_check.host_machine import Dropped, HostOutput, ReserveResult
+from tests.model_check.operated_array import HANG_UP, WITNESS_ENTRY
 
 _SITES = "AB"
 
@@ -34,6 +35,8 @@ def describe_owner(nexus: ITNexus | None) -> str:
 
 def describe_epoch(value: PairEpoch) -> str:
     p_vol = _SITES[value.p_serial != "30095"] if value.p_serial else "nowhere"
+    if value.wwid_holder:
+        p_vol += f", WWID at {_SITES[value.wwid_holder != '30095']}"
     text = f"epoch {value.epoch}: {value.state.name}, P-VOL at {p_vol}"
     return f"{text}, {describe_owner(value.owner.nexus if value.owner else None)}"
 
@@ -88,6 +91,10 @@ def _array(entry: tuple[int, Output]) -> str:
     if output.to == LINK:
         return f"array {_SITES[site]} sends {describe_frame(output.data)}"
     if output.to < LINK:
+        if output.to == HANG_UP:
+            return f"array {_SITES[site]} isolates itself"
+        if output.to == WITNESS_ENTRY:
+            return f"array {_SITES[site]} sets register {output.what} to {output.data.decode()}"
         *_, kind, name = ("register", *output.what.split("/"))
         if kind == "mark":
             return f"array {_SITES[site]} advances its witness generation to {output.data.decode()}"
@@ -141,6 +148,12 @@ _PLAIN = {
     "tick": "a timer fires at array {site}",
     "beat": "array {site} sends a heartbeat with its witness status",
     "flush": "array {site} flushes its disk",
+    "exchange": "array {site} exchanges forced operations with the witness",
+    "fail_saves": "writes to the state directory of array {site} start failing",
+    "repair": "the state directory of array {site} is repaired",
+    "retry_resync": "array {site} retries the automatic resync",
+    "stop": "array {site} begins a planned stop",
+    "exit": "array {site} exits and restarts",
     "ping": "array {site} sends a heartbeat",
     "clocks": "the clocks of both arrays advance",
     "look": "array {site} polls the witness",

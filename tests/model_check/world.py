@@ -46,6 +46,8 @@ _OPERATIONS = {
     "takeover": ("takeovers", PairControlOut(PairOut.TAKEOVER)),
     "opening": ("openings", PairControlOut(PairOut.TAKEOVER)),
     "recover": ("recovers", PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL)),
+    "delete": ("deletes", PairControlOut(PairOut.DELETE)),
+    "forced delete": ("forced_deletes", PairControlOut(PairOut.DELETE, PairOption.FORCE)),
     "split of one": ("strays", PairControlOut(PairOut.SPLIT)),
     "resync of one": ("strays", PairControlOut(PairOut.RESYNC)),
 }
@@ -280,10 +282,14 @@ class World:
     def _operate(self, state: State, name: str, site: int) -> State:
         kind, asked = _OPERATIONS[name]
         one = kind == "strays"
-        if self.scope.grouped and not one:
+        if self.scope.grouped and not one and self.names_group(name):
             asked = replace(asked, options=asked.options | PairOption.GROUP)
         command = Command(name.upper(), 0, asked.encode(), lun=int(one))
         return self._array_step(self._spend(state, kind), site, ("command", OPERATOR, command))
+
+    def names_group(self, operation: str) -> bool:
+        """Return True if the operator addresses ``operation`` to the consistency group, not to its first pair."""
+        return True
 
     # ----------------------------------------------------------------------------------------------------- host actions
 

@@ -1,0 +1,160 @@
+"""An array of a stretched pair or group that operators change or stop, and whose state directory may fail.
+
+One pass of ``ForcedTakeover`` is one atomic input that carries the contents of the witness.
+"""
+
+from asyncio import Task, sleep
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from storage_model.pair.record import MIRRORED_STATES
+from storage_model.pair.replica_state import PairIdentity
+from storage_model.pair.states import FenceLevel, PairRole
+from storage_model.volume import MediumFailure
+from target.failover import monitor
+from target.failover.forced_takeover import ForcedTakeover
+from target.failover.self_fencing import SelfFencing
+from target.pairs.control import PairControl
+from target.remote_copy.host_access import ACCESS_TABLE, Verdict, classify_access
+from target.remote_copy.replica import Replica
+from target.runtime.state_watchdog import StateWatchdog
+from tests.model_check.array_machine import DiskImage, Output, View
+from tests.model_check.scope import volume_id
+from tests.model_check.stretched_array import Kind, StretchedArray
+
+WITNESS_ENTRY = -3
+"""Value of ``Output.to`` for a register that was set during an exchange. ``data`` is its value."""
+HANG_UP = -4
+"""Value of ``Output.to`` if the array has closed the link. ``what`` is its site."""
+
+_watch = ForcedTakeover.watch  # ``timeless`` disables the method itself
+
+
+class _PassEnded(Exception):
+    """Raised to end a polling loop after one pass."""
+
+
+async def _end_pass(seconds: float) -> None:
+    raise _PassEnded
+
+
+class _Snapshot:
+    """The registers of the witness at one instant, with immediate replies."""
+
+    def __init__(self, array: StretchedArray, registers: dict[str, str]) -> None:
+        self._array = array
+        self._registers = registers
+
+    async def read(self, register: str) -> str | None:
+        return self._registers.get(register, "")
+
+    async def set_if_absent(self, register: str, value: str) -> str | None:
+        if register not in self._registers:
+            self._array.outputs.append(Output(WITNESS_ENTRY, register, value.encode()))
+        return self._registers.setdefault(register, value)
+
+
+class OperatedArray(StretchedArray):
+    """An array whose volumes have WWIDs, and which exchanges forced operations through the witness."""
+
+    def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
+        self.saves_fail = image.saves_fail
+        self.stopping: Task[None] | None = None
+        controls: dict[str, PairControl] = {}
+        self.fencing = SelfFencing(StateWatchdog(), self._probe, self, controls, self._while_isolated)
+        super().__init__(site, image, hosts, kind)
+        controls |= {name: member.control for name, member in self.members.items()}
+
+    def identity(self, name: str, lun: int, fence: FenceLevel) -> PairIdentity:
+        return replace(super().identity(name, lun, fence), volume_id=volume_id(lun, self.site))
+
+    # ----------------------------------------------------------------------------------------------------------- inputs
+
+    def stop(self) -> None:
+        """Begin a planned stop, as on SIGTERM."""
+        self.stopping = self._spawn(monitor._leave(self.groups[0]))
+
+    def retry_resync(self) -> None:
+        """Start an automatic resync, as the retry loop does that ``timeless`` disables."""
+        self.groups[0].start_auto_resync()
+
+    def fail_saves(self) -> None:
+        """Make every write to the state directory fail, including the pending one, until :meth:`repair`."""
+        self.saves_fail = True
+
+    def repair(self) -> None:
+        """Repair the state directory, and let the array end its isolation."""
+        self.saves_fail = False
+        self.sessions.append(self._spawn(self._recover()))
+
+    async def _recover(self) -> None:
+        with suppress(_PassEnded):
+            await self.fencing.recover()
+
+    def saved(self) -> None:
+        """Complete or fail the pending metadata write."""
+        assert self.pending_save is not None
+        try:
+            self.check_save()
+        except MediumFailure as error:
+            (_, future), self.pending_save = self.pending_save, None
+            future.set_exception(error)
+        else:
+            super().saved()
+
+    def exchange(self, *registers: tuple[str, str]) -> None:
+        """Publish this array's forced operations at the witness, which holds ``registers``, and read the peer's."""
+        self.sessions.append(self._spawn(self._exchange(_Snapshot(self, dict(registers)))))
+
+    async def _exchange(self, witness: _Snapshot) -> None:
+        with suppress(_PassEnded):
+            await _watch(ForcedTakeover(self.replica.group, witness, _end_pass))  # type: ignore[arg-type]
+
+    # ------------------------------------------------------------------------------ interfaces used by the product code
+
+    def check_save(self) -> None:
+        if self.saves_fail:
+            self.fencing._isolate("EIO")  # as the watchdog does, before the writer gets the error
+            raise MediumFailure("EIO")
+
+    def can_save(self) -> bool:
+        return self.fencing.is_state_directory_usable
+
+    def set_offline(self, reason: str) -> None:
+        """Implement ``DisableableLink``. The world does not connect an isolated array."""
+        if reason:
+            self.outputs.append(Output(HANG_UP, str(self.site), b""))
+            if self.link.is_up:
+                self.link_lost()
+
+    async def _probe(self) -> None:
+        self.check_save()
+
+    async def _while_isolated(self, seconds: float) -> None:
+        await (sleep(0) if self.fencing.reason else _end_pass(seconds))
+
+    # ------------------------------------------------------------------------------------------------- state inspection
+
+    def image(self, *, with_pending: bool) -> DiskImage:
+        return replace(super().image(with_pending=with_pending and not self.saves_fail), saves_fail=self.saves_fail)
+
+    def roots(self) -> tuple[Any, ...]:
+        return *super().roots(), self.fencing, self.stopping
+
+    def view(self) -> View:
+        view, replicas = super().view(), [member.replica for member in self.members.values()]
+        assert view.stretched is not None
+        stretched = view.stretched._replace(
+            wwids=tuple(replica.wwid for replica in replicas),
+            serves=tuple(replica.wwid if _writes_alone(replica) else "" for replica in replicas),
+            is_isolated=bool(self.fencing.reason),
+            has_stopped=self.stopping is not None and self.stopping.done(),
+        )
+        return view._replace(stretched=stretched, losing=view.losing or stretched.is_isolated)
+
+
+def _writes_alone(replica: Replica) -> bool:
+    """Return True if the replica would acknowledge a host's write without the peer."""
+    is_local = replica.role is not PairRole.S_VOL and replica.state not in MIRRORED_STATES
+    return is_local and ACCESS_TABLE[classify_access(replica)].writes is Verdict.ALLOW
