@@ -74,8 +74,9 @@ class Admission:
     ) -> ScsiStatus:
         """Return GOOD if the command may run. Otherwise return its status, or raise CheckCondition or VolumeError.
 
-        ``cdb`` has at least 16 bytes. ``attention`` is the unit attention that the command would report; if it is
-        raised, the caller must clear it. Each rare condition is guarded by one cheap test, to keep the data path fast.
+        ``cdb`` has at least 16 bytes, or is empty for a block command whose CDB the caller or the peer has validated.
+        ``attention`` is the unit attention that the command would report; if it is raised, the caller must clear it.
+        Each rare condition is guarded by one cheap test, to keep the data path fast.
         """
         if (
             lu.reservation.is_reserved
@@ -92,11 +93,12 @@ class Admission:
             coordinator = lu.pair
             if (row.operation_code, row.service_action) not in _ANY_REPLICA:
                 lu.pair.check_current(row.medium)
-        first, second = _CDB_WORDS.unpack_from(cdb)
-        if (first & row.forbidden_words[0] or second & row.forbidden_words[1]) and nexus is not PEER_NEXUS:
-            pointers = row.find_invalid_bit(cdb, 0 if nexus in lu.omits_lun_in_cdb else lu.lun)
-            if pointers is not None:
-                raise invalid_field(*pointers)
+        if cdb:
+            first, second = _CDB_WORDS.unpack_from(cdb)
+            if first & row.forbidden_words[0] or second & row.forbidden_words[1]:
+                pointers = row.find_invalid_bit(cdb, 0 if nexus in lu.omits_lun_in_cdb else lu.lun)
+                if pointers is not None:
+                    raise invalid_field(*pointers)
         if not lu.is_accessible:
             _check_accessible(lu, row)
         if row.writes:
@@ -108,10 +110,10 @@ class Admission:
             return coordinator.access_status(nexus, writes=row.writes)
         return _GOOD
 
-    def admits(self, lu: LogicalUnit, nexus: ITNexus, row: CommandRow, cdb: bytes) -> bool:
-        """Return True if :meth:`check` admits the command from a nexus that has no unit attention pending."""
+    def admits(self, lu: LogicalUnit, nexus: ITNexus, row: CommandRow) -> bool:
+        """Return True if :meth:`check` admits a valid block command from a nexus that has no unit attention pending."""
         try:
-            return self.check(lu, nexus, row, cdb, None) is _GOOD
+            return self.check(lu, nexus, row, b"", None) is _GOOD
         except (CheckCondition, VolumeError):
             return False
 

@@ -19,7 +19,7 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.standards import scsi_pages as pages
-from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
+from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
@@ -59,8 +59,7 @@ _ALLOWED_WITH_STALE_LUN = (
     OperationCode.PAIR_CONTROL_OUT,
 )
 """Commands allowed despite a stale LUN mapping: discovery, and the pair control that a shim sends for its hosts."""
-_READ_CDB, _WRITE_CDB = (encode_block_cdb(code, 0, 1) for code in (OperationCode.READ_16, OperationCode.WRITE_16))
-_READ_ROW, _WRITE_ROW = (next(row for row in COMMAND_ROWS if row.usage[0] == cdb[0]) for cdb in (_READ_CDB, _WRITE_CDB))
+_READ_ROW, _WRITE_ROW = (row for row in COMMAND_ROWS if row.name in ("READ_16", "WRITE_16"))
 """The commands that stand for a fast-path batch in the admission check."""
 
 # Cached, because each access to an enum member costs a function call (0.1 µs) in Python 3.11.
@@ -253,9 +252,9 @@ class DeviceServer:
         writable = (
             not lu.is_write_through
             and (lu.pair is None or lu.pair.allows_all_access)  # otherwise, a write may make its host the owner
-            and self._admission.admits(lu, nexus, _WRITE_ROW, _WRITE_CDB)
+            and self._admission.admits(lu, nexus, _WRITE_ROW)
         )
-        if not (writable or self._admission.admits(lu, nexus, _READ_ROW, _READ_CDB)):
+        if not (writable or self._admission.admits(lu, nexus, _READ_ROW)):
             return None
         mirror, readable = None, lu.mirrored_volume is None or lu.mirrored_volume.can_read_locally
         if lu.mirrored_volume is not None and writable:
@@ -410,7 +409,7 @@ class DeviceServer:
         row = find_row(task.cdb)
         if row is None or not row.touches_medium:
             raise unsupported_command(ROWS_BY_OPCODE[task.cdb[0]] is not None)
-        status = self._admission.check(lu, task.nexus, row, task.cdb.ljust(_CDB_LENGTH, b"\0"), None)
+        status = self._admission.check(lu, task.nexus, row, b"", None)
         outcome = row.handler(CommandContext(self, lu, task, task.cdb, row)) if status is _GOOD else TaskOutcome(status)
         outcome = outcome if isinstance(outcome, TaskOutcome) else await outcome
         is_partial = task.is_aborted and row.operation_code != OperationCode.COMPARE_AND_WRITE

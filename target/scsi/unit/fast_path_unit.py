@@ -1,14 +1,15 @@
 """The LU state that a transport needs to execute READ and WRITE without the device server. [C]"""
 
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from storage_model.volume import Buffer, VectoredVolume
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.task import TaskBatch
 
 
-class FastPathUnit(NamedTuple):
+@dataclass(slots=True)
+class FastPathUnit:
     """A snapshot of a logical unit for which the admission checks of one nexus have passed.
 
     Any other activity may invalidate the snapshot, so the transport fetches a new one for each batch of commands.
