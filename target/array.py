@@ -395,7 +395,7 @@ class Array:
         if self.peer is not None:
             problems += (*self.peer.list_problems(), *self.witness.list_problems())
         return build_array_report(
-            config, base_directory(config), self._started_at, self._server, self.portal, problems, nexus
+            config, base_directory(config), self._started_at, self._server, self.portal, problems, nexus, self.peer
         )
 
     @property

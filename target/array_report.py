@@ -9,6 +9,7 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport, SessionReport, UnitReport
 from target.configuration.config import ArrayConfig
 from target.iscsi.portal import IscsiPortal
+from target.peer import Peer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -22,6 +23,7 @@ def build_array_report(
     portal: IscsiPortal,
     problems: Iterable[str],
     nexus: ITNexus,
+    peer: Peer | None,
 ) -> ArrayReport:
     """Build the status report for ``nexus``.
 
@@ -59,6 +61,8 @@ def build_array_report(
             if (host := connection.nexus) is not None and (sees_all_luns or host.initiator_name == nexus.initiator_name)
         ),
         tuple(problems) if sees_all_luns else (),
+        peer.link.is_up if peer is not None and sees_all_luns else None,
+        peer.missing_pairs if peer is not None and sees_all_luns else (),
     )
 
 

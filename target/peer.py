@@ -111,18 +111,23 @@ class Peer:
         """True if this array can use the witness, and its latest poll succeeded."""
         return self._registers.is_responding
 
+    @property
+    def missing_pairs(self) -> tuple[str, ...]:
+        """The names of the local pairs that the connected peer does not have."""
+        return () if self._peer_pairs is None else tuple(sorted(self.controls.keys() - self._peer_pairs.keys()))
+
     def list_problems(self) -> Iterator[str]:
         """Yield a message for the operator about each problem with the link, the pairs or the witness."""
         peer = self._config.peer_serial
         if not self.link.is_up:
             yield f"no link to array {peer}: {self.link.down_reason or 'it has not connected yet'}"
-        elif self._peer_pairs is not None and (missing := self.controls.keys() - self._peer_pairs.keys()):
+        elif self._peer_pairs is not None and (missing := self.missing_pairs):
             unmatched = ", ".join(sorted(self._peer_pairs.keys() - self.controls.keys()))
             instead = f", but has {unmatched}; give each pair the same name on both arrays" if unmatched else ""
             instead = (
                 instead or "; if it is configured there, run pairctl status at that array to see why it is offline"
             )
-            yield f"array {peer} has no pair {', '.join(sorted(missing))}{instead}"
+            yield f"array {peer} has no pair {', '.join(missing)}{instead}"
         yield from filter(None, [self.first_contact.problem])
         problems = ((name, control.pair.handshake.problem) for name, control in self.controls.items())
         yield from (f"{name}: {problem}" for name, problem in problems if problem)

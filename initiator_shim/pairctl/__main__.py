@@ -61,6 +61,7 @@ from storage_model.nexus import ITNexus
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, Refusal
+from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairControlOut, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
@@ -117,8 +118,8 @@ async def _refresh_status(session: IscsiSession, units: list[PairUnit], args: ar
     return [replace(unit, status=await report_pair_status(session, unit.lun, seconds)) for unit in units]
 
 
-async def _fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
-    """Query the array for its problem messages, such as link or witness errors, to show with the pair status.
+async def _fetch_report(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> ArrayReport | None:
+    """Query the array for its report, which has the link state and any problems, to show with the pair status.
 
     The query is sent only if one of the pairs is disconnected, is unpaired or is stretched.
     """
@@ -126,8 +127,13 @@ async def _fetch_problems(session: IscsiSession, units: list[PairUnit], args: ar
         status = unit.status
         if StatusFlag.LINK_UP not in status.flags or status.state is PairState.SMPL or status.is_stretched:
             with suppress(PairRefused):
-                return (await report_array(session, unit.lun, args.timeout_seconds)).problems
-    return ()
+                return await report_array(session, unit.lun, args.timeout_seconds)
+    return None
+
+
+async def _fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
+    report = await _fetch_report(session, units, args)
+    return () if report is None else report.problems
 
 
 def _has_selection(args: argparse.Namespace) -> bool:
@@ -150,8 +156,9 @@ async def _cmd_display(session: IscsiSession, args: argparse.Namespace) -> int:
     elif args.cli:
         print(format_cli_table(units, args.columns, local=args.local), end="")
     else:
-        problems = await _fetch_problems(session, units, args)
-        remarks = format_remarks(units, all_units, peer_asked=bool(args.peer), problems=problems)
+        report = await _fetch_report(session, units, args)
+        problems = () if report is None else report.problems
+        remarks = format_remarks(units, all_units, peer_asked=bool(args.peer), report=report)
         text = format_pair_table(units) + remarks + "".join(f"{line}\n" for line in problems)
         print(text + (format_owners(units) + format_copy_details(units) if args.verbose else ""), end="")
     return OK

@@ -10,6 +10,7 @@ from initiator_shim.pairctl.hints import data_hints, format_suspended_since, hos
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
+from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_json import pair_as_json
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
@@ -158,13 +159,13 @@ def format_role_and_state(status: PairStatus) -> str:
 
 
 def format_remarks(
-    shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, peer_asked: bool, problems: Sequence[str] = ()
+    shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, peer_asked: bool, report: ArrayReport | None = None
 ) -> str:
     """Return the remarks to print below the pair table.
 
     They describe the problems of each pair in ``shown``, and note if the peer's (R) lines were inferred instead of
     queried. ``all_units`` holds all pairs of the array. If any of those is connected, the link is known to be up.
-    ``problems`` is the array's problem list, which distinguishes a link loss from a pair that the peer lacks.
+    The array's ``report`` distinguishes a link loss from a pair that the peer lacks.
     """
     connected_peers = {unit.status.peer_serial for unit in all_units if _is_peer_connected(unit.status)}
     lines = []
@@ -172,7 +173,7 @@ def format_remarks(
         if peer_asked and unit.peer is None:
             lines.append(f"{unit.status.pair_name}: the --peer array has no such pair")
         elif not _is_peer_connected(unit.status):
-            lines.append(_disconnected_remark(unit, unit.status.peer_serial in connected_peers, problems))
+            lines.append(_disconnected_remark(unit, unit.status.peer_serial in connected_peers, report))
         lines += host_service_hints(unit.status)
         lines += _standalone_remarks(unit.status, unit.peer) + recovery_hints(unit.status) + data_hints(unit.status)
         lines += [
@@ -199,14 +200,17 @@ def format_protection(units: Sequence[PairUnit]) -> list[str]:
     ]
 
 
-def _disconnected_remark(unit: PairUnit, link_up: bool, problems: Sequence[str]) -> str:
+def _disconnected_remark(unit: PairUnit, link_up: bool, report: ArrayReport | None) -> str:
     name, peer = unit.status.pair_name, unit.status.peer_serial
     if unit.status.host_service is HostService.OFFLINE:
         return f"{name}: offline: hosts are not served here until you fix the cause and reload the array"
-    if link_up or any(problem.startswith(f"array {peer} has no pair") for problem in problems):
+    if link_up or (report is not None and name in report.pairs_missing_at_peer):
         return f"{name}: the pair is not {'yet connected' if unit.peer else 'configured'} at array {peer}"
     down = f"the link to array {peer} is down{format_suspended_since(unit.status)}"
-    if unit.peer or any(problem.startswith(f"no link to array {peer}") for problem in problems):
+    is_link_up = None if report is None else report.is_link_up
+    if is_link_up:
+        return f"{name}: the pair is not connected, although the link to array {peer} is up"
+    if unit.peer or is_link_up is not None:
         return f"{name}: {down}"
     return f"{name}: {down}, or the pair is not configured there"
 

@@ -58,6 +58,9 @@ class ArrayReport:
     sessions: tuple[SessionReport, ...]
     problems: tuple[str, ...] = ()
     """Problems with the connection to the peer or the witness, one sentence each."""
+    is_link_up: bool | None = None
+    """Whether the replication link is up. None if the array has no peer, or the requester sees only some LUNs."""
+    pairs_missing_at_peer: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
         return json.dumps(self.as_json()).encode()
@@ -73,9 +76,8 @@ class ArrayReport:
             values = json.loads(bytes(data))
             units = tuple(_from_known_fields(UnitReport, unit) for unit in values.pop("units"))
             sessions = tuple(_from_known_fields(SessionReport, session) for session in values.pop("sessions"))
-            return _from_known_fields(
-                cls, values | {"units": units, "sessions": sessions, "problems": tuple(values["problems"])}
-            )
+            lists = {name: tuple(values[name]) for name in ("problems", "pairs_missing_at_peer")}
+            return _from_known_fields(cls, values | lists | {"units": units, "sessions": sessions})
         except (KeyError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(f"malformed array report: {error!r}") from None
 

@@ -119,10 +119,7 @@ async def test_create_is_rejected_if_one_volume_cannot_be_paired(
     group.b.link_opened(offers[group.a])
     await group.quiet()
     assert await refused() is Refusal.VOLUMES_DIFFER
-    assert (
-        "pair log: local and peer volumes do not match: " in caplog.text
-        and " here, 512 at array " in caplog.text
-    )
+    assert "pair log: local and peer volumes do not match: " in caplog.text and " here, 512 at array " in caplog.text
     group.wire.cut()
     await group.connect()
     await site.members["log"].do(PairVerb.CREATE)

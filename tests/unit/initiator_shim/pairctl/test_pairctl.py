@@ -45,6 +45,7 @@ from storage_model.nexus import ITNexus
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
+from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
 from tests.support.pair_statuses import LINKED, P_VOL
@@ -123,13 +124,12 @@ def test_remarks_explain_inferred_or_missing_peer_status(
     assert format_remarks([unit], [unit, *others], peer_asked=peer_asked).splitlines() == lines
 
 
-def test_problem_list_distinguishes_link_loss_from_missing_pair() -> None:
+def test_reported_link_state_distinguishes_link_loss_from_missing_pair() -> None:
     units = [PairUnit(1, DISCONNECTED)]
-    for problem, remark in (
-        ("no link to array 30096: timed out", DOWN),
-        ("array 30096 has no pair quorum0", "quorum0: the pair is not configured at array 30096"),
-    ):
-        assert format_remarks(units, units, peer_asked=False, problems=[problem]).splitlines()[0] == remark
+    missing_remark, up_remark = "is not configured at array 30096", "although the link to array 30096 is up"
+    for is_link_up, missing, remark in ((False, (), DOWN), (True, ("quorum0",), missing_remark), (True, (), up_remark)):
+        report = ArrayReport("", "", "", 0, 0, (), (), (), is_link_up, missing)
+        assert format_remarks(units, units, peer_asked=False, report=report).splitlines()[0].endswith(remark)
 
 
 def test_no_remarks_on_no_pairs() -> None:
