@@ -30,7 +30,8 @@ async def forward_command(
     """Execute a command at the peer. Return None if it is a read that must be routed again.
 
     A WRITE that would occupy a slow link for long is sent as several shorter ones. ``admit_again`` repeats the
-    admission checks, because reservations may change while the command waits. Raises CheckCondition or VolumeError.
+    admission checks before the first of them, because reservations may change while the command waits. Later, a refusal
+    would wrongly promise that nothing was written. Raises CheckCondition or VolumeError.
     """
     task, total = context.task, len(context.task.data_out)
     if task.peer_heartbeat is None:
@@ -43,7 +44,7 @@ async def forward_command(
                 await _renew_date(task, pair, transports)
                 if task.is_aborted:
                     break
-                if isinstance(refusal := admit_again(), TaskOutcome):
+                if not start and isinstance(refusal := admit_again(), TaskOutcome):
                     return refusal
                 command, epoch = _make_piece(context, start, length), pair.epoch
                 outcome = await pair.forward(command, writes=context.row.writes, beat=task.peer_heartbeat)

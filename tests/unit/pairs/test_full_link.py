@@ -10,6 +10,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -105,3 +106,24 @@ async def test_forwarded_write_that_an_arbiter_change_overtakes_does_not_fail(
     task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block("new"))
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
     assert await pair.a.medium(0) == await pair.b.medium(0) == "new"
+
+
+async def test_partly_forwarded_write_does_not_report_a_unit_attention(
+    pair: Stretched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A unit attention means that the command was not executed."""
+    window, receive = SendWindow(), pair.a.receive
+    window.piece_bytes = MIN_WINDOW_BYTES
+    pair.b.end.scheduler.set_window(window)
+    pair.b.server.nexus_established(pair.b.nexus())
+    await execute(pair.b, WRITE_BLOCK_0, block("old"))
+
+    async def receive_and_raise_attention(frame: Frame) -> None:
+        if frame.type is FrameType.FORWARD:
+            pair.b.lu.unit_attentions.establish(AscAscq.MODE_PARAMETERS_CHANGED)
+        await receive(frame)
+
+    monkeypatch.setattr(pair.a, "receive", receive_and_raise_attention)
+    count = 2 * MIN_WINDOW_BYTES // BLOCK
+    task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count)
+    assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
