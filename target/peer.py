@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Collection, Iterator, Mapping
 
 from storage_model.pair.record import with_rolled_back
-from storage_model.pair.states import PairRole
+from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.configuration.credentials import LinkSecurity
@@ -64,7 +64,7 @@ class Peer:
             self._expected_identity,
             write_now=self._try_apply_write,
             on_disk_stall=self._on_write_stalled,
-            is_stretched=lambda ldev: ldev in self._by_ldev and self._by_ldev[ldev].replica.identity.is_stretched,
+            is_dispensable=self._is_dispensable,
             get_generation=lambda: self._generations.generation,
             get_pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
             key=security.key,
@@ -289,6 +289,11 @@ class Peer:
     def _try_apply_write(self, frame: Frame) -> bool:
         control = self._by_ldev.get(frame.pair)
         return control is not None and control.pair.s_vol.try_apply_write(frame)
+
+    def _is_dispensable(self, ldev: int) -> bool:
+        """Return True if the peer accepts writes without this replica, as in every stretched pair."""
+        control = self._by_ldev.get(ldev)
+        return control is not None and control.replica.record.committed.effective_fence is FenceLevel.NEVER
 
     def _on_write_stalled(self, ldev: int) -> None:
         if control := self._by_ldev.get(ldev):

@@ -166,8 +166,8 @@ PEER_REQUEST_STALL_SECONDS: Final = 8.0
 """Time that a request from the peer, such as a replicated write, may wait for the local disk. After that its pair is
 suspended; the link and the other pairs are unaffected."""
 STRETCHED_PEER_REQUEST_STALL_SECONDS: Final = 5.0
-"""Time that a request from the peer may wait for the local disk of a stretched pair. A flush keeps the longer limit of
-other pairs, because a slow but healthy disk may need it."""
+"""Time that a request from the peer may wait for the local disk if the pair is stretched or has fence level ``never``.
+A flush keeps the longer limit of other pairs, because a slow but healthy disk may need it."""
 DISK_IO_TIMEOUT_TICKS: Final = 12
 """Time after which the disk watchdog treats a pending read or write on a stretched pair as stalled. The replica is then
 marked as failed, and the peer's replica serves the hosts."""

@@ -86,7 +86,8 @@ class LinkTransport:
     ``on_connected`` receives the peer's HELLO and ``on_disconnected`` the reason. ``write_now`` may apply a write frame
     synchronously and return True to acknowledge it; ``on_frame`` receives all other requests and notifications.
     ``on_disk_stall`` receives the LDEV of a pair whose disk delays a peer request for too long; the timeout is shorter
-    if ``is_stretched``. ``get_peer_identity`` returns the identity that the peer must have, if known.
+    if ``is_dispensable``, which means that the peer can continue without this replica. ``get_peer_identity`` returns
+    the identity that the peer must have, if known.
     ``get_generation`` and ``get_pairs`` supply the contents of HELLO.
 
     Without ``key`` or ``tls``, any client that can reach the port and knows the serial numbers can impersonate the
@@ -103,7 +104,7 @@ class LinkTransport:
         *,
         write_now: Callable[[Frame], bool] = lambda frame: False,
         on_disk_stall: Callable[[int], None] = lambda pair: None,
-        is_stretched: Callable[[int], bool] = lambda pair: False,
+        is_dispensable: Callable[[int], bool] = lambda pair: False,
         get_generation: Callable[[], Generation] = Generation,
         get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
         key: Secret | None = None,
@@ -117,7 +118,7 @@ class LinkTransport:
         self.on_frame = on_frame
         self.write_now = write_now
         self.on_disk_stall = on_disk_stall
-        self.is_stretched = is_stretched
+        self.is_dispensable = is_dispensable
         self.get_peer_identity = get_peer_identity
         self.get_created_pairs: Callable[[], tuple[str, ...]] = tuple
         """Returns the value of ``Hello.created_pairs``."""
@@ -318,7 +319,7 @@ class LinkTransport:
                 break
             if pending.connection is not connection or pending.pair is None:
                 continue
-            if age >= PEER_REQUEST_STALL_SECONDS or (self.is_stretched(pending.pair) and not pending.is_flush):
+            if age >= PEER_REQUEST_STALL_SECONDS or (self.is_dispensable(pending.pair) and not pending.is_flush):
                 del self._peer_requests[local_id]
                 self.on_disk_stall(pending.pair)
                 connection.send(Frame(FrameType.ANSWER, request=pending.request, flags=Answer.DISK_STALLED))

@@ -326,7 +326,7 @@ async def test_answer_from_an_old_connection_is_not_sent_on_the_new_one() -> Non
 async def test_stalled_request_is_answered_with_disk_stalled(kind: FrameType, stretched: bool, seconds: float) -> None:
     late: list[int] = []
     async with two_ends() as (a, b, _):
-        b.transport.is_stretched, b.transport.on_disk_stall = lambda pair: stretched, late.append
+        b.transport.is_dispensable, b.transport.on_disk_stall = lambda pair: stretched, late.append
         b.let.clear()
         before = time.monotonic()
         answer = a.transport.request(Frame(kind, pair=7))
