@@ -32,7 +32,7 @@ def is_block_device(path: Path) -> bool:
 
 def is_missing_device(path: Path) -> bool:
     """Return whether ``path`` is a nonexistent name in /dev: probably a typo, and a file created there is in RAM."""
-    real = path.resolve()
+    real = Path(os.path.realpath(path))
     return real.is_relative_to("/dev") and not real.is_relative_to("/dev/shm") and not real.exists()  # noqa: S108
 
 
