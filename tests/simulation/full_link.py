@@ -16,7 +16,8 @@ from tests.simulation.pairctl_operator import PairctlOperator
 from tests.simulation.sites import Sites
 
 _WARM_UP_SECONDS = 8.0
-_MEASURED_SECONDS = 12.0
+_MEASURED_SECONDS = 24.0
+"""Long enough for a full queue of writes to complete, because the pieces of large writes are interleaved."""
 _MIN_SHARE = 0.1
 """The share of the link's bandwidth that the host at each site must get."""
 
