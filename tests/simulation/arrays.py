@@ -36,6 +36,7 @@ from target.pairs.control import PairControl
 from target.remote_copy import copy_task, dirty_regions
 from target.remote_copy.disk_watchdog import WatchedIo
 from target.scsi.unit.block_range_lock import BlockRange
+from target.state import group_commit
 from target.witness.endpoint import Endpoint
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
 from tests.simulation.event_loop import PROCESS, Process
@@ -85,6 +86,7 @@ def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
         (target.peer, "read_boot_id", _boot_id),
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
+        (group_commit, "_MAX_WRITES", 1),  # the simulated thread delays or fails each write separately
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
         (secrets, "token_bytes", random.randbytes),
     ]
