@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter
 from random import Random
 from typing import Any, NoReturn
@@ -36,7 +37,7 @@ from target.pairs.control import PairControl
 from target.remote_copy import copy_task, dirty_regions
 from target.remote_copy.disk_watchdog import WatchedIo
 from target.scsi.unit.block_range_lock import BlockRange
-from target.state import group_commit
+from target.state.group_commit import GroupCommit
 from target.witness.endpoint import Endpoint
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
 from tests.simulation.event_loop import PROCESS, Process
@@ -68,6 +69,11 @@ def _no_splice() -> NoReturn:
     raise OSError(errno.EMFILE, "simulated sockets do not support splice")
 
 
+def _without_merging(group: GroupCommit[Any], statements: Any) -> Any:
+    """Return a job that commits only its own write, because the simulated thread delays or drops each job."""
+    return partial(group._commit, statements)
+
+
 def _boot_id() -> str:
     process = PROCESS.get()
     assert process is not None
@@ -86,7 +92,7 @@ def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
         (target.peer, "read_boot_id", _boot_id),
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
-        (group_commit, "_MAX_WRITES", 1),  # the simulated thread delays or fails each write separately
+        (GroupCommit, "enqueue", _without_merging),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
         (secrets, "token_bytes", random.randbytes),
     ]
