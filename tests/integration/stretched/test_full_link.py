@@ -41,6 +41,8 @@ class Hosts:
         ]
 
     async def _write_forever(self, array: ArrayUnderTest, mebibyte: int) -> None:
+        for _ in range(mebibyte):  # start one by one, because the link's proxy runs in this event loop too
+            await asyncio.sleep(0)
         while (outcome := await array.write(0, mebibyte * MIB // BLOCK, self._data)).status == ScsiStatus.GOOD:
             self.written[f"hosts at {array.site.upper()}"] += MIB
         self.failures.append(f"site {array.site}: status {outcome.status:02X}h, sense {outcome.sense.hex()}")
@@ -81,7 +83,9 @@ async def test_both_sites_and_the_resync_share_a_full_link_and_a_split_completes
             await start_resync(arrays)
             hosts = Hosts(arrays)
             try:
-                await wait_until(lambda: len(hosts.written) == 2, within=60, what="a write at each site")
+                await wait_until(
+                    lambda: len(hosts.written) == 2 or hosts.failures, within=60, what="a write at each site"
+                )
                 shares = await measure_shares(arrays, hosts)
                 print("\n" + ", ".join(f"{name}: {share:.0%}" for name, share in shares.items()))
                 assert not hosts.failures
