@@ -67,7 +67,7 @@ class ResyncBackoff:
         """Sleep for the backoff, then probe until the peer's disks pass. A failed probe costs hosts nothing."""
         if self._delay_seconds:
             names = ", ".join(replica.identity.name for replica in find_due())
-            log.info("pair %s: automatic resync in %g s, because the last one did not last", names, self._delay_seconds)
+            log.info("pair %s: backoff: the next automatic resync waits for %g s", names, self._delay_seconds)
             await self._sleep(self._delay_seconds)
         level = logging.WARNING
         while True:
