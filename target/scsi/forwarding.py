@@ -19,6 +19,8 @@ from target.scsi.unit.logical_unit import PairCoordinator
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 _WRITE_16: Final = Struct(">BBQI2x")
+_MAX_RETRIES: Final = 3
+"""How often a command is sent again after the peer has returned BUSY, which means that it was not executed."""
 
 
 async def forward_command(
@@ -36,7 +38,7 @@ async def forward_command(
     task, total = context.task, len(context.task.data_out)
     if task.peer_heartbeat is None:
         task.peer_heartbeat = pair.peer_heartbeat
-    is_divisible, start = _is_divisible(context), 0
+    is_divisible, start, retries = _is_divisible(context), 0, 0
     async with pair.forwarding_slot(total + task.data_in_length):
         with pair.link_transfer(from_peer=False) as transfer:
             while not task.is_aborted:
@@ -50,8 +52,11 @@ async def forward_command(
                 outcome = await pair.forward(command, writes=context.row.writes, beat=task.peer_heartbeat)
                 if outcome is None:
                     return None
-                if outcome.status is ScsiStatus.BUSY and pair.epoch != epoch and pair.must_forward(writes=True):
-                    continue  # a pair change, such as a new arbiter, has overtaken the command on the link
+                if outcome.status is ScsiStatus.BUSY and retries < _MAX_RETRIES and pair.must_forward(writes=True):
+                    date, retries = task.peer_heartbeat, retries + 1
+                    await _renew_date(task, pair, transports)
+                    if pair.epoch != epoch or task.peer_heartbeat != date:
+                        continue  # a pair change, such as a new arbiter, overtook the command, or it has expired
                 if start and outcome.status in (ScsiStatus.BUSY, ScsiStatus.TASK_SET_FULL):
                     raise InTransition("the peer has only part of the write")  # BUSY would mean that it has nothing
                 if start + length == total or outcome.status is not ScsiStatus.GOOD:

@@ -127,3 +127,25 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
     count = 2 * MIN_WINDOW_BYTES // BLOCK
     task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count)
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
+
+
+async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_to_a_ping(
+    pair: Stretched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    receive, at_a, at_b = pair.a.receive, pair.a.replica.peer.heartbeat, pair.b.replica.peer.heartbeat
+
+    async def ping_nexus(nexus: ITNexus) -> bool:
+        return True
+
+    async def receive_late(frame: Frame) -> None:
+        assert at_a is not None and at_b is not None
+        if frame.type is FrameType.FORWARD:
+            monkeypatch.undo()
+            at_a.on_disconnected()  # expires all earlier heartbeats
+            at_b.last_received = at_a.next_sequence()
+        await receive(frame)
+
+    pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
+    monkeypatch.setattr(pair.a, "receive", receive_late)
+    task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block("new"))
+    assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
