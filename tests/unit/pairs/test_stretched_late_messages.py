@@ -40,6 +40,8 @@ async def test_read_that_spans_partition_and_resync_returns_new_data() -> None:
         held.clear()
         reading = asyncio.create_task(read(pair.b, 1))
         await pair.quiet()
+        pair.b.disk.volume.hold_reads = asyncio.Event()  # hold no further read, such as that of the resync's probe
+        pair.b.disk.volume.hold_reads.set()
         pair.wire.cut()
         assert await write(pair.a, 1, "new")
         await pair.wire.connect()
