@@ -229,7 +229,7 @@ class MultipathHost(HostMachine):
             self._journal.violated(f"{sent.who} got DATA PROTECT, write protected, for a stretched volume")
         shows_admission = verdict is Verdict.CONFLICT or (verdict is Verdict.GOOD and kind is not Kind.READ)
         if shows_admission and command.pair == DATA and not self.may_be_registered:
-            oracle.check_admission(sent.who, sent.began, is_conflict=verdict is Verdict.CONFLICT)
+            oracle.check_admission(command.wwid, sent.who, sent.began, is_conflict=verdict is Verdict.CONFLICT)
         if outcome is not None and verdict is Verdict.GOOD:
             value = number_of(bytes(outcome.data_in[:8])) if kind is Kind.READ else value
             self._seen[command.wwid, command.lba] = value

@@ -35,6 +35,7 @@ class Oracle:
         self._not_executed: dict[int, str] = {}
         self._retried: dict[int, float] = {}
         self._reservations: list[_Reservation] = []
+        self._reserved_wwid = ""
         self._excused_at = inf
         self.checked = 0
         self.explained = 0
@@ -118,9 +119,10 @@ class Oracle:
         for each in self._reservations:
             each.cleared = min(each.cleared, self._journal.clock())
 
-    def check_admission(self, who: str, began: float, *, is_conflict: bool) -> None:
+    def check_admission(self, wwid: str, who: str, began: float, *, is_conflict: bool) -> None:
         """Check the result of an unregistered host's write, which has just ended, against the reservation."""
-        if self.is_excused:
+        self._reserved_wwid = self._reserved_wwid or wwid
+        if self.is_excused or wwid != self._reserved_wwid:  # a volume with a new WWID has its own reservations
             return
         self.explained += 1
         now = self._journal.clock()

@@ -6,6 +6,7 @@ import logging
 import random
 import time
 import traceback
+import warnings
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -109,7 +110,9 @@ def surroundings(sites: Sites, seed: int, *, verbose: bool) -> Iterator[None]:
     random.seed(seed)
     gc.disable()
     try:
-        yield
+        with warnings.catch_warnings():  # a killed process leaves coroutines that have not started
+            warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+            yield
     finally:
         gc.enable()
         random.setstate(chance)

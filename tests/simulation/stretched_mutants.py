@@ -75,7 +75,7 @@ def _returns_at_once(original: Method) -> Method:
 
 
 def _link_dropped_late(original: Method) -> Method:
-    return lambda self, reason: asyncio.get_running_loop().call_later(1.0, original, self, reason)
+    return lambda self, reason: asyncio.get_running_loop().call_later(4.0, original, self, reason)
 
 
 def _deleting_array_keeps_wwid(original: Method) -> Method:
