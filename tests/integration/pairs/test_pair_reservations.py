@@ -166,9 +166,10 @@ async def test_only_the_p_vol_array_changes_reservations_during_link_loss(arrays
     data = BasicParameters(b.key, a.key).encode()
     preempt = bytes((0x5F, PREEMPT, EXCLUSIVE_ACCESS, 0, 0, 0, 0, 0, len(data), 0))
     status, sense = await b.run(preempt, data)
-    assert (status, sense[2] & 0xF, sense[12:14]) == (CHECK, NOT_READY, b"\x80\x10")
-    assert await b.reads() == CONFLICT
-    assert await equal_tables(arrays) == (2, {(0xA, True), (0xB, False)})
+    assert (status, sense[2] & 0xF, sense[12:14]) == (CHECK, NOT_READY, b"\x04\x00")
+    status, sense = await b.run(bytes((0x28, 0, 0, 0, 0, 0, 0, 0, 0, 0)), b"")
+    assert (status, sense[2] & 0xF, sense[12:14]) == (CHECK, NOT_READY, b"\x04\x0c"), "a path failure, not a conflict"
+    assert await a.reads() == GOOD
     assert await a.out(PREEMPT_AND_ABORT, b.key, EXCLUSIVE_ACCESS) == GOOD
     assert await a.writes() == GOOD
     await arrays.restore_link()
