@@ -216,7 +216,7 @@ def _uml_command(number: int, files: GuestFiles, directory: Path) -> list[str]:
 
 def _qemu_command(number: int, files: GuestFiles, directory: Path) -> list[str]:
     """Return a command that emulates the processor. Nested KVM is often missing, or present but unusable."""
-    arguments = ["console=ttyS1", "panic=-1", "mitigations=off", "net.ifnames=0"]
+    arguments = ["console=ttyS1", "panic=-1", "mitigations=off", "no_timer_check", "net.ifnames=0"]
     arguments += _kernel_arguments(number, files, directory)
     export = "local,security_model=none,multidevs=remap"
     return [
