@@ -1,15 +1,17 @@
 """The seed that catches each mutant. The seeds move when the protocol changes, and one command finds them again."""
 
 import json
+from itertools import islice
 from pathlib import Path
 
-from tests.simulation.campaign import results
+from tests.simulation.campaign import SEEDS, results
+from tests.simulation.features import draw_features
 from tests.simulation.mutants import MUTANTS
 from tests.simulation.stretched_mutants import STRETCHED_MUTANTS
 from tests.simulation.world import run_seed
 
 _FILE = Path(__file__).with_suffix(".json")
-_MAX_SEEDS = 2000
+_MAX_SEEDS = 500
 
 
 def _load() -> dict[str, int]:
@@ -17,10 +19,20 @@ def _load() -> dict[str, int]:
     return seeds
 
 
-def candidate_seeds(name: str, count: int) -> range:
-    """Return the mutant's stored seed and those after it that have the same kind of pairs, ``count`` in all."""
-    first = _load().get(name, int(name in STRETCHED_MUTANTS))
-    return range(first, first + 2 * count, 2)
+def _kind_of_run(seed: int) -> tuple[object, ...]:
+    """Return the features of a seed that decide which bugs it is able to find."""
+    drawn = draw_features(seed)
+    options = drawn.fencing, drawn.force, drawn.split_brain, drawn.power_loss_during_fetch, drawn.turned_back
+    return drawn.is_stretched, drawn.schedule, drawn.pairs, drawn.has_operator, drawn.lossy, *map(bool, options)
+
+
+def candidate_seeds(name: str, count: int) -> list[int]:
+    """Return ``count`` seeds for a mutant: its stored seed, and the next ones with the same kind of run."""
+    first = _load().get(name)
+    if first is None:
+        return list(range(name in STRETCHED_MUTANTS, 2 * count, 2))
+    kind = _kind_of_run(first)
+    return list(islice((seed for seed in range(first, SEEDS, 2) if _kind_of_run(seed) == kind), count))
 
 
 def refresh_catching_seeds(only: str | None, jobs: int) -> bool:

@@ -23,6 +23,7 @@ from target.pairs.resync_backoff import ResyncBackoff
 from target.pairs.scsi2_reserve import ReserveHolder
 from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.forwarded_writes import ForwardedWrites
+from target.remote_copy.replica import Replica
 from target.state.metadata_store import MetadataStore
 from target.witness.registers import WitnessRegisters
 
@@ -113,6 +114,7 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "told-without-an-answer": ((ForwardedWrites, "_on_reply", _told_when_sent),),
     "failed-state-directory-ignored": ((SelfFencing, "_isolate", _does_nothing),),
     "unsaved-suspension-confirmed": ((LinkTransport, "set_offline", _link_dropped_late),),
+    "lost-record-ignored": ((Replica, "save_record_lost", _returns_at_once),),
     "stale-replica-keeps-wwid": ((target.pairs.requests, "_forced_epoch", _deleting_array_keeps_wwid),),
     "conflict-from-stale-replica": ((PairControl, "confirm_rejection", _returns_at_once),),
     "link-not-scheduled": ((LinkScheduler, "set_window", _does_nothing),),
