@@ -10,7 +10,7 @@ except for :meth:`Votes.handle_proposal`, which takes it itself.
 """
 
 import logging
-from asyncio import Task, current_task
+from asyncio import Task, current_task, gather
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,7 +18,7 @@ from typing import Any
 
 from storage_model.errors import LocalProtocolError
 from storage_model.pair.agreement import EpochsByPair, ProposalVerdict, RecordsByPair, can_prepare, evaluate_proposal
-from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRefused, commit_epoch
+from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRefused, commit_epoch, is_handover
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal, decode_dirty_bitmaps, encode_dirty_bitmaps
@@ -67,8 +67,12 @@ class Votes:
         mirroring = [
             pair for pair in pairs if pair.replica.state is PairState.PAIR and pair.replica.role is PairRole.P_VOL
         ]
-        if not self._replicas.has_disk_fault:  # a handover must not wait for the failed disk
-            await gather_all(pair.p_vol.checkpoint() for pair in mirroring)
+        is_leaving = any(is_handover(self._replicas[name].record.committed, value) for name, value in epochs.items())
+        if not (is_leaving and self._replicas.has_disk_fault):  # a handover must not wait for the failed disk
+            are_flushed = all(await gather(*(pair.p_vol.checkpoint() for pair in mirroring)))
+            # A failover-ready pair stays in PAIR after a failed flush, although either replica may have lost writes.
+            if not (are_flushed or (is_leaving and self._replicas.has_disk_fault)):
+                raise PairRefused(Refusal.BUSY, "a replica could not be flushed before the prepare")
         if [pair.replica.state for pair in pairs] != states:
             raise PairRefused(Refusal.BUSY, "a fault changed the pair state before the prepare")
         check_wanted()

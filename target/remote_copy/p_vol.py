@@ -221,10 +221,10 @@ class PrimaryVolume:
                 self.check_fence_level()
             )  # dirty regions were acknowledged by both arrays, but the peer may not have flushed them
 
-    async def checkpoint(self) -> None:
+    async def checkpoint(self) -> bool:
         """Flush both replicas, then clear the dirty bits of the regions that are now durably equal on both.
 
-        A failed flush suspends the pair.
+        A failed flush suspends the pair or starts its tiebreak. Return False in that case.
         """
         replica = self._replica
         async with self._checkpoint_lock:
@@ -232,6 +232,8 @@ class PrimaryVolume:
             with suppress(VolumeError):  # the failed flush has already suspended the pair
                 if await self._flush_both():
                     replica.dirty.end_checkpoint()
+                    return True
+            return False
 
     async def maintain_bitmap(self) -> None:
         """Do the dirty bitmap's housekeeping after a write, if any is due.

@@ -153,3 +153,25 @@ async def test_flag_survives_a_swap_but_not_a_split(pair: Stretched) -> None:
     assert pair.a.disk.record.is_clean and pair.b.disk.record.is_clean
     await pair.b.do(PairVerb.SPLIT)
     assert not pair.a.disk.record.is_clean and not pair.b.disk.record.is_clean
+
+
+async def test_planned_stop_does_not_hand_over_to_a_peer_that_has_just_lost_power(pair: Stretched) -> None:
+    assert await write(pair.a, 1, "acknowledged")
+    group = pair.a.control.group
+    assert group.tiebreak is not None
+    await group.tiebreak.stop()
+    volume(pair.b).flushing.clear()
+    volume(pair.b).hold_flush.clear()
+    handover = asyncio.create_task(group.hand_over())
+    await volume(pair.b).flushing.wait()
+    await pair.b.crash()
+    assert not await handover
+    volume(pair.b).hold_flush.set()
+    await pair.a.crash()
+    pair.registers.reach()
+    await pair.start_one(pair.a)
+    await power_on(pair, pair.b)
+    pair.registers.reach(pair.a, pair.b)
+    await pair.connect()
+    await pair.armed()
+    assert [await site.medium(1) for site in (pair.a, pair.b)] == ["acknowledged"] * 2

@@ -216,11 +216,11 @@ async def test_final_flush_overtaken_by_state_change_does_not_suspend_pair(pair:
     primary = pair.b.control.pair.p_vol
     checkpoint, begun = primary.checkpoint, asyncio.Event()
 
-    async def forget_late() -> None:
+    async def forget_late() -> bool:
         begun.set()
         for _ in range(turns):
             await asyncio.sleep(0)
-        await checkpoint()
+        return await checkpoint()
 
     primary.checkpoint = forget_late  # type: ignore[method-assign]
     await pair.b.claim()
