@@ -33,7 +33,7 @@ from storage_model.volume import HoldTimedOut, InTransition, VolumeError
 from target.pairs.votes import Votes
 from target.remote_copy.host_access import check_read
 from target.remote_copy.replica import Replica
-from target.remote_copy.replica_group import ReplicaGroup
+from target.remote_copy.replica_group import ClosedGates, ReplicaGroup
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
@@ -298,7 +298,8 @@ class Tiebreak:
             await self._replicas.stop_mirroring(ready[0], f"{reason}; this array won the tiebreak")
             self._resolved.set()
         if not p_vols or any(replica.is_in_doubt for replica in ready):
-            async with self._replicas.lock_and_quiesce(names):
+            # Drain the peer's frames before the check: one may be suspending an S-VOL, which lets the peer continue.
+            async with self._replicas.lock_and_quiesce(names), ClosedGates([replica.peer_gate for replica in ready]):
                 if not p_vols and (
                     any(replica.is_connected for replica in ready) or not self._is_unchanged(ready, registers)
                 ):

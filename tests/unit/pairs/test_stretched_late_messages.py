@@ -182,3 +182,22 @@ async def test_takeover_saved_only_after_reconnect_recovers() -> None:
         await pair.connect()
         pair.a.disk.running.set()
         await pair.armed()
+
+
+async def test_winner_does_not_take_over_while_it_confirms_a_suspension() -> None:
+    """B's takeover waits for a flush, and delays B's handshake. A has reconnected, and asks B to suspend the pair."""
+    async with stretched_pair() as pair:
+        pair.b.replica.host_gate.enter_nowait()
+        pair.registers.reach(pair.b)
+        pair.wire.cut()
+        await wait_until(pair.b.replica.change_lock.locked, what="the start of B's takeover")
+        pair.b.disk.running.clear()
+        await pair.wire.connect()
+        await wait_until(lambda: pair.b.replica.peer_gate.in_flight, what="A's request to suspend")
+        pair.b.replica.host_gate.leave()
+        await pair.quiet()
+        pair.wire.cut_at(lambda frame: frame.type is FrameType.ANSWER, delivered=True)
+        pair.b.disk.running.set()
+        await wait_until(lambda: pair.a.replica.is_standalone, what="A continuing alone")
+        await pair.quiet()
+        assert await write(pair.a, 1, "a") and not await write(pair.b, 1, "b")
