@@ -14,7 +14,7 @@ from the register's name.
 
 from dataclasses import replace
 
-from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.record import PairEpoch, PairRecord, is_handover
 from storage_model.pair.request import PairRequest, make_takeover_epoch
 from storage_model.pair.states import PairState, PairVerb
 
@@ -81,14 +81,16 @@ def make_forced_epoch(
     ``serials`` is (this array, peer). If the local volume of a stretched pair keeps serving the pair's hosts, the epoch
     is marked for publication at the witness.
 
-    A delete leaves the WWID to the peer if the peer may have won a tiebreak that this array has not decided yet.
+    A delete leaves the WWID to the peer if the peer may have won a tiebreak that this array has not decided yet, or may
+    have committed a handover that is in doubt here.
     """
     serial, peer_serial = serials
     value = replace(value, epoch=number, is_forced=False, arbiter="")
     if value.state is PairState.SMPL:
         if value.wwid_holder != serial:
             return value
-        if is_failover_ready(record) and registers_to_win(record, serial) != ():
+        is_handing_over = record.prepared is not None and is_handover(record.committed, record.prepared)
+        if is_handing_over or (is_failover_ready(record) and registers_to_win(record, serial) != ()):
             return replace(value, wwid_holder=peer_serial)
     return replace(value, is_forced=True, arbiter=" ".join(takeover_logs(record))) if stretched else value
 

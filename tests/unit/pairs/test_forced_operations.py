@@ -9,8 +9,10 @@ from initiator_shim.pairctl.hints import host_service_hints, recovery_hints
 from scripts.harness.waiting import wait_until
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
-from tests.support.pair_in_memory import Site, refusal
+from target.pairs import auto_resync
+from tests.support.pair_in_memory import Site, is_type, refusal
 from tests.support.stretched_in_memory import Registers, Stretched, read, write
 
 WWID = "a" * 32
@@ -155,3 +157,19 @@ async def test_standalone_array_refuses_a_resync_without_its_peer(pair: Stretche
     await lose_tiebreak(pair)
     assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=source)) is Refusal.PEER_UNREACHABLE
     assert await write(pair.b, 1, "b")
+
+
+async def test_forced_delete_during_a_handover_leaves_the_wwid_to_the_peer(
+    pair: Stretched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pair is already suspended, so A is not fenced, although B may have committed the handover."""
+    pair.both_alone = True
+    monkeypatch.setattr(auto_resync, "_needs_resync", lambda replica: False)
+    pair.registers.reach()
+    for site in (pair.a, pair.b):
+        await site.control.group.replicas.stop_mirroring(site.replica, "a fault")
+    pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=True)
+    assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.NO_VOTE
+    await wait_until(lambda: pair.b.replica.is_standalone, what="the commit at B")
+    await pair.a.do(PairVerb.DELETE, force=True)
+    assert pair.a.replica.wwid != pair.b.replica.wwid == WWID
