@@ -94,6 +94,7 @@ class Peer:
             self._registers,
             Heartbeat(time.monotonic),
             SelfFencing(store.watchdog, store.probe, self.link, self.controls, asyncio.sleep),
+            lambda: store.has_lost_power(read_boot_id()),
             lambda: store.record_startup(read_boot_id()),
             asyncio.sleep,
         )

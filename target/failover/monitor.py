@@ -72,8 +72,8 @@ class StretchedWitness(Witness, WitnessHealth, TakeoverRegisters, Protocol):
 class FailoverMonitor:
     """The failover tasks of one array. Only ``SelfFencing`` runs until :meth:`watch` finds a stretched pair.
 
-    ``controls`` is the live mapping of all pairs, by name. ``record_startup`` is called once, for the first stretched
-    pair, and returns True if the machine crashed or lost power during the previous run.
+    ``controls`` is the live mapping of all pairs, by name. ``has_lost_power`` returns True if the machine crashed or
+    lost power during the previous run, until ``record_startup`` has been called.
     """
 
     def __init__(
@@ -83,7 +83,8 @@ class FailoverMonitor:
         witness: WitnessRegisters,
         heartbeat: Heartbeat,
         self_fencing: SelfFencing,
-        record_startup: Callable[[], bool],
+        has_lost_power: Callable[[], bool],
+        record_startup: Callable[[], None],
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._controls = controls
@@ -91,6 +92,7 @@ class FailoverMonitor:
         self._witness = witness
         self._claims = PartitionClaims(witness, controls, link, sleep)
         self._heartbeat = heartbeat
+        self._has_lost_power = has_lost_power
         self._record_startup = record_startup
         self._sleep = sleep
         self._self_fencing = self_fencing
@@ -109,7 +111,7 @@ class FailoverMonitor:
         Call this after the pairs have been added to their groups and before they are started. If the machine crashed or
         lost power, groups that had unflushed writes also stop serving hosts (self-fence).
         """
-        has_lost_power = False
+        is_first_call, has_lost_power = not self._tasks, False
         for group in groups:
             if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
                 group.replicas.set_isolated(bool(self._self_fencing.reason))
@@ -126,9 +128,11 @@ class FailoverMonitor:
                 group.replicas.get_protection = partial(self._assess_protection, group)
                 if not self._tasks:
                     self._tasks = create_task(self._witness.poll_forever()), create_task(self._heartbeat_loop())
-                    has_lost_power = self._record_startup()
+                    has_lost_power = self._has_lost_power()
                 if has_lost_power:
                     await fence_unless_clean(group.replicas, peer_serial)
+        if is_first_call and self._tasks:
+            self._record_startup()  # last, so that a start that ends before the fences are durable is repeated
 
     def _can_save(self) -> bool:
         return self._self_fencing.is_state_directory_usable

@@ -122,6 +122,7 @@ class MetadataStore:
         self._path = path
         self._pair_parameters: dict[str, PairParameters] = {}
         self._wwids: dict[str, str] = {}
+        self._has_recorded_startup = False
         try:
             if path is not None:
                 path.touch(mode=0o600)
@@ -252,23 +253,25 @@ class MetadataStore:
         peer: _Statement = ("UPDATE peer SET generation = ? WHERE serial = ?", (generation.peer, peer_serial))
         await self._execute_all("the generation numbers", (own, peer))
 
-    def record_startup(self, boot_id: str) -> bool:
-        """Durably record that the array is running, together with the kernel's ``boot_id``.
+    def has_lost_power(self, boot_id: str) -> bool:
+        """Return True if the previous run did not shut down cleanly, and the kernel's ``boot_id`` has changed since.
 
-        Returns True if the previous run did not shut down cleanly and had another boot ID. That means that the machine
-        crashed or lost power.
+        That means that the machine crashed or lost power.
         """
-        before = self._fetch_one("SELECT boot FROM running")
-        self._write_blocking("DELETE FROM running")
-        self._write_blocking("INSERT INTO running VALUES (?)", boot_id)
-        return before is not None and before[0] != boot_id
+        return self._fetch_one("SELECT boot FROM running WHERE boot != ?", boot_id) is not None
+
+    def record_startup(self, boot_id: str) -> None:
+        """Durably record that the array is running. This erases the evidence for :meth:`has_lost_power`."""
+        self._write_blocking("INSERT OR REPLACE INTO running (rowid, boot) VALUES (1, ?)", boot_id)
+        self._has_recorded_startup = True
 
     def record_clean_shutdown(self) -> None:
         """Durably record a clean shutdown, so that the next start does not assume a machine crash.
 
-        Call this after all volumes have been flushed.
+        Call this after all volumes have been flushed. A start that failed early leaves the previous run's record.
         """
-        self._write_blocking("DELETE FROM running")
+        if self._has_recorded_startup:
+            self._write_blocking("DELETE FROM running")
 
     def load_witness_generation(self) -> int:
         """Return the highest generation number that this array may have written to the witness, or 0."""

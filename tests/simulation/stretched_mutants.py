@@ -109,7 +109,7 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
         (ConfirmedReads, "_queue_confirm", _nobody_asked),
         (ConfirmedReads, "_is_confirmed", _always_counts),
     ),
-    "power-loss-forgotten": ((MetadataStore, "record_startup", _power_never_lost),),
+    "power-loss-forgotten": ((MetadataStore, "has_lost_power", _power_never_lost),),
     "register-used-again": ((WitnessRegisters, "new_register", _one_register_for_ever),),
     "told-without-an-answer": ((ForwardedWrites, "_on_reply", _told_when_sent),),
     "failed-state-directory-ignored": ((SelfFencing, "_isolate", _does_nothing),),

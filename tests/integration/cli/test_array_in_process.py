@@ -5,6 +5,7 @@ import errno
 import os
 import threading
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -22,6 +23,7 @@ from target.array import Array
 from target.configuration.config import ArrayConfig, parse_config
 from target.reload import reload_array
 from target.scsi.unit.task import ScsiTask
+from target.state.metadata_store import MetadataStore
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
 
@@ -42,6 +44,7 @@ peer_serial = "30096"
 name = "p"
 volume = "v0"
 """
+WITNESS = '[witness]\nendpoints = ["http://127.0.0.1:9"]\n'
 NEXUS = ITNexus("iqn.2026-11.org.example:a", b"\x80\0\0\0\0\x01")
 
 
@@ -271,3 +274,23 @@ async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> N
     (tmp_path / "link.img").symlink_to("v0.img")
     renamed = VOLUME.format(0).replace("v0.img", "link.img").replace('"v0"', '"renamed"')
     assert await registrations(renamed) == 1
+
+
+@pytest.mark.parametrize("failing_step", ["target.array.check_sizes", "target.failover.monitor.fence_unless_clean"])
+async def test_power_loss_is_remembered_after_a_failed_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_step: str
+) -> None:
+    """The array would otherwise take part in a tiebreak without the writes that were in its page cache."""
+    stretched = config(tmp_path, VOLUME.format(0), PAIR, "stretched = true\n", WITNESS)
+    with MetadataStore(tmp_path / "metadata.sqlite", "30095") as store:
+        store.record_startup("an earlier boot")
+    with monkeypatch.context() as patch:
+        patch.setattr(failing_step, Mock(side_effect=UserError("a failed start")))
+        with pytest.raises(UserError, match="a failed start"):
+            await Array(stretched).start()
+    monkeypatch.setattr("target.failover.monitor.fence_unless_clean", fence := AsyncMock())
+    for _ in range(2):
+        array = Array(stretched)
+        await array.start()
+        await array.stop()
+        assert fence.await_count == 1
