@@ -465,6 +465,8 @@ def _remaining_disk_failures(record: PairRecord, value: PairEpoch) -> tuple[str,
     The target of a new copy is dropped, because the copy overwrites it. The source stays listed, because its lost
     blocks may be only in the page cache and must be rewritten. After a takeover, the new P-VOL's array is dropped.
     """
+    if value.state is record.state is PairState.PAIR:
+        return record.disk_failed  # a swap or a new arbiter copies nothing
     if value.state in (PairState.SMPL, PairState.PAIR):
         return ()
     if value.state is PairState.COPY:

@@ -62,3 +62,14 @@ async def test_s_vol_that_fails_during_swap_does_not_serve_alone_and_hands_back(
     await wait_until(lambda: pair.a.replica.is_leader, what="the handover")
     await try_on(pair, pair.a, 1, "new")
     assert await read(pair.b, 1) == "new"
+
+
+async def test_loss_of_writes_during_a_swap_is_remembered() -> None:
+    """An epoch that stays in PAIR copies nothing, so it must not let the failed replica win a later tiebreak."""
+    async with stretched_pair() as pair:
+        with pair.wire.slow_from(pair.a, once=lambda: pair.a.replica.is_in_doubt):
+            swap = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
+            await wait_until(lambda: pair.a.replica.is_in_doubt, what="the prepared swap")
+            await pair.a.replica.save_lost_writes([pair.a.serial])
+        await swap
+        assert pair.a.disk.record.disk_failed == (pair.a.serial,)
