@@ -59,6 +59,10 @@ class LinkScheduler:
         self._unsent_bytes += length_bytes
         return True
 
+    def cancel_admission(self, length_bytes: int) -> None:
+        """Undo a successful :meth:`try_admit`, because the data will not be sent."""
+        self.on_sent(length_bytes)
+
     def transfer(self, pair: str, traffic: Traffic) -> "Transfer":
         """Return a context manager for the bulk data of one operation of the pair named ``pair``."""
         return Transfer(self, (pair, traffic))

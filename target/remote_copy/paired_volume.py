@@ -158,8 +158,14 @@ class PairedVolume:
         if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(len(data)):
             return None
         if replica.forwards_writes:
-            return self._secondary.forwarded_writes.submit_write(offset_bytes, data, result, more=more)
-        return self._primary.submit_write(offset_bytes, data, result, commands, more)
+            pending: Awaitable[T] | None = self._secondary.forwarded_writes.submit_write(
+                offset_bytes, data, result, more=more
+            )
+        else:
+            pending = self._primary.submit_write(offset_bytes, data, result, commands, more)
+        if pending is None:  # the general path is admitted again, and would wait for this reservation
+            replica.link.scheduler.cancel_admission(len(data))
+        return pending
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         """Write ``data`` on the general path. While the pair is mirroring, return only when both replicas have it."""

@@ -149,3 +149,16 @@ async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_
     monkeypatch.setattr(pair.a, "receive", receive_late)
     task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block("new"))
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+async def test_write_that_leaves_the_fast_path_does_not_keep_its_share_of_the_link(
+    pair: Stretched, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site, window = getattr(pair, name), SendWindow()
+    window.free_bytes = BLOCK
+    site.end.scheduler.set_window(window)
+    for fast_path in (site.control.pair.p_vol, site.control.pair.s_vol.forwarded_writes):
+        monkeypatch.setattr(fast_path, "submit_write", lambda *_, **__: None)
+    assert site.volume.submit_write(0, block("new"), None) is None
+    assert site.end.scheduler.try_admit(BLOCK)
