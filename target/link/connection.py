@@ -40,6 +40,8 @@ _PROGRESS_FRAMES = (FrameType.PING, FrameType.DELAY_PROBE, FrameType.DELAY_REPLY
 _WRITE_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED)
 _HOST_COMMAND_FRAMES = (FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM)
 """Requests that carry host commands and have no link timeout: a slow command does not mean that the peer failed."""
+_UNTIMED_FRAMES = (*_HOST_COMMAND_FRAMES, FrameType.READ)
+"""The answer to a READ may wait long for a full link. The peer itself times out a READ that waits for its disk."""
 _TRANSPORT_CHUNK_BYTES = 64 << 10
 """Maximum bytes passed to the asyncio transport at once when the socket is full. The transport copies them."""
 _HOUSEKEEPING_SECONDS = 0.4
@@ -364,7 +366,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         frame.request = next(self._request_ids) % 0xFFFFFFFF + 1  # 0 marks frames that need no answer
         is_only_request = not self._in_flight
         self._link.send(frame)  # first, so that a request that fails to encode is not left in flight
-        self._in_flight[frame.request] = on_reply, inf if frame.type in _HOST_COMMAND_FRAMES else time.monotonic()
+        self._in_flight[frame.request] = on_reply, inf if frame.type in _UNTIMED_FRAMES else time.monotonic()
         self._count_payload(len(frame.payload))
         if at_once or is_only_request or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
             self._flush()  # let the peer work in parallel with the local I/O

@@ -40,6 +40,10 @@ class ReplicationLink(Protocol):
         """Run ``call`` after the current event-loop iteration, so that it can send that iteration's writes together."""
         ...
 
+    def on_answer_ready(self, request: int) -> None:
+        """Stop the disk timeout of the peer's ``request``, because its answer now waits only for the link."""
+        ...
+
     def send(self, frame: Frame) -> None:
         """Send an answer or notification. It is silently dropped if the link is down."""
         ...

@@ -311,6 +311,11 @@ class LinkTransport:
         """Forget the peer request with local ID ``number``, because it is answered without :meth:`send`."""
         self._peer_requests.pop(number, None)
 
+    def on_answer_ready(self, request: int) -> None:
+        """Stop the disk timeout of the peer's ``request``, because its answer now waits only for the link."""
+        if pending := self._peer_requests.get(request):
+            self._peer_requests[request] = pending._replace(pair=None)
+
     def time_out_stalled(self, connection: LinkConnection, now: float) -> None:
         """Answer DISK_STALLED to peer requests whose disk I/O has timed out. Their eventual answers are dropped."""
         for local_id, pending in list(self._peer_requests.items()):

@@ -333,6 +333,7 @@ class PairControl:
             reply = await self.pair.s_vol.receive(frame)
         reply.request = frame.request
         if len(reply.payload) > _MAX_SMALL_ANSWER_BYTES and (traffic := _ANSWER_TRAFFIC.get(frame.type)):
+            replica.link.on_answer_ready(frame.request)
             with replica.link.scheduler.transfer(replica.identity.name, traffic) as transfer:
                 await transfer.admit(len(reply.payload))
                 replica.link.send(reply)

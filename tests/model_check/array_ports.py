@@ -45,6 +45,9 @@ class LinkEnd:
     def call_soon(self, call: Callable[[], None]) -> None:
         self._loop.call_soon(call)
 
+    def on_answer_ready(self, request: int) -> None:
+        pass
+
     def send(self, frame: Frame) -> None:
         if frame.type is FrameType.ANSWER:
             number = self._asked.pop(frame.request, None)

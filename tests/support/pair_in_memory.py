@@ -352,6 +352,9 @@ class End:
     def call_soon(self, call: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(call)
 
+    def on_answer_ready(self, request: int) -> None:
+        pass
+
     def send(self, frame: Frame) -> None:
         wire = self._site.wire
         if frame.type is FrameType.ANSWER:

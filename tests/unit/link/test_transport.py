@@ -339,6 +339,19 @@ async def test_stalled_request_is_answered_with_disk_stalled(kind: FrameType, st
         assert (await answer).flags == Answer.DISK_STALLED and late == [7]
 
 
+async def test_read_whose_answer_waits_for_a_full_link_does_not_time_out() -> None:
+    async with two_ends() as (a, b, _):
+        b.let.clear()
+        answer = asyncio.ensure_future(a.transport.request(Frame(FrameType.READ, pair=7)))
+        b.transport.on_answer_ready((await b.handling.get()).request)
+        at_a, at_b, later = a.transport._connection, b.transport._connection, time.monotonic() + 60
+        assert at_a is not None and at_b is not None
+        b.transport.time_out_stalled(at_b, later)
+        at_a._check_timeouts(later)
+        b.let.set()
+        assert (await answer).flags == Answer.DONE
+
+
 @pytest.mark.parametrize("dials", [True, False])
 async def test_offline_array_keeps_the_link_down_until_it_is_online_again(
     dials: bool, caplog: pytest.LogCaptureFixture
