@@ -268,15 +268,19 @@ class Array:
     def _apply_hold(self) -> None:
         """Apply the hold that precedes the first contact with the peer to the LUs whose pairs have no record."""
         assert self.peer is not None
+        luns = {volume.name: volume.lun for volume in self._config.volumes}
+        for replica in self.peer.replicas:
+            if (unit := self.units.get(luns[replica.identity.volume_name])) and unit.pair is not None:
+                unit.set_offline(self._find_hold(replica))
+
+    def _find_hold(self, replica: Replica) -> Offline | None:
+        assert self.peer is not None
         contact = self.peer.first_contact
         hold = {
             Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
             Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
         }.get(contact.hold)
-        luns = {volume.name: volume.lun for volume in self._config.volumes}
-        for replica in self.peer.replicas:
-            if unit := self.units.get(luns[replica.identity.volume_name]):
-                unit.set_offline(hold if replica.record.is_blank and not replica.is_rolled_back else None)
+        return hold if replica.record.is_blank and not replica.is_rolled_back else None
 
     def _add_unit(self, config: VolumeConfig, pair: PairConfig | None) -> None:
         volume = self._volumes[config.name]
@@ -330,6 +334,7 @@ class Array:
         replica.owner.attach(ActiveNexuses(self._server, unit))
         reservations.attach(LocalReservations(self._server, unit))
         control.attach(PeerCommands(self._server, unit))
+        unit.set_offline(self._find_hold(replica))
         self.peer.add(control)
 
     def detach_pair(self, unit: LogicalUnit, pair: PairConfig) -> None:
@@ -444,6 +449,8 @@ class Array:
         """Start serving a staged volume, and notify hosts of the new LUN."""
         config, unit, volume_id = staged
         self.units[config.lun] = unit
+        if self.peer is not None:
+            self._apply_hold()  # it may have changed since the volume was staged
         self._attach_unit(unit, config, volume_id)
         self._sanitize_store.resume(unit)
         self._server.on_inventory_changed(config.lun)

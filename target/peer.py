@@ -154,6 +154,8 @@ class Peer:
 
         If the link is up, also repeat the handshake with the peer for the consistency groups of these pairs.
         """
+        if any(replica.identity.is_stretched for replica in self.replicas):
+            self.first_contact.use_witness()
         self.link.advertise_pairs(changed)
         if self._peer_pairs is not None:
             for group in self._groups_containing(changed):

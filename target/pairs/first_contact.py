@@ -41,7 +41,7 @@ class FirstContact:
         self._key = f"pairvol/serial/{'/'.join(serials)}"
         self._identity = identity
         self._sleep = sleep
-        self._has_contact = False
+        self._has_contact = self._uses_witness = False
         self._tasks = BackgroundTasks("first contact")
         self.hold = Hold.NONE
         self.started = Event()
@@ -65,6 +65,12 @@ class FirstContact:
             self._set(Hold.STARTING)
             self._tasks.add(create_task(self._expire()))
         if uses_witness:
+            self.use_witness()
+
+    def use_witness(self) -> None:
+        """Start consulting the witness, because the array has a stretched pair. Further calls do nothing."""
+        if not self._uses_witness:
+            self._uses_witness = True
             self._tasks.add(create_task(self._consult_witness()))
 
     def on_contact(self) -> None:

@@ -8,10 +8,12 @@ import pytest
 from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.link.proxy import CutMode
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays, sense_of
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
+from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload
 
 DATA = PairSpec("data", size="2MiB")
 NEEDS_OPERATOR = (2, 0x0403)
@@ -66,6 +68,33 @@ async def test_rebuilt_array_serves_nothing_until_it_is_paired_again(tmp_path: P
         await arrays.b.control(0, PairOut.CREATE)
         await arrays.mirroring()
         assert arrays.a.file("data")[7 * BLOCK : 8 * BLOCK] == RECORD
+
+
+@pytest.mark.slow
+async def test_witness_reveals_a_rebuilt_array_whose_pairs_are_added_by_reloads(tmp_path: Path) -> None:
+    sections = VOLUME.format(2), PAIR, "stretched = true\n"
+    async with WitnessProcess(tmp_path) as witness:
+        await witness.until_serving()
+        arrays = PairOfArrays(tmp_path, (DATA,), witnesses=witness.urls)
+        try:
+            await arrays.start()
+            a = arrays.a
+            for array in (a, arrays.b):
+                await reload(array, *sections)
+            await both_linked(arrays)
+            await arrays.create(7)
+            await reload(a)  # refused, but restores the original file
+            await arrays.b.kill()
+            await a.kill()
+            shutil.rmtree(a.state)
+            await a.start()
+            await reload(a, *sections)
+            await wait_until(lambda: "the witness knows an earlier array" in a.log, what="the reason in the log")
+            assert sense_of(await a.write(7, 0, RECORD)) == NEEDS_OPERATOR
+            assert "not reloaded" not in await reload(a, VOLUME.format(4), *sections[1:])
+            assert sense_of(await a.write(7, 0, RECORD)) == NEEDS_OPERATOR
+        finally:
+            await arrays.stop()
 
 
 async def create_refusal(array: ArrayUnderTest, options: PairOption) -> Refusal | None:
