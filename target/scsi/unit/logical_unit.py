@@ -305,8 +305,7 @@ class LogicalUnit:
         self.identity = identity
         self.pair = pair
         self.gateway: GatewayCoordinator | None = None
-        self.is_removable = removable
-        self.is_thin = thin
+        self.is_removable, self.is_thin = removable, thin
         self.reservation = Reservation()
         self.aptpl = Aptpl(self.reservation, reservation_store)
         self.conflict_log = ConflictLog(self.reservation)
