@@ -49,7 +49,7 @@ class CopyProgress:
         text += f" [{'#' * done}{'.' * (_BAR_WIDTH - done)}] {status.copy_percent:>3} %"
         if status.differing_bytes:
             text += f", {format_bytes(status.differing_bytes)} left"
-        if status.state is PairState.COPY and rate > 0:
+        if status.state is PairState.COPY and status.differing_bytes and rate > 0:
             text += f", {format_bytes(rate)}/s, {status.differing_bytes / rate:.0f} s remaining"
         if status.verify is VerifyState.RUNNING:
             text += f", {_format_verify(status)}{_format_rate_and_eta(status)}"
