@@ -225,7 +225,7 @@ def argument_parser(
         help=f"one of {', '.join(STATES)}; or protected, to wait until a stretched pair would survive a site loss",
     )
     wait.add_argument(
-        "--timeout", type=_parse_seconds, default=60.0, metavar="S", help="timeout in seconds (default %(default)s)"
+        "-t", "--timeout", type=_parse_seconds, default=60.0, metavar="S", help="seconds to wait (default %(default)s)"
     )
     wait.set_defaults(verb="wait", group=None, pair=None)
     _add_verify_and_rate(verbs)
