@@ -205,7 +205,9 @@ def _disconnected_remark(unit: PairUnit, link_up: bool, report: ArrayReport | No
     if unit.status.host_service is HostService.OFFLINE:
         return f"{name}: offline: hosts are not served here until you fix the cause and reload the array"
     if link_up or (report is not None and name in report.pairs_missing_at_peer):
-        return f"{name}: the pair is not {'yet connected' if unit.peer else 'configured'} at array {peer}"
+        if unit.peer:
+            return f"{name}: the pair is not yet connected at array {peer}"
+        return f"{name}: the pair is not configured at array {peer}, or is offline there"
     down = f"the link to array {peer} is down{format_suspended_since(unit.status)}"
     is_link_up = None if report is None else report.is_link_up
     if is_link_up:

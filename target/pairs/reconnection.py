@@ -48,7 +48,8 @@ class Reconnection:
         elif self._group_name:
             here, others = ", ".join(self._pairs), ", ".join(sorted(peer_members)) or "none"
             log.warning(
-                "group %s: members differ: %s here, %s at the peer; its pairs stay disconnected until they match",
+                "group %s: members differ: %s here, %s at the peer; its pairs stay disconnected until they match. If"
+                " both arrays configure the same members, run pairctl status at the peer to find the offline volume",
                 self._group_name,
                 here,
                 others,

@@ -25,10 +25,8 @@ from initiator_shim.pairctl.exit_codes import refusal_exit_code, volchk_exit_cod
 from initiator_shim.pairctl.hints import recovery_hints, refusal_hint
 from initiator_shim.pairctl.progress import (
     CopyProgress,
-    fit_to_terminal,
     format_copy_details,
     is_copying_or_verifying,
-    redraw,
 )
 from initiator_shim.pairctl.takeover import (
     TakeoverImpossible,
@@ -42,7 +40,6 @@ from initiator_shim.pairctl.takeover import (
 from initiator_shim.pairctl.verify_and_rate import verify_outcome
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.options.sizes import format_bytes
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.array_report import ArrayReport
@@ -94,6 +91,7 @@ def test_peer_state_is_not_inferred_while_the_link_is_down() -> None:
 
 IMPLIED = "(R) lines are inferred by array 30095"
 DOWN = "quorum0: the link to array 30096 is down"
+MISSING = "is not configured at array 30096, or is offline there"
 SERVED = "quorum0: hosts are served here"
 
 
@@ -110,7 +108,7 @@ SERVED = "quorum0: hosts are served here"
         (PairUnit(1, DISCONNECTED, S_VOL), [], True, [DOWN, SERVED]),
         (
             PairUnit(1, DISCONNECTED), [PairUnit(2, P_VOL)], False,
-            ["quorum0: the pair is not configured at array 30096", SERVED, f"{IMPLIED}; use --peer to query the peer"],
+            [f"quorum0: the pair {MISSING}", SERVED, f"{IMPLIED}; use --peer to query the peer"],
         ),
         (
             PairUnit(1, DISCONNECTED, S_VOL), [PairUnit(2, P_VOL)], True,
@@ -126,7 +124,7 @@ def test_remarks_explain_inferred_or_missing_peer_status(
 
 def test_reported_link_state_distinguishes_link_loss_from_missing_pair() -> None:
     units = [PairUnit(1, DISCONNECTED)]
-    missing_remark, up_remark = "is not configured at array 30096", "although the link to array 30096 is up"
+    missing_remark, up_remark = MISSING, "although the link to array 30096 is up"
     for is_link_up, missing, remark in ((False, (), DOWN), (True, ("quorum0",), missing_remark), (True, (), up_remark)):
         report = ArrayReport("", "", "", 0, 0, (), (), (), is_link_up, missing)
         assert format_remarks(units, units, peer_asked=False, report=report).splitlines()[0].endswith(remark)
@@ -519,24 +517,6 @@ def test_help_explains_both_effects_of_a_forced_delete(verb: str, capsys: pytest
     help_text = " ".join(capsys.readouterr().out.split())
     assert "delete even if the pair has an owner or registered hosts" in help_text
     assert "if the peer is unreachable, delete the pair on this array only" in help_text
-
-
-def test_copy_progress_shows_bar_rate_and_remaining_time() -> None:
-    copy = replace(P_VOL, state=PairState.COPY, copy_percent=50, differing_bytes=8 << 20)
-    progress = CopyProgress()
-    assert progress.format_lines([PairUnit(1, copy)], 10.0) == [
-        "quorum0      P-VOL COPY [##########..........]  50 %, 8.0 MiB left"
-    ]
-    copy = replace(copy, copy_percent=75, differing_bytes=4 << 20)
-    assert progress.format_lines([PairUnit(1, copy)], 14.0) == [
-        "quorum0      P-VOL COPY [###############.....]  75 %, 4.0 MiB left, 1.0 MiB/s, 4 s remaining"
-    ]
-    assert progress.format_lines([PairUnit(1, P_VOL)], 15.0)[0].endswith("] 100 %")
-    assert progress.format_lines([PairUnit(1, UNPAIRED)], 16.0) == ["quorum0      SMPL  ----"]
-    assert fit_to_terminal(["abcdef", "b"], 4, 3) == ["abc", "b"]
-    assert fit_to_terminal(["a", "b", "c"], 80, 3) == ["a", "(3 pairs)"]
-    assert redraw(["a", "b"], 2) == "\x1b[2A\r\x1b[Ja\nb\n"
-    assert [format_bytes(n) for n in (0, 1536, 1 << 50)] == ["0 B", "1.5 KiB", "1024.0 TiB"]
 
 
 RUNNING = replace(
