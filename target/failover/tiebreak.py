@@ -94,6 +94,8 @@ class Tiebreak:
     @property
     def problem(self) -> str:
         """The progress or result of the tiebreak, for the operator. Empty once the result no longer applies."""
+        if self._replicas.is_partitioned and self._replicas.is_isolated:
+            return "host I/O is rejected until the state directory works again; do not force a takeover here"
         if self._replicas.is_partitioned:
             return "host I/O is held until the witness decides the tiebreak or the peer reconnects"
         is_obsolete = any(
