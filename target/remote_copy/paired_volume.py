@@ -34,7 +34,7 @@ class PairedVolume:
             self.readv_now, self.writev_now = self._readv_now, self._writev_now
         self._primary = primary
         self._secondary = secondary
-        self._confirmed_reads = ConfirmedReads(replica, self.read)
+        self._confirmed_reads = ConfirmedReads(replica, self._read_again)
         self.size_bytes = replica.volume.size_bytes
         self.block_length = replica.volume.block_length
 
@@ -133,6 +133,17 @@ class PairedVolume:
             return await self._primary.read(offset_bytes, length_bytes)
         return await replica.volume.read(offset_bytes, length_bytes)
 
+    async def _read_again(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        """Repeat a fast-path read that the peer has not confirmed."""
+        self._check_wwid_kept()
+        return await self.read(offset_bytes, length_bytes)
+
+    def _check_wwid_kept(self) -> None:
+        """Fail a command that has waited while a delete gave this replica a new WWID. It was meant for the old one."""
+        replica = self._replica
+        if replica.role is PairRole.SMPL and replica.record.committed.wwid not in ("", replica.wwid):
+            raise InTransition("the pair was deleted, and the peer has kept the WWID")
+
     @property
     def can_read_locally(self) -> bool:
         """True if reads normally need no round trip to the peer."""
@@ -177,7 +188,7 @@ class PairedVolume:
 
     async def _write_or_unmap(self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool) -> None:
         replica = self._replica
-        owner = replica.record.committed.owner
+        owner, was_paired = replica.record.committed.owner, replica.role is not PairRole.SMPL
         if replica.host_gate.close_count:
             await replica.host_gate.enter()
         else:
@@ -191,6 +202,8 @@ class PairedVolume:
             if role is PairRole.P_VOL:
                 await self._primary.write(offset_bytes, length_bytes, data, fua=fua)
                 return
+            if was_paired:
+                self._check_wwid_kept()
             if replica.is_stretched_s_vol:
                 raise InTransition("the P-VOL has moved to the peer; the host must retry")
             check_write(replica)
@@ -237,6 +250,7 @@ class PairedVolume:
                 return found
             await replica.group.wait_for_tiebreak()
             async with replica.change_lock:
+                self._check_wwid_kept()
                 check_read(replica)
         return None
 

@@ -6,8 +6,10 @@ import pytest
 
 from tests.chaos.stretched.history import Kind
 from tests.simulation.features import DATA, Features
+from tests.simulation.multipath import BLOCKS
 from tests.simulation.persistent_faults import Fault, Mode, Part
 from tests.simulation.stretched import StretchedCluster
+from tests.simulation.witness import WITNESS
 from tests.simulation.world import Script, run_seed
 
 
@@ -106,3 +108,27 @@ def test_array_stops_without_exception_while_its_state_directory_is_stalled() ->
         array.start()
 
     assert violations(script, 0) == []
+
+
+@pytest.mark.parametrize("uses_leases", [False, True])
+def test_held_commands_fail_if_their_replica_loses_the_wwid(uses_leases: bool) -> None:
+    """The P-VOL's array holds its hosts' commands without a witness, and then learns that the pair was deleted."""
+
+    async def script(cluster: StretchedCluster) -> None:
+        loser, winner = sorted(cluster.sites.arrays, key=lambda array: array.controls[DATA].replica.role)
+        cluster.sites.network.block(loser.name, WITNESS)
+        cluster.faults.inject(Fault(Part.LINK, Mode.DEAD, loser))
+        await asyncio.sleep(5.0)
+        node = next(host for host in cluster.hosts if host.array == winner.name)
+        for lba in range(BLOCKS):
+            await node.complete(Kind.WRITE, DATA, winner.name, lba)
+        assert await cluster.operator.insist(winner, "delete", DATA)
+        node = next(host for host in cluster.hosts if host.array == loser.name)
+        held = asyncio.gather(*(node.complete(Kind.READ, DATA, loser.name, lba) for lba in range(BLOCKS)))
+        await asyncio.sleep(1.0)
+        cluster.faults.repair_all()
+        await held
+        cluster.sites.network.unblock(loser.name, WITNESS)
+        assert (await cluster.operator.run(winner, f"create {DATA}")).status == 0
+
+    assert violations(script, 0, uses_leases=uses_leases) == []
