@@ -196,10 +196,22 @@ class StretchedCluster:
             await self._stop_as_planned(fault, random.choice(self.sites.arrays))
         elif fault.part in (Part.WITNESS, Part.HOST) or fault.mode is Mode.SLOW:
             await self._test_protection(fault)
+        events = random.choice((0, 2, 3, 5))
+        if not events:
+            await self._fail_over_again(self.sites.peer_of(fault.array))
         self._is_redundant = False
-        for _ in range(random.choice((0, 2, 3, 5))):
+        for _ in range(events):
             await self._next_event(fault.array)
             await asyncio.sleep(random.choice((0.1, 1.0, 4.0)))
+
+    async def _fail_over_again(self, array: SimulatedArray) -> None:
+        """Repair all faults, and check that the pairs then survive the loss of ``array``."""
+        self.faults.repair_all()
+        await asyncio.sleep(_DETECTION_SECONDS)
+        await self.wait_until_protected("the pairs are not protected again after the first fault was repaired")
+        self.faults.inject(Fault(Part.ARRAY, Mode.DEAD, array))
+        problem = f"the pairs were protected again, but did not survive the loss of {array.name}"
+        await self._within(FAILOVER_SECONDS, problem, [self._write_all(array.peer, self._pairs)])
 
     async def _register_nodes(self) -> None:
         """Register both cluster nodes. In runs with fencing, one of them also reserves the volume."""
