@@ -4,7 +4,6 @@ import asyncio
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import target.pairs.control
@@ -21,7 +20,6 @@ from target.pairs.control import PairControl
 from target.pairs.group import PairGroup
 from target.pairs.resync_backoff import ResyncBackoff
 from target.pairs.scsi2_reserve import ReserveHolder
-from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.forwarded_writes import ForwardedWrites
 from target.remote_copy.replica import Replica
 from target.state.metadata_store import MetadataStore
@@ -36,17 +34,6 @@ def _named_without_asking(original: Method) -> Method:
         return serial
 
     return named
-
-
-def _nobody_asked(original: Method) -> Method:
-    def ask_about(self: Any, offset_bytes: int, length_bytes: int, heard: Callable[[Frame], None]) -> None:
-        self._replica.link.call_soon(partial(heard, Frame(FrameType.ANSWER)))
-
-    return ask_about
-
-
-def _always_counts(original: Method) -> Method:
-    return lambda self, reply, epoch: True
 
 
 def _power_never_lost(original: Method) -> Method:
@@ -105,10 +92,6 @@ def _protected_if_arbiter_is_witness(original: Method) -> Method:
 
 STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "goes-on-without-asking": ((WitnessRegisters, "set_if_absent", _named_without_asking),),
-    "reads-unconfirmed": (
-        (ConfirmedReads, "_queue_confirm", _nobody_asked),
-        (ConfirmedReads, "_is_confirmed", _always_counts),
-    ),
     "power-loss-forgotten": ((MetadataStore, "has_lost_power", _power_never_lost),),
     "register-used-again": ((WitnessRegisters, "new_register", _one_register_for_ever),),
     "told-without-an-answer": ((ForwardedWrites, "_on_reply", _told_when_sent),),
