@@ -211,10 +211,10 @@ def _both(a: View, b: View, *, restored: bool) -> str:
 
 
 def _by_force(one: PairRecord, other: PairRecord) -> bool:
-    """Return True if the epochs may differ (split brain): a takeover has crossed another one, or a forced delete."""
+    """Return True if the epochs may differ (split brain): two takeovers or forced deletes have crossed."""
     superseded = {one.committed.superseded, other.committed.superseded}
-    is_deleted = PairState.SMPL in (one.state, other.state)
-    return superseded == set(SERIALS) or (is_deleted and any(superseded))
+    deleted = [one.state, other.state].count(PairState.SMPL)
+    return superseded == set(SERIALS) or deleted + any(superseded) == 2
 
 
 def _is_torn(votes: tuple[PairRecord, ...], records: tuple[PairRecord, ...]) -> bool:

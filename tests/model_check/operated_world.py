@@ -117,7 +117,7 @@ class _OperatedLiveness(LivenessChecker):
         if state.beyond.is_warned and any(record.committed.superseded for record in (*a.records, *b.records)):
             return True  # both replicas may have been written, so an operator must choose the resync source
         one, other = a.records[0].committed, b.records[0].committed
-        if state.beyond.is_forced and one.epoch == other.epoch and one != other:
+        if state.beyond.is_forced and one.epoch == other.epoch and one.state is not other.state:
             return True  # a forced delete has crossed a takeover, so an operator must delete the other replica too
         agree = not any(record.prepared for record in a.records) and all(
             (at_a.committed, at_a.state, at_a.prepared) == (at_b.committed, at_b.state, at_b.prepared)
