@@ -111,6 +111,7 @@ class PersistentFaults:
 
     def _break_device(self, device: Device, mode: Mode, repair: ExitStack) -> None:
         """Make a device fail all I/O, fail all writes (as if full or read-only), hang, or delay each write."""
+        device.read_error_rate = device.write_error_rate = 0.0  # so that the repair restores no transient fault
         if mode is Mode.DEAD:
             self._set(device, "read_error_rate", 1.0, repair)
         if mode in (Mode.DEAD, Mode.FAILING):
