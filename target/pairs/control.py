@@ -168,6 +168,10 @@ class PairControl:
         multipathd registers a returning path only once, right after GOOD.
         """
         await host_access.check_ready(self.replica)
+        if self.reservations is not None and self.reservations.may_be_stale:
+            kind = self.reservations.record.committed.state.reservation_type
+            if kind is not None and kind.is_exclusive_access:
+                raise host_access.path_unavailable()  # as for the reads that this reservation excludes
         if self.reservations is not None and self.reservations.record.prepared is not None:
             try:
                 await self.reservations.wait_until_current()
