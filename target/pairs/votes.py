@@ -78,7 +78,20 @@ class Votes:
         check_wanted()
         with self.make_irrevocable():
             await self.prepare(epochs)
+            await self._announce_suspensions(epochs)
             await self.propose(epochs)
+
+    async def _announce_suspensions(self, epochs: EpochsByPair) -> None:
+        """Suspend at the peer each pair that a fault suspended here while an epoch in PAIR was being prepared.
+
+        Without an arbiter, this array did not run a tiebreak. If the epoch brings the first one, the peer would
+        otherwise become failover-ready and could take over too. Raises PairRefused.
+        """
+        for replica in [self._replicas[name] for name, value in epochs.items() if value.state is PairState.PAIR]:
+            async with replica.saving.lock:  # a suspension may be waiting for the save of the prepare
+                pass
+            if replica.state is PairState.PSUE and not await replica.send_suspended():
+                raise PairRefused(Refusal.NO_VOTE, "the peer did not confirm that the pair is suspended")
 
     async def prepare(self, epochs: EpochsByPair) -> None:
         """Phase 1: durably record the epochs as prepared. Only the leader prepares."""

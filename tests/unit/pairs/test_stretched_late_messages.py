@@ -201,3 +201,27 @@ async def test_winner_does_not_take_over_while_it_confirms_a_suspension() -> Non
         await wait_until(lambda: pair.a.replica.is_standalone, what="A continuing alone")
         await pair.quiet()
         assert await write(pair.a, 1, "a") and not await write(pair.b, 1, "b")
+
+
+@pytest.mark.parametrize("is_fault_first", [True, False])
+async def test_fault_while_first_arbiter_is_saved_does_not_leave_peer_failover_ready(is_fault_first: bool) -> None:
+    """A has no arbiter yet, so it continues without a tiebreak. B must then not win one."""
+    async with stretched_pair(mirror=False) as pair:
+        pair.registers.reach()
+        await pair.a.do(PairVerb.CREATE, no_copy=True)
+        with pair.wire.slow_from(pair.b):  # holds the change just before its prepare
+            selecting = asyncio.create_task(pair.a.do(PairVerb.SELECT_ARBITER, arbiter="first"))
+            await pair.quiet()
+            pair.a.disk.running.clear()
+        if not is_fault_first:
+            await pair.quiet()
+        suspending = asyncio.create_task(pair.a.replica.suspend("a read error"))
+        await pair.quiet()
+        pair.wire.cut_at(lambda frame: frame.type is FrameType.ANSWER and frame.epoch == 2, delivered=False)  # the vote
+        pair.a.disk.running.set()
+        await asyncio.gather(selecting, suspending, return_exceptions=True)
+        assert not pair.wire.up
+        pair.registers.reach(pair.a, pair.b)
+        await pair.quiet()
+        await wait_until(lambda: not any(site.replica.group.is_partitioned for site in (pair.a, pair.b)))
+        assert [site.replica.is_standalone for site in (pair.a, pair.b)].count(True) == 1
