@@ -249,7 +249,7 @@ class IscsiPortal:
     async def ping_nexus(self, nexus: ITNexus) -> bool:
         """Return True if ``nexus`` has a session, and its initiator replies to a NOP-In."""
         connection = self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
-        return connection is not None and await connection.ping.confirm()
+        return connection is not None and await connection.confirm_alive()
 
     def drop_all(self, reason: str) -> None:
         """End every connection, with ``reason`` for the log."""

@@ -9,28 +9,29 @@ PING_TIMEOUT_SECONDS = 2.0
 class SessionPing:
     """The on-demand pings of one session. Concurrent callers share one ping, and a timeout does not end the session.
 
-    ``send`` sends a NOP-In. ``last_received`` returns the event loop's time at which the initiator last sent anything.
+    It keeps no reference to its connection, so that a closed connection is freed without the garbage collector.
     """
 
-    def __init__(self, send: Callable[[], None], last_received: Callable[[], float]) -> None:
-        self._send = send
-        self._last_received = last_received
+    def __init__(self) -> None:
         self._ended: asyncio.Event | None = None
         self._sent_at = float("-inf")
 
-    async def confirm(self) -> bool:
-        """Return True if the initiator sends anything after this call, within ``PING_TIMEOUT_SECONDS``."""
+    async def confirm(self, send: Callable[[], None], last_received: Callable[[], float]) -> bool:
+        """Return True if the initiator sends anything after this call, within ``PING_TIMEOUT_SECONDS``.
+
+        ``send`` sends a NOP-In. ``last_received`` returns the event loop's time of the initiator's latest PDU.
+        """
         loop = asyncio.get_running_loop()
         asked_at = loop.time()
         if self._ended is None:
-            if self._last_received() < self._sent_at:
+            if last_received() < self._sent_at:
                 return False  # silent since the previous ping; waiting again would only block the replication link
             self._ended, self._sent_at = asyncio.Event(), asked_at
             loop.call_later(PING_TIMEOUT_SECONDS, self._on_timeout, self._ended)
-            self._send()
+            send()
         if self._ended is not None:
             await self._ended.wait()
-        return self._last_received() >= asked_at
+        return last_received() >= asked_at
 
     def end(self) -> None:
         """Wake the callers, because the reply has arrived or the connection has ended."""

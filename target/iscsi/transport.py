@@ -106,7 +106,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._buffer = ConnectionBuffer(portal.receive_buffers)
         self._received = memoryview(b"")
         self._segment_buffer: memoryview | None = None  # receives the rest of a long data segment instead of _buffer
-        self.ping = SessionPing(self._send_ping, lambda: self._connection.last_received if self._connection else 0.0)
+        self.ping = SessionPing()
         self.host = self.peer = ""
         """The initiator's address, without and with the TCP port."""
         self.login_time = 0.0
@@ -454,6 +454,12 @@ class PortalConnection(asyncio.BufferedProtocol):
         if self._connection is not None:
             self._connection.request_probe()
             self._set_timer()
+
+    async def confirm_alive(self) -> bool:
+        """Return True if the initiator replies to a NOP-In."""
+        return await self.ping.confirm(
+            self._send_ping, lambda: self._connection.last_received if self._connection else 0
+        )
 
     def _send_ping(self) -> None:
         if self._connection is not None:
