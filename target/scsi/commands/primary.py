@@ -49,6 +49,9 @@ async def _check_usable(lu: LogicalUnit) -> None:
 
 async def test_unit_ready(context: CommandContext) -> TaskOutcome:
     """Execute TEST UNIT READY (SPC-4 6.47). It fails if a READ would, because multipath uses it as a path check."""
+    offline = context.lu.offline
+    if offline is not None and offline.wait is not None:
+        await offline.wait()  # as a READ would
     await _check_usable(context.lu)
     return TaskOutcome()
 
