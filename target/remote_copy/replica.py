@@ -44,7 +44,7 @@ log = logging.getLogger("pairvol.pair")
 
 # Enum member access is slow in Python 3.11, and the general path tests these for every command.
 _FETCH, _FORWARD, _BLOCK = ReadMode.FETCH, WriteMode.FORWARD, WriteMode.BLOCK
-_ROLLED_BACK = DataState.ROLLED_BACK
+_ROLLED_BACK, _S_VOL = DataState.ROLLED_BACK, PairRole.S_VOL
 
 
 @dataclass(slots=True)
@@ -166,7 +166,6 @@ class Replica:
         self.is_active_active = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
         self.is_failover_ready = now.arbiter is not Arbiter.NONE
         self.is_mirror_source = now.write is WriteMode.MIRROR
-        self.is_mirror_target = now.role is PairRole.S_VOL and self.state in MIRRORED_STATES
         self.forwards_writes = now.write is WriteMode.FORWARD and self.is_failover_ready
         """True for a failover-ready S-VOL, which sends host writes to the peer in batches, not as SCSI commands."""
         self.is_stable = self.record.prepared is None and now.read is not ReadMode.FETCH
@@ -218,6 +217,11 @@ class Replica:
     def is_leader(self) -> bool:
         """True if this array orders the pair's requests and proposes its epochs."""
         return self.current.is_leader
+
+    @property
+    def is_mirror_target(self) -> bool:
+        """True for an S-VOL in COPY or PAIR."""
+        return self.role is _S_VOL and self.state in MIRRORED_STATES
 
     @property
     def is_fetching(self) -> bool:
