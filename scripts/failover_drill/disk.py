@@ -1,6 +1,7 @@
 """A minimal host disk driver: one logical unit through one iSCSI session.
 
-Like a real driver, it retries a command after UNIT ATTENTION, BUSY or TASK SET FULL. Other statuses go to the caller.
+Like a real driver, it retries a command after UNIT ATTENTION, BUSY, TASK SET FULL or NOT READY, ALUA transition
+(2/04/0A). Other statuses go to the caller.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from storage_model.volume import Buffer
 BLOCK_BYTES = RECORD_BYTES
 _ATTEMPTS = 8
 _BUSY_WAIT = 0.05
+_IN_TRANSITION = SenseKey.NOT_READY, 0x040A
 _STATUS_BYTES = 4096
 _STATUSES = frozenset(int(status) for status in ScsiStatus)
 _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}
@@ -71,9 +73,10 @@ def _try_again(outcome: ScsiOutcome) -> bool:
     if outcome.status != ScsiStatus.CHECK_CONDITION:
         return False
     try:
-        return decode_sense(outcome.sense).sense_key == SenseKey.UNIT_ATTENTION
+        sense = decode_sense(outcome.sense)
     except ValueError:
         return False
+    return sense.sense_key == SenseKey.UNIT_ATTENTION or (sense.sense_key, sense.asc_ascq) == _IN_TRANSITION
 
 
 class Disk:
@@ -88,12 +91,15 @@ class Disk:
         self._deadline = deadline
 
     async def execute(self, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0) -> ScsiOutcome:
-        """Execute a command, with up to eight attempts after UNIT ATTENTION, BUSY or TASK SET FULL."""
+        """Execute a command, with up to eight attempts after a status that a driver retries."""
         for attempt in range(_ATTEMPTS):
             outcome = await self._session.execute(self._lun, cdb, data_out, data_in_length, timeout=self._deadline)
             if not _try_again(outcome):
                 break
-            if outcome.status != ScsiStatus.CHECK_CONDITION:
+            if (
+                outcome.status != ScsiStatus.CHECK_CONDITION
+                or decode_sense(outcome.sense).sense_key == SenseKey.NOT_READY
+            ):
                 await asyncio.sleep(_BUSY_WAIT * attempt)
         return outcome
 
