@@ -104,6 +104,8 @@ def test_array_pair_arbitrates_reserve_and_replicates_writes(tmp_path: Path) -> 
         disk = SCSI(pair.a.device(lun=1), 512)
         disk.write10(0, 1, b"1" * 512)
         pair.cut_link()
+        with pytest.raises(Exception, match="ASYMMETRIC ACCESS STATE CHANGED"):  # the peer's ports are unavailable
+            disk.write10(1, 1, b"2" * 512)
         disk.write10(1, 1, b"2" * 512)
         pair.restore_link()
     assert (tmp_path / "state-b" / "data.img").read_bytes()[:1] == b"1"

@@ -213,6 +213,7 @@ async def test_session_survives_when_a_removed_lun_leaves_its_mask(
     session = await log_in(ALL)
     access.rules = (AccessRule(mask=LunMask(frozenset({0}))),)
     portal.recheck_access((0,))
+    assert await status(session, 0) == 2, "the unit attention REPORTED LUNS DATA HAS CHANGED"
     assert [await status(session, lun) for lun in (0, 1)] == [0, 2]
 
 
