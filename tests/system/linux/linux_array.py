@@ -75,7 +75,7 @@ class LinuxArray(Array):
         """Restart the array without its data and registrations."""
         await self.stop()
         for path in self.directory.iterdir():
-            if path.suffix == ".img" or ".sqlite3" in path.name:
+            if path.suffix == ".img" or ".sqlite" in path.name:
                 path.unlink()
         self.configure(SMALL_BYTES)
         await self.start()
