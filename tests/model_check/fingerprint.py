@@ -46,7 +46,6 @@ _IGNORED_ATTRIBUTES = {
     "CopyControl": frozenset({"progress"}),  # only for status and log
     "ArbiterSelection": frozenset({"_failed_polls"}),  # without a clock, one failed poll equals many
     "Tiebreak": frozenset({"_result_text"}),  # for status
-    "PeerState": frozenset({"_report"}),  # for status
     "CopyTask": frozenset({"progress"}),
 }
 _DEAD_LOCALS = {"_wait": frozenset({"f"})}
