@@ -291,7 +291,8 @@ async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
         assert re.fullmatch(down, output.splitlines()[3])
         peer = f"iscsi://127.0.0.1:{arrays.b.port}"
         _, output, _ = await pairctl(arrays.a.port, "status", "--peer", peer)
-        link_line, cause = output.splitlines()[3:]
+        link_line, service, cause = output.splitlines()[3:]
+        assert service.startswith("data0: hosts are served here")
         assert cause.startswith("no link to array 30096: ")
         assert re.fullmatch(down, link_line)
         status, output, error = await pairctl(arrays.a.port, "resync", "data0")
