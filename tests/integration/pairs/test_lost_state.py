@@ -62,6 +62,9 @@ async def test_rebuilt_array_serves_nothing_until_it_is_paired_again(tmp_path: P
         assert sense_of(await arrays.a.read(0, 7)) == NEEDS_OPERATOR
         await arrays.b.control(0, PairOut.DELETE, PairOption.FORCE)
         await arrays.restore_link()
+        assert arrays.a.session is not None
+        arrays.a.session.close()  # the delete can change the WWID, after which the old nexus is rejected for that
+        arrays.a.session = await arrays.a.connect("iqn.2026-11.org.pairvol:new-host")
         assert sense_of(await arrays.a.read(0, 7)) == NEEDS_OPERATOR
         for array, options in ((arrays.a, PairOption.NONE), (arrays.b, PairOption.REMOTE_P_VOL)):
             assert await create_refusal(array, options) is Refusal.RECORD_LOST
