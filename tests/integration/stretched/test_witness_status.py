@@ -63,8 +63,8 @@ async def test_both_arrays_report_the_tiebreak_result(tmp_path: Path) -> None:
         await until_status_contains(arrays.a, "data0: host I/O is held until")
         await witness.start()
         await until_status_contains(arrays.a, "data0: array 30096 won the tiebreak at the witness")
-        assert "--incomplete" in (await pairctl(arrays.a.port, *FORCED_TAKEOVER))[2], "B may have acknowledged writes"
-        assert (await pairctl(arrays.a.port, *FORCED_TAKEOVER, "--incomplete"))[0] == TakeoverResult.PVOL_PSUE
+        status, _, warning = await pairctl(arrays.a.port, *FORCED_TAKEOVER)
+        assert status == TakeoverResult.PVOL_PSUE and "this replica may be stale" in warning, "no write of B is known"
         assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
 
 
