@@ -302,7 +302,7 @@ _ALL = (
         "behind-promoted",
         "a takeover promotes a replica that is known to be stale, without force",
         SCOPES["behind"],
-        lambda: [(PairRecord, "is_stale", lambda self, serial: False)],
+        lambda: [(PairRecord, "may_lack_data", lambda self, serial: False)],
     ),
     Mutant(
         "earlier-state-is-good",
