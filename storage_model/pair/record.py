@@ -446,7 +446,8 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         was_in_sync=_starts_in_sync(record, value),
         rolled_back=rolled_back,
         disk_failed=_remaining_disk_failures(record, value),
-        ahead=() if is_handover(record.committed, value) else tuple(ahead),  # no write precedes a handover
+        # A handover requires that the new P-VOL has every acknowledged write, so neither replica is stale.
+        ahead=() if is_handover(record.committed, value) else tuple(ahead),
         suspended_at=record.suspended_at if is_psue else 0,
         mismatches=() if value.state is PairState.SMPL or value.is_repair else record.mismatches,
         is_clean=record.is_clean and value.state is PairState.PAIR,

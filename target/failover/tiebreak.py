@@ -150,7 +150,8 @@ class Tiebreak:
 
         Raises InTransition if the result is still unknown. ``inside`` is True if the command holds the write gate. It
         then does not wait during a handshake with the peer, which must close that gate. It also gets InTransition
-        whenever the pairs are still failover-ready, because this array may not act alone in that state.
+        whenever the pairs are still failover-ready, because this array may not act alone in that state. An isolated
+        array does not wait, and raises a path failure.
         """
         task = self._task
         in_handshake = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.values())

@@ -125,7 +125,9 @@ class PairGroup:
         if frame.type is FrameType.PROPOSE:
             vote = await self.votes.handle_proposal(frame)
             if self.tiebreak and any(
-                replica.is_leader and replica.state is PairState.PSUE is not replica.record.committed.state
+                replica.is_leader
+                and replica.state is PairState.PSUE
+                and replica.record.committed.state is not PairState.PSUE  # no immediate resync after a handover
                 for replica in self.replicas.values()
             ):
                 self.start_auto_resync()  # a swap that was prepared before the fault has moved the P-VOL here

@@ -109,7 +109,7 @@ class OperatedArray(StretchedArray):
 
     async def _exchange(self, witness: _Snapshot) -> None:
         with suppress(_PassEnded):
-            await _watch(ForcedTakeover(self.replica.group, witness, _end_pass))  # type: ignore[arg-type]
+            await _watch(ForcedTakeover(self.replica.group, witness, _end_pass))  # type: ignore[arg-type]  # fakes
 
     # ------------------------------------------------------------------------------ interfaces used by the product code
 

@@ -68,7 +68,7 @@ def _close(sites: Sites) -> None:
         for process in [process for machine in sites.network.machines.values() for process in machine.processes]:
             process.kill()
         for task in asyncio.all_tasks(loop):
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
+            task._log_destroy_pending = False  # type: ignore[attr-defined]  # private to asyncio
             task.get_coro().close()
     loop.set_exception_handler(lambda loop, context: None)
     loop.close()

@@ -26,7 +26,7 @@ SYNCHRONIZE_CACHE = bytes([0x35, *bytes(9)])
 def stored_generation(state: Path, whose: str) -> int:
     """Return the stored generation number of the array itself (``whose`` is "array") or of its peer ("peer")."""
     with closing(sqlite3.connect(state / "metadata.sqlite")) as metadata:
-        return int(metadata.execute(f"SELECT generation FROM {whose}").fetchone()[0])  # noqa: S608
+        return int(metadata.execute(f"SELECT generation FROM {whose}").fetchone()[0])  # noqa: S608 (a constant)
 
 
 async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:

@@ -37,7 +37,7 @@ _OWN_KEY, _VICTIM_KEY = 1, 2
 def full(directory: Path) -> Iterator[None]:
     with (directory / "filler").open("wb", buffering=0) as filler:
         for size in (1 << 20, 1024):
-            with pytest.raises(OSError, match="No space left"):  # noqa: PT012
+            with pytest.raises(OSError, match="No space left"):  # noqa: PT012 (loops until the error)
                 while True:
                     filler.write(bytes(size))
             os.fsync(filler.fileno())

@@ -121,7 +121,7 @@ async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended() -
     """The flush holds the write gate, so it would block every later commit at that array."""
     async with stretched_pair() as pair:
         thawed = asyncio.Event()
-        pair.b.disk.volume.flush = thawed.wait  # type: ignore[method-assign, assignment]
+        pair.b.disk.volume.flush = thawed.wait  # type: ignore[method-assign, assignment]  # a stalled flush
         flushing = asyncio.create_task(execute(pair.b, "35000000000000000000"))
         await pair.quiet()
         await pair.b.replica.suspend("a fault")

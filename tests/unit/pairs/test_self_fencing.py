@@ -124,7 +124,7 @@ async def test_isolated_array_resumes_if_its_peer_is_dead(pair: Watched) -> None
     break_state_directory(pair.a, "fails")
     assert not await write(pair.a, 1, "lost")
     await pair.b.crash()
-    pair.wire.connect = pair.quiet  # type: ignore[method-assign]
+    pair.wire.connect = pair.quiet  # type: ignore[method-assign]  # keeps the link down
     repair_state_directory(pair.a)
     await wait_until(partial(write, pair.a, 1, "new"), what="a write")
 
@@ -133,7 +133,7 @@ async def test_change_in_memory_is_saved_before_the_array_reconnects(pair: Watch
     break_state_directory(pair.b, "fails")
     await pair.b.replica.suspend("a fault")
     assert pair.b.disk.record.state is PairState.PAIR and not pair.wire.up
-    pair.wire.connect = pair.quiet  # type: ignore[method-assign]
+    pair.wire.connect = pair.quiet  # type: ignore[method-assign]  # keeps the link down
     repair_state_directory(pair.b)
     await wait_until(lambda: not pair.fencing[pair.b].reason, what="the end of the isolation")
     assert pair.b.disk.record == pair.b.replica.record
