@@ -10,7 +10,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-_ARRAY_URI_PREFIX = "urn:pairvol:array:"
+ARRAY_URI_PREFIX = "urn:pairvol:array:"
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ def certificate_mismatch(peer: ssl.SSLObject, serial: str) -> str | None:
     """Return why the peer's CA-verified certificate does not identify array ``serial``, or None if it does."""
     certificate: Any = peer.getpeercert() or {}
     names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
-    if _ARRAY_URI_PREFIX + serial in names:
+    if ARRAY_URI_PREFIX + serial in names:
         return None
     found = ", ".join(map(str, names)) or "no array"
-    return f"the certificate at the other end is for {found}, not for {_ARRAY_URI_PREFIX}{serial}"
+    return f"the certificate at the other end is for {found}, not for {ARRAY_URI_PREFIX}{serial}"

@@ -4,7 +4,6 @@ Each logical block is one data unit, and its LBA is the tweak. Equal blocks ther
 each block can be decrypted on its own.
 """
 
-from storage_model.errors import UserError
 from storage_model.volume import Buffer
 
 KEY_BYTES = 64
@@ -12,16 +11,12 @@ KEY_BYTES = 64
 
 
 class BlockCipher:
-    """AES-256-XTS with a key of KEY_BYTES whose halves differ. Raises UserError if ``cryptography`` is missing."""
+    """AES-256-XTS with a key of KEY_BYTES whose halves differ."""
 
     def __init__(self, key: bytes, block_length: int) -> None:
         assert len(key) == KEY_BYTES
-        try:  # imported lazily: the import is slow, and only encrypted volumes need it
-            from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-        except ImportError:
-            raise UserError(
-                "an encrypted volume needs the package cryptography: run pip install '.[encryption]' in the checkout"
-            ) from None
+        from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # lazily: the import is slow
+
         aes = algorithms.AES(key)
 
         def cipher(block: int) -> "Cipher[modes.XTS]":
