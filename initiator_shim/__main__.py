@@ -28,6 +28,7 @@ from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag
 from storage_model.process.accepting import log_accept_failures
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
+from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
 
 _log = logging.getLogger("pairvol-shim")
 
@@ -103,7 +104,7 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
 
     Raises UserError if the shim cannot start.
     """
-    name = f"iqn.2026-11.org.pairvol:{config.name.lower()}.pairvol-shim"
+    name = SHIM_INITIATOR_NAME.format(config.name.lower())
     isid = b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5, type 10b: random, new for each start
 
     def new_control(target_name: str) -> ControlSession:

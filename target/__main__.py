@@ -81,11 +81,13 @@ volume settings for --volume (a [[volumes]] section has equivalent keys):
                    busy or delay=SECONDS, then optionally on=read|write|flush, lba=N, blocks=N,
                    sense=KEY/ASC/ASCQ and times=N, separated by commas
 
-access rule settings for --access (an [[access]] section uses '_' for '-', and the lists addresses and luns):
+access rule settings for --access (an [[access]] section uses '_' for '-', and the lists addresses, luns and volumes):
   initiator=PATTERN        match this iSCSI name or shell pattern (default: *)
   address=NETWORK          match this source address, such as 192.0.2.0/24 or ::1; repeatable (default: any)
   lun=N                    expose this LUN; repeatable (default: all)
+  volume=NAME              expose this volume, instead of lun; repeatable
   read-only                reject writes
+  admin                    allow pair control and management with pairctl
   chap-user=NAME           require CHAP with this user name, and one of the next two settings
   chap-secret-file=FILE    read the CHAP secret from this file, which must be readable only by its owner
   chap-secret-env=NAME     read the CHAP secret from this environment variable
@@ -296,7 +298,7 @@ def _config_from_options(options: argparse.Namespace) -> ArrayConfig:
 
 def _check_config(config: ArrayConfig) -> None:
     """Run ``--check``: validate the secrets, certificates and fault files, but open no volume. Raises UserError."""
-    load_access_rules(config.access, config.discovery)
+    load_access_rules(config.access, config.discovery, config.volumes)
     if config.remote_copy is not None:
         load_link_security(config.remote_copy)
         if config.witness is not None:

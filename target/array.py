@@ -137,7 +137,7 @@ class Array:
         """
         config = self._config
         try:
-            access = load_access_rules(config.access, config.discovery)  # validate before any file is created
+            access = load_access_rules(config.access, config.discovery, config.volumes)  # before any file is created
             self._access.rules, self._access.discovery = access
             security = None if config.remote_copy is None else load_link_security(config.remote_copy)
             self._open_state()

@@ -13,6 +13,7 @@ from target.peer import Peer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.lun_mask import Role
 
 
 def build_array_report(
@@ -29,10 +30,12 @@ def build_array_report(
 
     ``base`` is the base directory of relative volume paths, and ``since`` the array's start time as a Unix timestamp.
     If LUN masking restricts the nexus, the report has only its visible LUs, its own initiator's sessions, and no
-    array-wide problems.
+    array-wide problems. A host gets neither the sessions of other initiators nor the locations of backing stores.
     """
     visible = server.visible_units(nexus)
     sees_all_luns = visible is server.logical_units
+    is_host = server.role_of(nexus) is Role.HOST
+    sees_all_sessions = sees_all_luns and not is_host
     volumes = {volume.lun: volume for volume in config.volumes}
     locations: Mapping[int, str] = {
         lun: volume.remote_url or "memory" if volume.file is None else str(base / volume.file)
@@ -45,7 +48,7 @@ def build_array_report(
         since,
         time.time(),
         tuple(
-            _build_unit_report(unit, volumes[lun].name, locations[lun])
+            _build_unit_report(unit, volumes[lun].name, "hidden" if is_host else locations[lun])
             for lun, unit in sorted(visible.items())
             if lun in volumes
         ),
@@ -58,7 +61,8 @@ def build_array_report(
                 connection.login_time,
             )
             for connection in portal.logged_in
-            if (host := connection.nexus) is not None and (sees_all_luns or host.initiator_name == nexus.initiator_name)
+            if (host := connection.nexus) is not None
+            and (sees_all_sessions or host.initiator_name == nexus.initiator_name)
         ),
         tuple(problems) if sees_all_luns else (),
         peer.link.is_up if peer is not None and sees_all_luns else None,

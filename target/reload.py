@@ -78,13 +78,13 @@ async def reload_array(array: Array, config: ArrayConfig) -> None:
     config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
     config = keep_equivalent_paths(old, config)
     check_no_misplaced_files(config)
+    access = load_access_rules(config.access, config.discovery, config.volumes)
     offline = await array.probe_offline(config)
     config = offline.remove_from(config)
     volumes = volume_changes(old, config)
     sizes = {volume.name: _new_size_bytes(array, volume, config.source) for volume in volumes.retained}
     growing = [volume for volume in volumes.retained if sizes[volume.name] != array.volumes[volume.name].size_bytes]
     pairs = pair_changes(old, config, {volume.name for volume in growing})
-    access = load_access_rules(config.access, config.discovery)
     async with array.stage_volumes(config, volumes.added, sizes) as staged:
         units = {volume.config.name: volume.unit for volume in staged}
         units |= {volume.name: array.units[volume.lun] for volume in old.volumes}

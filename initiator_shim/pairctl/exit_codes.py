@@ -39,6 +39,7 @@ _REJECTED = frozenset(
         Refusal.FENCES_DIFFER,
         Refusal.OFFLINE,
         Refusal.NOT_QUORUM,
+        Refusal.NOT_ADMIN,
         Refusal.PEER_UNREACHABLE,
         Refusal.IN_DOUBT,
         Refusal.NO_VOTE,

@@ -37,6 +37,7 @@ _DEFAULT_HINTS = {
     Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
     Refusal.IN_DOUBT: "; it is resolved when the link is back up",
     Refusal.NO_VOTE: "; check pairctl status, then retry",
+    Refusal.NOT_ADMIN: "; run pairctl on the array's machine, or add admin = true to its [[access]] rule",
     Refusal.BUSY: "; retry",
     Refusal.FENCES_DIFFER: "; choose one with --fence",
     Refusal.DISK_FAILED: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",

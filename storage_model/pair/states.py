@@ -117,6 +117,7 @@ class Refusal(Enum):
     DISK_FAILED = (0x5, 0x801B, "the disk of the copy source has failed and lost writes")
     RECORD_LOST = (0x5, 0x801C, "the copy source is at an array that has lost its record of the pair")
     OFFLINE = (0x5, 0x801D, "the volume is offline")
+    NOT_ADMIN = (0x5, 0x8030, "the initiator's access rule lacks admin = true")
     PEER_UNREACHABLE = (0x2, 0x8010, "the peer is unreachable")
     IN_DOUBT = (0x2, 0x8011, "an earlier change of this pair is in doubt")
     NO_VOTE = (0x2, 0x8012, "the peer did not confirm the change in time")

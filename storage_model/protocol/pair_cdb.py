@@ -33,6 +33,8 @@ PAIR_CONTROL_IN = 0xC0
 PAIR_CONTROL_OUT = 0xC1
 PAIRCTL_INITIATOR_NAME = "iqn.2026-11.org.pairvol:pairctl"
 """The initiator name of ``pairctl``."""
+SHIM_INITIATOR_NAME = "iqn.2026-11.org.pairvol:{}.pairvol-shim"
+"""The initiator name of a shim's control session, as a format string for the shim's name."""
 
 
 class PairIn(IntEnum):

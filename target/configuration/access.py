@@ -18,11 +18,11 @@ from target.configuration.table import ConfigTable
 MAX_RULES = 1024
 MAX_PATTERN_LENGTH = 223  # the maximum length of an iSCSI name (RFC 7143 §4.2.7.1)
 
-_REPEATABLE_KEYS = ("address", "lun")
+_REPEATABLE_KEYS = ("address", "lun", "volume")
 _ACCOUNT_KEYS = tuple(
     f"{account}-{key}" for account in ("chap", "mutual") for key in ("user", "secret-file", "secret-env")
 )
-_READ_ONLY = "read-only"
+_READ_ONLY, _ADMIN = _FLAGS = "read-only", "admin"
 
 Network = IPv4Network | IPv6Network
 
@@ -39,7 +39,7 @@ class AccountConfig:
 class AccessConfig:
     """One access rule: the initiators that it matches, the LUNs that they see, and their CHAP accounts.
 
-    Empty ``addresses`` match any source address. If ``luns`` is None, all LUNs are visible.
+    Empty ``addresses`` match any source address. If ``luns`` and ``volumes`` are both None, all LUNs are visible.
     """
 
     initiator: str = "*"
@@ -54,6 +54,10 @@ class AccessConfig:
 
     For a stretched pair, ALUA reports the array at the host's own site as active/optimized.
     """
+    volumes: tuple[str, ...] | None = None
+    """The names of the visible volumes, as an alternative to ``luns``. A name without a volume grants nothing."""
+    admin: bool = False
+    """Whether the matching initiators may control pairs and manage the array."""
 
 
 NO_AUTH = AccessConfig()
@@ -77,7 +81,11 @@ def _parse_rule(source: str, number: int, entry: Any) -> AccessConfig:
     if addresses == []:
         raise UserError(f"{table.key_location('addresses')} = [] must name at least one network")
     luns = table.take("luns", list)
+    volumes = table.take("volumes", list)
+    if luns is not None and volumes is not None:
+        raise UserError(f"{table.key_location('volumes')} cannot be combined with luns; remove one of them")
     read_only = table.take("read_only", bool, False)
+    admin = table.take("admin", bool, False)
     near = table.take("near", bool)
     chap, mutual = _parse_table_accounts(table)
     table.reject_unknown_keys()
@@ -90,6 +98,8 @@ def _parse_rule(source: str, number: int, entry: Any) -> AccessConfig:
         mutual,
         f"{source}: access[{number}]",
         near,
+        None if volumes is None else _parse_volume_names(volumes, table.key_location("volumes")),
+        admin,
     )
 
 
@@ -114,11 +124,14 @@ def _parse_table_accounts(table: ConfigTable) -> tuple[AccountConfig | None, Acc
 def parse_access_option(text: str, number: int = 0) -> AccessConfig:
     """Parse ``--access initiator=PATTERN,address=NETWORK,lun=N,read-only,chap-user=NAME,chap-secret-file=PATH,…``.
 
-    ``number`` is the zero-based position among the ``--access`` options. ``address`` and ``lun`` may repeat. Raises
-    UserError. The message does not echo the whole option or an account's values, because they may contain a secret.
+    ``number`` is the zero-based position among the ``--access`` options. ``address``, ``lun`` and ``volume`` may
+    repeat. Raises UserError. The message does not echo the whole option or an account's values, because they may
+    contain a secret.
     """
     where = f"--access (number {number + 1})"
-    single, repeated = _split_option(text, where, ("initiator", *_ACCOUNT_KEYS), _REPEATABLE_KEYS, (_READ_ONLY,))
+    single, repeated = _split_option(text, where, ("initiator", *_ACCOUNT_KEYS), _REPEATABLE_KEYS, _FLAGS)
+    if repeated["lun"] and repeated["volume"]:
+        raise UserError(f"{where}: volume cannot be combined with lun; remove one of them")
     chap, mutual = _parse_option_accounts(single, where)
     return AccessConfig(
         _check_pattern(single.get("initiator", "*"), f"{where}: initiator"),
@@ -128,6 +141,8 @@ def parse_access_option(text: str, number: int = 0) -> AccessConfig:
         chap,
         mutual,
         where,
+        volumes=_parse_volume_names(repeated["volume"], f"{where}: volume") or None,
+        admin=_ADMIN in single,
     )
 
 
@@ -214,6 +229,13 @@ def _parse_lun(value: object, where: str) -> int:
     if isinstance(value, bool) or not re.fullmatch("[0-9]{1,5}", str(value)) or int(str(value)) > 16383:
         raise UserError(f"{where}: {value!r} is not a LUN (0 to 16383)")
     return int(str(value))
+
+
+def _parse_volume_names(names: Sequence[object], where: str) -> tuple[str, ...]:
+    for name in names:
+        if not isinstance(name, str):
+            raise UserError(f"{where}: {name!r} is not a volume name; to select volumes by number, use luns")
+    return tuple(sorted(set(map(str, names))))
 
 
 def _parse_account(

@@ -6,39 +6,47 @@ files for the witness. Error messages name the configuration key or the file, ne
 
 import logging
 import ssl
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
+from storage_model.options.suggestion import did_you_mean
 from storage_model.process.secret_files import check_private_key, read_secret
 from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig
 from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
+from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
 from target.link.authentication import MIN_KEY_BYTES
 from target.link.tls import LinkTls
 from target.runtime.machine_identity import is_this_machine
-from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.lun_mask import LunMask, Role
 from target.witness.registers import NoWitness, WitnessClient
+
+access_log = logging.getLogger("pairvol.iscsi")
 
 
 def load_access_rules(
-    configs: Sequence[AccessConfig], discovery: AccessConfig = NO_AUTH
+    configs: Sequence[AccessConfig], discovery: AccessConfig = NO_AUTH, volumes: Iterable[VolumeConfig] = ()
 ) -> tuple[tuple[AccessRule, ...], AccessRule]:
     """Read the CHAP secrets, and return the rules for normal sessions and the rule for discovery sessions.
 
-    Raises UserError if a secret is unreadable or invalid, or is used for both CHAP and mutual CHAP.
+    ``volumes`` are the configured volumes, including offline ones. Raises UserError if a secret is unreadable or
+    invalid, or is used for both CHAP and mutual CHAP.
     """
+    luns = {volume.name: volume.lun for volume in volumes}
+    for config in configs:
+        _warn_about_rule(config, luns)
     configs = (*configs, discovery)
     rules = tuple(
         AccessRule(
             config.initiator,
             config.addresses,
-            _build_lun_mask(config),
+            None if config is discovery else _build_lun_mask(config, luns),
             _load_account(config.chap),
             _load_account(config.mutual),
         )
@@ -48,9 +56,24 @@ def load_access_rules(
     return rules[:-1], rules[-1]
 
 
-def _build_lun_mask(config: AccessConfig) -> LunMask | None:
-    mask = LunMask(None if config.luns is None else frozenset(config.luns), config.read_only, config.near)
-    return None if mask == LunMask() else mask
+def _build_lun_mask(config: AccessConfig, luns: Mapping[str, int]) -> LunMask:
+    visible = config.luns if config.volumes is None else [luns[name] for name in config.volumes if name in luns]
+    role = Role.ADMIN if config.admin else Role.HOST
+    return LunMask(None if visible is None else frozenset(visible), config.read_only, config.near, role)
+
+
+def _warn_about_rule(config: AccessConfig, luns: Mapping[str, int]) -> None:
+    is_any_address = not config.addresses or any(network.prefixlen == 0 for network in config.addresses)
+    if config.admin and config.chap is None and is_any_address:
+        access_log.warning(
+            "%s: admin = true without CHAP or addresses: any client that logs in as %s can overwrite volumes;"
+            " set chap_user and chap_secret_file",
+            config.where,
+            config.initiator,
+        )
+    for name in sorted(set(config.volumes or ()).difference(luns)):
+        guess = did_you_mean(name, luns)
+        access_log.info("%s: volume %s is not configured, so the rule does not export it%s", config.where, name, guess)
 
 
 def _load_account(config: AccountConfig | None) -> ChapAccount | None:

@@ -21,8 +21,8 @@ Network = IPv4Network | IPv6Network
 class AccessRule:
     """One access rule. ``initiator`` is an iSCSI name or a shell pattern.
 
-    Empty ``addresses`` match any address, and a ``mask`` of None grants all LUNs. ``chap`` authenticates the initiator
-    and ``mutual`` the target.
+    Empty ``addresses`` match any address, and a ``mask`` of None grants the access of an array without rules. ``chap``
+    authenticates the initiator and ``mutual`` the target.
     """
 
     initiator: str = "*"

@@ -2,6 +2,9 @@
 
 from typing import Any
 
+from storage_model.nexus import ITNexus
+from storage_model.pair.states import FenceLevel, PairRole, PairState
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
 
@@ -37,3 +40,48 @@ class FakePair:
 
     def is_releasing_reserve(self) -> bool:
         return False
+
+
+class RecordingPair(FakePair):
+    """A fake pair that only records its requests."""
+
+    epoch = 0
+
+    def __init__(self, group: str, *, is_quorum: bool = False) -> None:
+        self.group = group
+        self.is_quorum = is_quorum
+        self.requests: list[Any] = []
+
+    @property
+    def group_name(self) -> str:
+        return self.group
+
+    serial = "30095"
+
+    def status(self) -> PairStatus:
+        return PairStatus(
+            role=PairRole.P_VOL,
+            state=PairState.PAIR,
+            fence=FenceLevel.NEVER,
+            flags=StatusFlag.CONFIGURED | StatusFlag.LINK_UP | (StatusFlag.QUORUM if self.is_quorum else 0),
+            copy_percent=100,
+            epoch=1,
+            ldev=1,
+            peer_ldev=1,
+            differing_bytes=0,
+            size_bytes=1 << 20,
+            serial="30095",
+            peer_serial="30096",
+            owner_serial="",
+            owner=None,
+            pair_name="pair",
+            group_name=self.group,
+            volume_name="volume",
+        )
+
+    async def request(self, request: Any) -> int:
+        self.requests.append(request)
+        return 1
+
+    async def withdraw(self, nexus: ITNexus) -> None:
+        self.requests.append(nexus)

@@ -5,6 +5,7 @@ A rejected request ends with CHECK CONDITION. ``storage_model.pair.states.Refusa
 
 from dataclasses import replace
 from enum import Enum
+from fnmatch import fnmatchcase
 
 from storage_model.errors import CheckCondition, UserError
 from storage_model.fault import parse_faults
@@ -13,6 +14,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_cdb import (
+    SHIM_INITIATOR_NAME,
     PairControlOut,
     PairIn,
     PairOption,
@@ -27,6 +29,7 @@ from storage_model.volume import Buffer
 from target.scsi.commands.reserve import reservation_conflict
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
+from target.scsi.unit.lun_mask import Role
 from target.scsi.unit.task import TaskOutcome
 
 _VERBS = {
@@ -38,6 +41,7 @@ _VERBS = {
     PairOut.TAKEOVER: PairVerb.TAKEOVER,
 }
 _ACTIONS_WITH_CLAIM = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.TAKEOVER)
+_ARBITRATION_ACTIONS = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.WITHDRAW)
 _LOCAL_ACTIONS = (PairOut.VERIFY, PairOut.SET_COPY_RATE, PairOut.SET_FAULTS, PairOut.ACTIVATE)
 _RECOVERY_VERBS = {PairVerb.RESYNC: PairVerb.RECOVER, PairVerb.SWAP_RESYNC: PairVerb.SWAP_RECOVER}
 
@@ -58,9 +62,7 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
     """Execute PAIR CONTROL OUT. Requests with an ownership claim are steps 114 and 115 of patent Figure 5."""
     command = PairControlOut.decode(context.cdb)
     lu = context.lu
-    if context.server.is_read_only(context.task.nexus):
-        # Pair operations can overwrite the volume, so they require write permission.
-        raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+    _check_permission(context, command)
     if lu.offline is not None and lu.pair is None:
         raise _map_refusal(Refusal.OFFLINE)
     if command.service_action in _LOCAL_ACTIONS:
@@ -98,6 +100,41 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
     # The requester of the change needs no unit attention (SPC-4 5.15.2.7).
     lu.unit_attentions.clear(context.task.nexus, AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED)
     return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
+
+
+def _check_permission(context: CommandContext, command: PairControlOut) -> None:
+    """Raise CheckCondition unless the sender's access rule allows ``command``.
+
+    Pair control ignores reservations and can overwrite the volume, so it would let a fenced host roll a volume back.
+    """
+    server, nexus = context.server, context.task.nexus
+    if server.is_read_only(nexus):
+        raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+    if server.role_of(nexus) is Role.HOST and not _is_shim_arbitration(context, command):
+        raise _map_refusal(Refusal.NOT_ADMIN)
+
+
+def _is_shim_arbitration(context: CommandContext, command: PairControlOut) -> bool:
+    """Return True if ``command`` is a claim or a WITHDRAW that a shim sends for a host on its own machine.
+
+    A fenced host can read its shim's secret, so these commands must achieve no more than its own RESERVE and RELEASE.
+    """
+    server, nexus, lu = context.server, context.task.nexus, context.lu
+    if (
+        not fnmatchcase(nexus.initiator_name, SHIM_INITIATOR_NAME.format("*"))
+        or command.service_action not in _ARBITRATION_ACTIONS
+        or command.options
+        or not command.parameter_list_length
+    ):
+        return False
+    host = decode_claim(context.parameter_list(command.parameter_list_length))
+    if not server.is_same_host(nexus, host):
+        return False
+    if command.service_action is PairOut.WITHDRAW:
+        return True  # a shim also withdraws if it cannot read the kind of the volume, or if its host has disconnected
+    is_quorum = lu.pair is not None and lu.pair.is_quorum
+    # Only the claim of a logged-in host reserves the LU, and so fails if that host is fenced.
+    return is_quorum and host in lu.unit_attentions.nexuses and not server.is_read_only(host)
 
 
 def _check_group_visible(context: CommandContext, pair: PairCoordinator) -> None:

@@ -15,6 +15,7 @@ from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.fault_injection import CallLater
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_identity import LunIdentities
+from target.scsi.unit.lun_mask import Role
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 
@@ -31,6 +32,10 @@ class ScsiTransport(Protocol):
 
     async def ping_nexus(self, nexus: ITNexus) -> bool:
         """Return True if the nexus has a session on this transport, and its initiator replies to a ping."""
+        ...
+
+    def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:
+        """Return True if ``nexus`` has a session on this transport, and ``other`` belongs to the same machine."""
         ...
 
 
@@ -52,6 +57,14 @@ class CommandServer(Protocol):
 
     def is_read_only(self, nexus: ITNexus) -> bool:
         """Return True if every logical unit is write-protected for this nexus."""
+        ...
+
+    def role_of(self, nexus: ITNexus) -> Role:
+        """Return the role that the access rules give to the nexus."""
+        ...
+
+    def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:
+        """Return True if ``other`` belongs to the machine from which ``nexus`` has logged in."""
         ...
 
     def is_local_host(self, nexus: ITNexus) -> bool | None:

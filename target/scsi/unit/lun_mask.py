@@ -1,9 +1,18 @@
-"""LUN masking: the logical units that an I_T nexus may see, its write permission and the site of its host."""
+"""LUN masking: the logical units that an I_T nexus may see, its permissions and the site of its host."""
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
+from enum import Enum
 
 from target.scsi.unit.logical_unit import LogicalUnit
+
+
+class Role(Enum):
+    """The control over the array that an I_T nexus has, in addition to I/O."""
+
+    HOST = "admitted by an access rule without admin = true: no pair control, except for a shim's arbitration"
+    ANONYMOUS = "the array has no access rules: pair control, but no change of the configuration"
+    ADMIN = "admitted by an access rule with admin = true: all commands"
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,6 +26,7 @@ class LunMask:
     luns: frozenset[int] | None = None
     read_only: bool = False
     is_local_host: bool | None = None
+    role: Role = Role.HOST
 
     @property
     def is_restrictive(self) -> bool:

@@ -5,18 +5,16 @@ from typing import cast
 import pytest
 
 from storage_model.nexus import ITNexus
-from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut, encode_claim
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
-from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.lun_mask import LunMask, Role
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK
-from tests.support.fake_pair import FakePair
+from tests.support.fake_pair import RecordingPair
 
 GUEST = ITNexus("iqn.2026-11.org.example:guest", b"\x80\0\0\0\0\x01")
 OPERATOR = ITNexus("iqn.2026-11.org.example:operator", b"\x80\0\0\0\0\x02")
@@ -24,52 +22,11 @@ GROUPS = {0: "db", 1: "db", 2: "db", 3: "web"}
 GROUP_VERBS = (PairOut.CREATE, PairOut.SPLIT, PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.DELETE, PairOut.TAKEOVER)
 
 
-class Pair(FakePair):
-    """A fake pair that only records its requests."""
-
-    epoch = 0
-
-    def __init__(self, group):
-        self.group = group
-        self.requests = []
-
-    @property
-    def group_name(self):
-        return self.group
-
-    serial = "30095"
-
-    def status(self):
-        return PairStatus(
-            role=PairRole.P_VOL,
-            state=PairState.PAIR,
-            fence=FenceLevel.NEVER,
-            flags=StatusFlag.CONFIGURED | StatusFlag.LINK_UP,
-            copy_percent=100,
-            epoch=1,
-            ldev=1,
-            peer_ldev=1,
-            differing_bytes=0,
-            size_bytes=1 << 20,
-            serial="30095",
-            peer_serial="30096",
-            owner_serial="",
-            owner=None,
-            pair_name="pair",
-            group_name=self.group,
-            volume_name="volume",
-        )
-
-    async def request(self, request):
-        self.requests.append(request)
-        return 1
-
-
 @pytest.fixture
 def server():
     units = {
         lun: LogicalUnit(
-            lun, MemoryVolume(1 << 20, BLOCK), UnitIdentity(f"30095-{lun}"), cast(PairCoordinator, Pair(group))
+            lun, MemoryVolume(1 << 20, BLOCK), UnitIdentity(f"30095-{lun}"), cast(PairCoordinator, RecordingPair(group))
         )
         for lun, group in GROUPS.items()
     }
@@ -89,7 +46,7 @@ def luns_with_requests(server):
 @pytest.mark.parametrize("verb", GROUP_VERBS, ids=lambda verb: verb.name)
 async def test_group_request_with_a_masked_member_changes_nothing(server, verb):
     """The result is ACCESS DENIED, as for SET TARGET PORT GROUPS from a masked nexus."""
-    server.nexus_established(GUEST, LunMask(frozenset({1, 2})))
+    server.nexus_established(GUEST, LunMask(frozenset({1, 2}), role=Role.ADMIN))
     outcome = await pair_control_out(server, GUEST, 1, verb)
     sense = decode_sense(outcome.sense)
     assert (sense.sense_key, sense.asc_ascq) == (
@@ -102,28 +59,28 @@ async def test_group_request_with_a_masked_member_changes_nothing(server, verb):
 @pytest.mark.parametrize("verb", [PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.TAKEOVER], ids=lambda verb: verb.name)
 async def test_claim_does_not_bypass_the_mask(server, verb):
     """The rejected claim must not reserve the LU either."""
-    server.nexus_established(GUEST, LunMask(frozenset({1})))
+    server.nexus_established(GUEST, LunMask(frozenset({1}), role=Role.ADMIN))
     outcome = await pair_control_out(server, GUEST, 1, verb, claim=encode_claim(GUEST))
     assert decode_sense(outcome.sense).asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS
     assert luns_with_requests(server) == set() and server.logical_units[1].reservation.holder is None
 
 
 async def test_visible_pair_can_be_changed_individually(server):
-    server.nexus_established(GUEST, LunMask(frozenset({1})))
+    server.nexus_established(GUEST, LunMask(frozenset({1}), role=Role.ADMIN))
     assert (await pair_control_out(server, GUEST, 1, PairOut.SPLIT, PairOption.NONE)).status is ScsiStatus.GOOD
     assert luns_with_requests(server) == {1}
 
 
 async def test_fully_visible_group_can_be_changed(server):
     """Masked LUs outside the group do not matter."""
-    server.nexus_established(GUEST, LunMask(frozenset({0, 1, 2})))
+    server.nexus_established(GUEST, LunMask(frozenset({0, 1, 2}), role=Role.ADMIN))
     server.nexus_established(OPERATOR)
     for nexus in (GUEST, OPERATOR):
         assert (await pair_control_out(server, nexus, 1, PairOut.SPLIT)).status is ScsiStatus.GOOD
 
 
 async def test_read_only_nexus_cannot_change_a_group(server):
-    server.nexus_established(GUEST, LunMask(None, read_only=True))
+    server.nexus_established(GUEST, LunMask(None, read_only=True, role=Role.ADMIN))
     outcome = await pair_control_out(server, GUEST, 1, PairOut.SPLIT)
     assert decode_sense(outcome.sense).sense_key == SenseKey.DATA_PROTECT
     assert luns_with_requests(server) == set()

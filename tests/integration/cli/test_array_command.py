@@ -510,7 +510,7 @@ async def test_array_report_counts_io_and_respects_lun_masks(tmp_path: Path) -> 
         )
         assert {each["initiator"] for each in after["sessions"]} == {HOST, "iqn.2026-11.org.pairvol:pairctl"}
         await session.logout()
-    async with running_array(tmp_path, *arguments, "--access", f"{operator},lun=1", "--access", "lun=0") as array:
+    async with running_array(tmp_path, *arguments, "--access", f"{operator},lun=1,admin", "--access", "lun=0") as array:
         session = await array.connect()
         seen = json.loads((await pairctl(array, "array", "--json")).stdout)
         assert [unit["lun"] for unit in seen["units"]] == [1]

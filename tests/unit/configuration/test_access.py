@@ -24,7 +24,7 @@ from target.configuration.config import parse_config
 from target.configuration.credentials import load_access_rules
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
-from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.lun_mask import LunMask, Role
 
 HOST = AccountConfig("host", SecretSource(file="/etc/pairvol/secrets/host"))
 ARRAY = AccountConfig("array", SecretSource(variable="ARRAY_SECRET"))
@@ -82,6 +82,24 @@ def test_access_options_replace_the_rules_of_the_file(tmp_path: Path) -> None:
     file.write_text(TABLES)
     config, _ = load_configuration(["--config", str(file), "--access", "initiator=*:a", "--access", "lun=1"])
     assert [(rule.initiator, rule.luns) for rule in config.access] == [("*:a", None), ("*", (1,))]
+
+
+def test_volumes_are_resolved_by_name_and_an_unknown_name_grants_nothing() -> None:
+    rules = ["--access", "volume=b,volume=gone,admin", "--access", "volume=gone"]
+    config, _ = load_configuration(["--volume", "1MiB,name=a", "--volume", "1MiB,name=b", *rules])
+    masks = [rule.mask for rule in load_access_rules(config.access, volumes=config.volumes)[0]]
+    assert masks == [LunMask(frozenset({1}), role=Role.ADMIN), LunMask(frozenset())]
+
+
+@pytest.mark.parametrize(
+    ("option", "warns"),
+    [("admin", True), ("admin,address=0.0.0.0/0", True), ("admin,address=::1", False), ("read-only", False)],
+)
+def test_admin_rule_open_to_everybody_logs_a_warning(
+    option: str, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    load_access_rules([parse_access_option(option)])
+    assert ("admin = true without CHAP" in caplog.text) is warns
 
 
 def test_no_rule_is_no_restriction() -> None:
@@ -306,7 +324,7 @@ def test_rules_are_loaded_with_their_secrets(secret_file: Path, monkeypatch: pyt
             ChapAccount("array", Secret(b"staple and so on")),
         ),
         AccessRule(mask=LunMask(None, True)),
-        AccessRule("*:b"),
+        AccessRule("*:b", mask=LunMask()),
     )
 
 
