@@ -7,7 +7,7 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -21,6 +21,7 @@ from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag
 from storage_model.options.secret import Secret
 from storage_model.options.suggestion import did_you_mean
 from storage_model.process.accepting import log_accept_failures
+from storage_model.process.locations import default_state_dir
 from storage_model.process.secret_files import read_secret
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
@@ -33,9 +34,12 @@ from target.configuration.config import (
     assign_default_files,
     check_iqn,
     parse_background_rate,
-    parse_config,
+    parse_document,
+    parse_toml,
 )
 from target.configuration.credentials import load_access_rules, load_link_security, load_witness
+from target.configuration.document import volume_table
+from target.configuration.drop_ins import Document, merge_drop_ins
 from target.configuration.portals import parse_portal_option, replace_portals
 from target.configuration.table import parse_address
 from target.configuration.volume_files import make_paths_absolute
@@ -43,10 +47,12 @@ from target.configuration.volumes import parse_volume_option
 from target.configuration.web import WebConfig, override_web
 from target.control_socket import send_command, serving_commands
 from target.fault_files import FaultFileWatcher, read_fault_files
-from target.reload import Reloader
+from target.management.service import ManagementService
+from target.reload import ConfigReader, Reloader
 from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import tune_gc, tune_malloc
 from target.runtime.signals import handle_signals
+from target.state.drop_in_store import DropInStore
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 
 log = logging.getLogger("pairvol.array")
@@ -177,7 +183,6 @@ def argument_parser() -> argparse.ArgumentParser:
         " (default: every initiator may use every LUN)",
     )
     parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated from the serial number)")
-    parser.add_argument("--state-dir", metavar="DIR", help="directory for persistent metadata and default volume files")
     parser.add_argument("--copy-listen", metavar="HOST:PORT", help="override remote_copy.listen (replication link)")
     parser.add_argument("--copy-peer", metavar="HOST:PORT", help="override remote_copy.peer (replication link)")
     parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker")
@@ -197,7 +202,13 @@ def argument_parser() -> argparse.ArgumentParser:
 
 
 def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options for monitoring, tracing, checking and reloading."""
+    """Add the options for the state directory, monitoring, tracing, checking and reloading."""
+    parser.add_argument(
+        "--state-dir",
+        metavar="DIR",
+        help="directory for metadata, default volume files and the settings of pairvol init and pairctl"
+        " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
+    )
     parser.add_argument(
         "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra (http.listen)"
     )
@@ -223,27 +234,27 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def load_configuration(arguments: list[str] | None) -> tuple[ArrayConfig, str]:
+def load_configuration(
+    arguments: list[str] | None, drop_ins: Mapping[str, Document] | None = None
+) -> tuple[ArrayConfig, str]:
     """Return the configuration and the log level for these arguments (None: ``sys.argv``). Raises UserError.
 
-    Options override the corresponding settings of the ``--config`` file.
+    The ``drop_ins`` (None: those in the state directory) override the ``--config`` file, and options override both.
     """
     options = argument_parser().parse_args(arguments)
-    config = _config_from_file(options.config) if options.config else _config_from_options(options)
     if options.config and options.volume:
         raise UserError("--volume: volumes come from the file when --config is given")
+    config = _read_files(options, drop_ins)
     if options.portal or options.advertise:
         config = _override_portals(config, options)
     if options.access:
         access = tuple(parse_access_option(text, number) for number, text in enumerate(options.access))
         check_luns(access, {volume.lun for volume in config.volumes})
-        config = replace(config, access=access)
+        config = replace(config, access=config.access + access)
     if options.discovery is not None:
         config = replace(config, discovery=parse_discovery_option(options.discovery))
     if options.iqn:
         config = replace(config, iqn=check_iqn(options.iqn, "--iqn"))
-    if options.state_dir:
-        config = assign_default_files(replace(config, state_dir=options.state_dir))
     if options.background_rate:
         rate = parse_background_rate(options.background_rate, "--background-rate")
         config = replace(config, background_rate=rate)
@@ -268,24 +279,52 @@ def load_configuration(arguments: list[str] | None) -> tuple[ArrayConfig, str]:
 def _override_portals(config: ArrayConfig, options: argparse.Namespace) -> ArrayConfig:
     """Apply ``--portal`` and ``--advertise``. Portal groups that they do not name keep the file's settings."""
     overrides = [parse_portal_option(text) for text in options.portal or ()]
-    base_portals = config.portals if options.config or not overrides else ()
+    base_portals = () if options.volume and overrides else config.portals
     portals, groups = replace_portals(base_portals, config.portal_groups, overrides, options.advertise or ())
     return replace(config, portals=portals, portal_groups=groups)
 
 
-def _config_from_file(name: str) -> ArrayConfig:
+def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | None) -> ArrayConfig:
+    """Parse the drop-ins merged over ``--config`` or ``--volume``. With ``--access``, omit the file's access rules."""
+    document = _read_document(options.config) if options.config else {"array": {}}
+    state_dir = _find_state_dir(options, document)
+    if drop_ins is None:
+        drop_ins = {} if state_dir is None else DropInStore(Path(state_dir)).read_all()
+    source = options.config or f"{state_dir}/config.d"
+    if options.volume:
+        config = _config_from_options(options, state_dir)
+        if not drop_ins:
+            return config
+        document["volumes"] = [volume_table(volume) for volume in config.volumes]
+    elif not (options.config or options.state_dir or drop_ins):
+        raise UserError("nothing to serve: give --volume SIZE or --config FILE, or run pairvol init (see --help)")
+    if options.access:
+        document.pop("access", None)
+    if state_dir is not None and isinstance(document.get("array"), dict):
+        document["array"]["state_dir"] = state_dir = os.path.abspath(state_dir)
+        document = merge_drop_ins(document, drop_ins, state_dir)
+    credentials = os.environ.get("CREDENTIALS_DIRECTORY")
+    return parse_document(document, source, os.path.abspath(credentials) if credentials else None)
+
+
+def _read_document(name: str) -> Document:
     try:
-        text = Path(name).read_text(encoding="utf-8")
+        return parse_toml(Path(name).read_text(encoding="utf-8"), name)
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not UTF-8"
         raise UserError(f"{name}: {reason}") from None
-    credentials = os.environ.get("CREDENTIALS_DIRECTORY")
-    return parse_config(text, name, os.path.abspath(credentials) if credentials else None)
 
 
-def _config_from_options(options: argparse.Namespace) -> ArrayConfig:
-    if not options.volume:
-        raise UserError("nothing to serve: give --volume SIZE or --config FILE (see --help)")
+def _find_state_dir(options: argparse.Namespace, document: Document) -> str | None:
+    if options.state_dir or options.volume:
+        return os.path.abspath(options.state_dir) if options.state_dir else None
+    match document:
+        case {"array": {"state_dir": str(state_dir)}}:
+            return str(Path(options.config).parent / state_dir)
+    return None if options.config else str(default_state_dir())
+
+
+def _config_from_options(options: argparse.Namespace, state_dir: str | None) -> ArrayConfig:
     volumes = tuple(make_paths_absolute(parse_volume_option(text, lun)) for lun, text in enumerate(options.volume))
     names: set[str] = set()
     for volume in volumes:
@@ -293,7 +332,7 @@ def _config_from_options(options: argparse.Namespace) -> ArrayConfig:
             raise UserError(f"--volume: name={volume.name} is used twice")
         names.add(volume.name)
     portals = (parse_address(DEFAULT_PORTAL, "--portal"),)
-    return ArrayConfig(portals=portals, volumes=volumes)
+    return assign_default_files(ArrayConfig(state_dir=state_dir, portals=portals, volumes=volumes))
 
 
 def _check_config(config: ArrayConfig) -> None:
@@ -320,7 +359,7 @@ def _load_web_token(config: WebConfig) -> Secret | None:
     return None
 
 
-async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control_socket: str | None) -> None:
+async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str | None) -> None:
     stopped: asyncio.Future[signal.Signals] = asyncio.get_running_loop().create_future()
     hang_up = asyncio.Event()
 
@@ -333,10 +372,12 @@ async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control
         log_accept_failures(log)
         read_fault_files(config)  # validate before any file is created
         array = Array(config)
-        await array.start()
-        tune_gc()
         faults = FaultFileWatcher(array)
         reloader = Reloader(array, faults, reread)
+        management = ManagementService(array, reloader)
+        await array.start()
+        tune_gc()
+        management.start()
         reloading = asyncio.create_task(reloader.reload_on(hang_up))
         try:
             faults.watch(config)
@@ -347,6 +388,7 @@ async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control
                 sd_notify("STOPPING=1")
         finally:
             faults.stop()
+            await management.stop()
             reloading.cancel()
             await asyncio.gather(reloading, return_exceptions=True)
             # Only SIGTERM (a service stop) requests an initiator logout. Ctrl-C should return to the prompt at once.
@@ -426,7 +468,9 @@ def _run(arguments: list[str] | None) -> int:
             _raise_descriptor_limit()
             tune_malloc()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
-                runner.run(_serve(config, lambda: load_configuration(arguments)[0], options.control_socket))
+                runner.run(
+                    _serve(config, lambda drop_ins: load_configuration(arguments, drop_ins)[0], options.control_socket)
+                )
         except (UserError, VolumeError, OSError) as error:  # including backing store errors at start or stop
             print(f"pairvol-array: {error}", file=sys.stderr)
             return 2

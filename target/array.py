@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +14,7 @@ from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
 from storage_model.pair.states import PairRole
+from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import VolumeError
@@ -45,6 +46,7 @@ from target.configuration.volumes import VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
+from target.link.rpc import RpcHandler, reject_call
 from target.offline_volumes import OfflineSet, OfflineVolumes
 from target.pair_factory import PairFactory
 from target.pairs.first_contact import Hold
@@ -58,6 +60,7 @@ from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.active_nexuses import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
+from target.scsi.unit.task import ScsiTask, TaskResult
 from target.state.lun_identity_store import LunIdentityStore
 from target.state.metadata_store import MetadataStore, ServedFile, VolumeReservationStore
 from target.state.offline_changes import OfflineChangeDetector
@@ -127,7 +130,12 @@ class Array:
         self._shared_throttle = _make_throttle(config.copy_rate)
         self._changed_offline: frozenset[str] = frozenset()  # pairs whose files changed while they were not served
         self._offline_changes: OfflineChangeDetector | None = None
+        self._rpc_handler: RpcHandler = reject_call
         self.urls: list[str] = []
+
+    def set_management(self, execute_task: Callable[[ScsiTask], TaskResult], execute_call: RpcHandler) -> None:
+        """Set the handlers of management commands and of the peer's calls. Call before :meth:`start`."""
+        self._server.manage, self._rpc_handler = execute_task, execute_call
 
     async def start(self) -> None:
         """Open the state directory and volumes, start the pairs and the link, and then listen on the portals.
@@ -155,7 +163,9 @@ class Array:
                 ports = self._server.port_groups, self._server.peer_port_groups
                 if config.witness is not None:
                     self.witness = load_witness(config.witness, config.remote_copy.peer.host)
-                self.peer = Peer(config.serial, config.remote_copy, self._store, security, *ports, self.witness)
+                self.peer = Peer(
+                    config.serial, config.remote_copy, self._store, security, *ports, self.witness, self._rpc_handler
+                )
                 self.peer.first_contact.on_change = self._apply_hold
             self._offline_changes = OfflineChangeDetector(self._store)
             self._pair_factory = PairFactory(
@@ -390,7 +400,9 @@ class Array:
         for group in groups:
             for address in group.portals:
                 bound = await self.portal.start(format_address(address), group.tag)
-                self.urls += [f"iscsi://{bound}/{config.iqn}/{lun}" for lun in sorted(self.units)]
+                self.urls += [f"iscsi://{bound}/{config.iqn}/{lun}" for lun in sorted(self.units) or [0]]
+        if self._state_dir is not None:
+            await self.portal.start_admin_socket(self._state_dir / ADMIN_SOCKET)
 
     def report(self, nexus: ITNexus) -> ArrayReport:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""

@@ -17,6 +17,7 @@ from target.failover.monitor import FailoverMonitor
 from target.failover.self_fencing import SelfFencing
 from target.link.generation_exchange import GenerationExchange
 from target.link.heartbeat import Heartbeat
+from target.link.rpc import RpcConnection, RpcHandler, reject_call
 from target.link.transport import LinkTransport
 from target.pairs.alua_sync import AluaSync
 from target.pairs.control import PairControl
@@ -47,7 +48,11 @@ class Peer:
         ports: TargetPortGroups,
         peer_ports: TargetPortGroups,
         witness: KeyValueStore | None = None,
+        rpc_handler: RpcHandler = reject_call,
     ) -> None:
+        self.rpc: RpcConnection | None = None
+        """The channel for management commands; None while the link is down."""
+        self._rpc_handler = rpc_handler
         self.controls: dict[str, PairControl] = {}
         self._by_ldev: dict[int, PairControl] = {}
         self._config = config
@@ -260,6 +265,7 @@ class Peer:
         self._start_handshakes(hello)
 
     def _start_handshakes(self, hello: Hello) -> None:
+        self.rpc = RpcConnection(self.link.send, self._rpc_handler)
         self._peer_pairs = {pair.name: pair for pair in hello.pairs}
         for group in self.groups:
             group.on_link_up(self._peer_pairs)
@@ -284,7 +290,9 @@ class Peer:
         if self._handshake_task is not None:  # deliver link-up to the pairs before link-down
             await asyncio.wait([self._handshake_task])
             self._handshake_task = None
-        self._peer_pairs = None
+        if self.rpc is not None:
+            self.rpc.close()
+        self.rpc = self._peer_pairs = None
         self._failover.on_link_down()
         self._generations.on_link_down()
         await asyncio.gather(*(control.on_link_down(reason) for control in self.controls.values()))
@@ -309,6 +317,9 @@ class Peer:
             self._alua_sync.receive(frame)
         elif frame.type is FrameType.HEARTBEAT:
             self._failover.on_heartbeat(frame)
+        elif frame.type is FrameType.RPC:
+            if self.rpc is not None:
+                self.rpc.receive(frame)
         elif frame.type is FrameType.GENERATION:
             await self._generations.receive(frame)
         elif frame.type is FrameType.PAIRS:

@@ -8,9 +8,12 @@ An offline volume is not part of the configuration in effect, so a reload that f
 """
 
 import asyncio
+import copy
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
@@ -20,6 +23,8 @@ from target.array import Array
 from target.backends import backing_size_bytes, is_stalled
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_access_rules
+from target.configuration.document import describe_changes
+from target.configuration.drop_ins import Document
 from target.configuration.pairs import PairConfig
 from target.configuration.reload import PairChanges, check_new_size, pair_changes, volume_changes
 from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
@@ -28,20 +33,64 @@ from target.fault_files import FaultFileWatcher, read_fault_files
 from target.pairs.control import PairControl
 from target.runtime.background_tasks import gather_all
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.state.drop_in_store import DropInChanges, DropInStore
+from target.volumes.worker_threads import WorkerThreads
 
 log = logging.getLogger("pairvol.array")
 
 _UnitsByVolume = Mapping[str, LogicalUnit]
 
 
-class Reloader:
-    """The handler of SIGHUP and ``--reload``, which runs one reload at a time. ``read_config`` may raise UserError."""
+ConfigReader = Callable[[Mapping[str, Document]], ArrayConfig]
+"""A function that reads the configuration file, and merges the given drop-ins and the options. Raises UserError."""
 
-    def __init__(self, array: Array, faults: FaultFileWatcher, read_config: Callable[[], ArrayConfig]) -> None:
+
+class DropIns:
+    """The drop-ins and generated secrets of a running array. Their I/O runs on a thread, and raises UserError.
+
+    ``documents`` has the drop-ins of the latest start or reload, by name.
+    """
+
+    def __init__(self, store: DropInStore, threads: WorkerThreads) -> None:
+        self.store = store
+        self.documents = store.read_all()
+        self._threads = threads
+
+    def read(self, name: str) -> Document | None:
+        """Return a copy of the drop-in ``name``, or None if it does not exist."""
+        return copy.deepcopy(self.documents.get(name))
+
+    async def write_secret(self, name: str, data: bytes | None) -> str:
+        """Write the secret file ``name``, or remove it if ``data`` is None. Return its path for use in a drop-in."""
+        return await self._threads.run(partial(self.store.write_secret, name, data))
+
+
+class Reloader:
+    """The only path for changes of the configuration: SIGHUP, ``--reload`` and the management commands.
+
+    It runs one reload at a time. ``config`` is the latest accepted configuration, which includes offline volumes.
+    """
+
+    def __init__(self, array: Array, faults: FaultFileWatcher, read_config: ConfigReader) -> None:
         self._array = array
         self._faults = faults
         self._read_config = read_config
         self._lock = asyncio.Lock()
+        self._threads = WorkerThreads(1, "pairvol-config")
+        self._config = array.config
+        state_dir = array.config.state_dir
+        self._drop_ins = None if state_dir is None else DropIns(DropInStore(Path(state_dir)), self._threads)
+
+    @property
+    def config(self) -> ArrayConfig:
+        return replace(self._config, iqn=self._array.config.iqn, serial=self._array.config.serial)
+
+    @property
+    def drop_ins(self) -> DropIns:
+        """The array's drop-ins. Raises UserError if it has no state directory."""
+        if self._drop_ins is None:
+            raise UserError("this command needs a state directory; restart the array with --state-dir DIR")
+        return self._drop_ins
 
     async def reload_on(self, signal: asyncio.Event) -> None:
         """Reload whenever ``signal`` is set, until cancelled. Signals that arrive during a reload cause one more."""
@@ -51,22 +100,53 @@ class Reloader:
 
     async def reload(self) -> str | None:
         """Read the configuration again and apply it. Log the result; return None or the error message."""
+        try:
+            await self.apply({})
+        except UserError as error:
+            log.error("%s", error)
+            return str(error)
+        return None
+
+    async def apply(self, changes: DropInChanges) -> list[str]:
+        """Make ``changes`` to the drop-ins and reload. Return one line for each setting that has changed.
+
+        The drop-ins are written before they take effect, so a restart after a crash completes the change. If the reload
+        fails, they are restored. Raises UserError.
+        """
         async with self._lock:
+            before = self.config
             try:
-                config = self._read_config()
-                read_fault_files(config)
-                await reload_array(self._array, config)
-                self._faults.watch(config)
-            except (UserError, VolumeError) as error:
-                failure = f"configuration not reloaded (the old one remains in effect): {error}"
+                await self._apply(changes)
+            except (UserError, VolumeError, OSError) as error:
+                prefix = "" if changes else "configuration not reloaded (the old one remains in effect): "
+                raise UserError(f"{prefix}{error}") from None
             except Exception as error:  # a bug in the reload must not stop the array
-                failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
                 log.debug("reload", exc_info=error)
-            else:
-                log.info("configuration reloaded")
-                return None
-            log.error("%s", failure)
-            return failure
+                failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
+                raise UserError(failure) from None
+            log.info("configuration reloaded")
+            return await self._threads.run(partial(describe_changes, before, self.config))
+
+    async def _apply(self, changes: DropInChanges) -> None:
+        drop_ins = self.drop_ins if changes else self._drop_ins
+        old = {} if drop_ins is None else await self._threads.run(drop_ins.store.read_all)
+        new = {name: document for name, document in {**old, **changes}.items() if document is not None}
+        config = await self._threads.run(partial(self._read_config, new))
+        read_fault_files(config)
+        try:
+            await self._write(changes)
+            await reload_array(self._array, config)
+        except Exception:
+            await self._write({name: old.get(name) for name in reversed(list(changes))})
+            raise
+        if drop_ins is not None:
+            drop_ins.documents = new
+        self._config = config
+        self._faults.watch(config)
+
+    async def _write(self, changes: DropInChanges) -> None:
+        if changes:
+            await self._threads.run(partial(self.drop_ins.store.write, changes))
 
 
 async def reload_array(array: Array, config: ArrayConfig) -> None:

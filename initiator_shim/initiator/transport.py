@@ -14,6 +14,7 @@ from initiator_shim.initiator.session_errors import LoginRedirected, SessionErro
 from initiator_shim.initiator.task import Completed, Ended, Event, Failed, LoggedIn, ScsiOutcome
 from storage_model.errors import RemoteProtocolError, UserError
 from storage_model.options.address import ISCSI_PORT, Address, split_address
+from storage_model.process.locations import short_socket_path
 from storage_model.standards.iscsi_codes import RESERVED_TAG
 from storage_model.standards.scsi_task import TaskFunction
 from storage_model.volume import Buffer
@@ -55,7 +56,7 @@ class IscsiSession:
 
         Without ``target_name``, discovery must return exactly one target (else UserError). ``digests`` requires CRC32C
         header and data digests. ``chap`` is used if the target asks for CHAP; with a target secret, mutual CHAP is
-        mandatory.
+        mandatory. A ``host`` that begins with ``/`` is the path of a Unix socket, and ``port`` is then unused.
         """
         if target_name is None:
             target_name = await _discover_single_target(host, port, initiator_name, timeout, chap)
@@ -81,16 +82,21 @@ class IscsiSession:
         raise SessionLost("too many login redirects")
 
     async def _log_in(self, host: str, port: int, deadline: float) -> None:
+        address = host if host.startswith("/") else f"{host}:{port}"
         try:
             async with asyncio.timeout_at(deadline):
-                await self._loop.create_connection(lambda: _SessionProtocol(self), host, port)
+                if host.startswith("/"):
+                    with short_socket_path(host) as alias:
+                        await self._loop.create_unix_connection(lambda: _SessionProtocol(self), alias)
+                else:
+                    await self._loop.create_connection(lambda: _SessionProtocol(self), host, port)
                 await self._logged_in
         except TimeoutError:
             self.close()
-            raise SessionLost(f"connection or login to {host}:{port} timed out") from None
+            raise SessionLost(f"connection or login to {address} timed out") from None
         except OSError as error:
             self.close()
-            raise SessionLost(f"cannot connect to {host}:{port}: {describe_os_error(error)}") from None
+            raise SessionLost(f"cannot connect to {address}: {describe_os_error(error)}") from None
         except BaseException:
             self.close()
             raise

@@ -13,10 +13,11 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from initiator_shim.chap_arguments import load_chap_credentials
-from initiator_shim.config import parse_unit_url
+from initiator_shim.config import UnitUrl, parse_unit_url
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status, send_pair_control
 from initiator_shim.pairctl.arguments import build_pair_command, parse_arguments, selected_name
 from initiator_shim.pairctl.array_view import format_array_report
@@ -45,6 +46,7 @@ from initiator_shim.pairctl.exit_codes import (
     WAIT_TIMED_OUT,
     volchk_exit_code,
 )
+from initiator_shim.pairctl.management.registry import CliCommand
 from initiator_shim.pairctl.operations import change_pairs, find_pairs, take_over
 from initiator_shim.pairctl.progress import (
     CopyProgress,
@@ -58,10 +60,13 @@ from initiator_shim.pairctl.verify_and_rate import is_verifying, set_copy_rate, 
 from storage_model.errors import PairvolError, UserError
 from storage_model.fault import parse_fault
 from storage_model.nexus import ITNexus
+from storage_model.options.address import Address
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, Refusal
+from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.array_report import ArrayReport
+from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairControlOut, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
@@ -80,7 +85,7 @@ async def _open_session(url: str, flag: str, args: argparse.Namespace) -> AsyncI
 
     A SessionError raised inside the block gets the array's address, because a command may use two sessions.
     """
-    unit = parse_unit_url(url, flag)
+    unit = _find_admin_socket(url, flag) if "://" not in url else parse_unit_url(url, flag)
     isid = b"\x80" + secrets.token_bytes(5)  # random, so that concurrent pairctl runs are distinct I_T nexuses
     host, port = unit.address.host, unit.address.port
     try:
@@ -95,8 +100,22 @@ async def _open_session(url: str, flag: str, args: argparse.Namespace) -> AsyncI
     except _ArrayFailed:
         raise  # from a nested session, and already has its address
     except SessionError as error:
-        has_address = f"{host}:{port}" in str(error)
-        raise _ArrayFailed(str(error) if has_address else f"{unit.address}: {error}") from None
+        address = f"{host}:{port}" if "://" in url else host
+        raise _ArrayFailed(str(error) if address in str(error) else f"{address}: {error}") from None
+
+
+def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
+    """Return the address of the admin socket in ``state_dir``. Raises UserError if it is missing or inaccessible."""
+    path = os.path.abspath(os.path.join(state_dir, ADMIN_SOCKET))
+    try:
+        os.stat(path)
+    except PermissionError:
+        raise UserError(f"{path}: permission denied; run pairctl as root or as the array's user") from None
+    except OSError:
+        if not os.path.isdir(state_dir):
+            raise UserError(f"{flag} {state_dir}: expected iscsi://HOST:PORT[/TARGET] or a state directory") from None
+        raise UserError(f"no array is running on {state_dir}; start pairvol-array --state-dir {state_dir}") from None
+    return UnitUrl(Address(path, 0), None, None)
 
 
 class _ArrayFailed(SessionError):
@@ -451,6 +470,16 @@ def _validate_arguments(args: argparse.Namespace) -> None:
             _confirm_forced_takeover(args)
 
 
+async def _run_management(command: CliCommand, args: argparse.Namespace) -> int:
+    """Run a management command. Progress goes to standard error, so that standard output has only the result."""
+    request = ManagementRequest(command.name, command.build_request(args))
+    async with _open_session(args.array, "--array", args) as session:
+        result = await run_command(session, request, args.timeout_seconds, lambda line: print(line, file=sys.stderr))
+    if text := json.dumps(result, indent=2) if args.json else command.format_result(result):
+        print(text)
+    return command.exit_status(result)
+
+
 async def _run(args: argparse.Namespace) -> int:
     url, flag = args.array, "--array"
     if args.verb == "resync" and args.swapp:
@@ -464,6 +493,8 @@ def main(arguments: list[str] | None = None) -> int:
     program = "pairctl" if arguments is not None else sys.argv[0]
     args = parse_arguments(sys.argv[1:] if arguments is None else arguments, program)
     try:
+        if args.management is not None:
+            return asyncio.run(_run_management(args.management, args))
         _validate_arguments(args)
         return asyncio.run(_run(args))
     except PairvolError as error:

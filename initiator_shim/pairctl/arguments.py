@@ -10,9 +10,12 @@ from initiator_shim.chap_arguments import add_chap_arguments
 from initiator_shim.pairctl.cci import parse_instance, translate_cci_options
 from initiator_shim.pairctl.display import STATES
 from initiator_shim.pairctl.exit_codes import EX_ENORMT, STATUS_CODE_VERBS, USER_ERROR
+from initiator_shim.pairctl.management.registry import add_commands
+from initiator_shim.pairctl.management.table import COMMANDS
 from storage_model import __version__
 from storage_model.errors import UserError
 from storage_model.pair.states import FenceLevel
+from storage_model.process.locations import default_state_dir
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 
 _DEFAULT_ARRAY_URL = "iscsi://127.0.0.1:3260"
@@ -164,7 +167,9 @@ def parse_arguments(arguments: list[str], program: str = "pairctl") -> argparse.
     name = PurePath(program).name
     if any(name in names for names in ALIASES.values()):
         arguments = [name, *arguments]
-    verb = next((verb for verb in ALIASES if {verb, *ALIASES[verb]} & set(arguments)), "")
+    verbs = {alias: verb for verb in ALIASES for alias in (verb, *ALIASES[verb])}
+    verbs |= {command.name.split()[0]: "" for command in COMMANDS}
+    verb = next((verbs[argument] for argument in arguments if argument in verbs), "")
     parser = argument_parser(EX_ENORMT if verb in STATUS_CODE_VERBS else USER_ERROR, _default_array_url(arguments))
     return parser.parse_args(translate_cci_options(arguments, verb))
 
@@ -175,7 +180,9 @@ def _default_array_url(arguments: list[str]) -> str:
     The CCI instance number comes from -I or $HORCMINST. In CCI it selects a file such as /etc/horcm0.conf.
     """
     instance = parse_instance(arguments) or os.environ.get("HORCMINST", "")
-    default = os.environ.get("PAIRCTL_ARRAY", _DEFAULT_ARRAY_URL)
+    state_dir = default_state_dir()
+    is_local = "PAIRVOL_STATE_DIR" in os.environ or os.path.exists(state_dir / "config.d")
+    default = os.environ.get("PAIRCTL_ARRAY", str(state_dir) if is_local else _DEFAULT_ARRAY_URL)
     return os.environ.get(f"PAIRCTL_ARRAY_{instance}", default)
 
 
@@ -231,8 +238,10 @@ def argument_parser(
     _add_verify_and_rate(verbs)
     _add_array_verbs(verbs)
     _add_watch(_add_verb(verbs, "watch", "show copy and verify progress until all have finished"))
+    pair_verbs = set(verbs.choices.values())
     parser.failure_status = failure_status
-    for verb in set(verbs.choices.values()):
+    parser.set_defaults(management=None)
+    for verb in {*pair_verbs, *add_commands(verbs, COMMANDS)}:
         # No defaults here: they would override options given before the verb.
         _add_session_options(verb, argparse.SUPPRESS, argparse.SUPPRESS)
         add_chap_arguments(verb, argparse.SUPPRESS)
@@ -380,8 +389,8 @@ def _add_session_options(parser: argparse.ArgumentParser, array: str, timeout_se
         "-a",
         "--array",
         default=array,
-        metavar="iscsi://HOST:PORT[/IQN]",
-        help=f"the array to connect to{default}; the IQN is needed only if it has several targets",
+        metavar="DIR|URL",
+        help=f"the array: its state directory on this machine, or iscsi://HOST:PORT[/IQN]{default}",
     )
     parser.add_argument(
         "--timeout-seconds",

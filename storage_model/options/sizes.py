@@ -46,3 +46,9 @@ def format_bytes(number: float) -> str:
             return f"{number:.0f} {unit}" if unit == "B" else f"{number:.1f} {unit}"
         number /= 1024
     return f"{number:.1f} {_READABLE_UNITS[-1]}"
+
+
+def format_exact_size(size_bytes: int) -> str:
+    """Format a positive size in the largest unit that divides it, such as ``1536KiB``, for :func:`parse_size`."""
+    unit = max((unit for unit in _UNITS if unit and size_bytes % _UNITS[unit] == 0), key=_UNITS.__getitem__)
+    return f"{size_bytes // _UNITS[unit]}{unit}"

@@ -155,6 +155,8 @@ class FrameType(IntEnum):
     """Array-level heartbeat, sent twice a second. ``epoch`` is its sequence number. It also carries ``heartbeat_ack``
     and ``witness_generation`` (``target.witness.registers``). ``flags``: :class:`HeartbeatFlag`.
     """
+    RPC = 48
+    """Array-level notification with a call or a reply of a management command, as JSON (``target.link.rpc``)."""
 
 
 _TYPES = {int(each): each for each in FrameType}

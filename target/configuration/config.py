@@ -14,13 +14,14 @@ from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, Broker, par
 from storage_model.options.sizes import parse_copy_rate, parse_size
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from target.configuration.access import NO_AUTH, AccessConfig, check_luns, parse_access, parse_discovery
+from target.configuration.drop_ins import Document
 from target.configuration.pairs import PairConfig, parse_pairs
 from target.configuration.portals import PortalGroupConfig, all_portal_groups, parse_portal_groups
 from target.configuration.remote_copy import SERIAL_PATTERN, RemoteCopyConfig, parse_remote_copy
 from target.configuration.systemd_credentials import expand_credentials
 from target.configuration.table import ConfigTable as _Table
 from target.configuration.table import parse_address
-from target.configuration.volumes import VolumeConfig, parse_volumes
+from target.configuration.volumes import VolumeConfig, check_name, parse_volumes
 from target.configuration.web import WebConfig, parse_web
 from target.configuration.witness import WitnessConfig, parse_witness
 
@@ -68,6 +69,19 @@ class ArrayConfig:
     """The settings of the web UI and the metrics endpoint, or None if they are disabled."""
     trace: tuple[str, ...] = ()
     """The ``--trace`` destinations: ``cdb`` logs each SCSI command; any other value is the path of a pcapng file."""
+    site: str = ""
+    """The name of this array's site, or "" if it has none."""
+
+    @property
+    def site_name(self) -> str:
+        """The name of this array for messages: its site, or else ``array SERIAL``."""
+        return self.site or f"array {self.serial}"
+
+    @property
+    def peer_site_name(self) -> str:
+        """The name of the peer for messages: its site, or else ``array SERIAL``."""
+        link = self.remote_copy
+        return "the peer" if link is None else link.peer_site or f"array {link.peer_serial}"
 
     def is_paired(self, volume: VolumeConfig) -> bool:
         """Return True if ``volume`` belongs to a configured pair."""
@@ -116,12 +130,24 @@ def parse_config(text: str, source: str, credentials_directory: str | None = Non
     ``source`` is the file's path, for error messages and relative paths. ``credentials_directory`` is the value of
     systemd's ``$CREDENTIALS_DIRECTORY``, if it is set.
     """
+    return parse_document(parse_toml(text, source), source, credentials_directory)
+
+
+def parse_toml(text: str, source: str) -> Document:
+    """Parse the ``text`` of the file ``source`` without validating it. Raises UserError."""
     try:
-        top = _Table(source, "", expand_credentials(tomllib.loads(text), credentials_directory, source))
+        return tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # RecursionError: deep nesting; ValueError: also a huge integer
         raise UserError(f"{source}: not TOML: {error}") from None
+
+
+def parse_document(document: Document, source: str, credentials_directory: str | None = None) -> ArrayConfig:
+    """Validate a configuration file that is already parsed, like :func:`parse_config`. Raises UserError."""
+    top = _Table(source, "", expand_credentials(document, credentials_directory, source))
     config = _parse_array(_Table(source, "array", top.take("array", dict, required=True)), source)
     volumes = parse_volumes(source, top.take("volumes", list, []))
+    if not volumes and config.state_dir is None:
+        raise UserError(f"{source}: no [[volumes]]: an array without a state_dir serves at least one volume")
     remote_copy = None
     if (link := top.take("remote_copy", dict)) is not None:
         if config.iqn and not config.serial:
@@ -185,6 +211,7 @@ def _parse_array(array: _Table, source: str) -> ArrayConfig:
         background_rate = parse_background_rate(rate, array.key_location("background_rate"))
     copy_rate = parse_copy_rate(array.take("copy_rate", str, "unlimited"), array.key_location("copy_rate"))
     allow_faults = array.take("allow_faults", bool, False)
+    site = array.take("site", str)
     array.reject_unknown_keys()
     return ArrayConfig(
         iqn or "",
@@ -195,6 +222,7 @@ def _parse_array(array: _Table, source: str) -> ArrayConfig:
         background_rate=background_rate,
         copy_rate=copy_rate,
         allow_faults=allow_faults,
+        site="" if site is None else check_name(site, array.key_location("site")),
     )
 
 

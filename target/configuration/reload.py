@@ -20,6 +20,7 @@ _RELOADABLE_ARRAY_FIELDS = (
     "discovery",
     "copy_rate",
     "source",
+    "site",
 )
 _RELOADABLE_VOLUME_FIELDS = ("size_bytes",)
 # The configuration keys to name in errors. Any other field is reported as array.FIELD.

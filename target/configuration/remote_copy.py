@@ -8,6 +8,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.secret import SecretSource
 from target.configuration.table import ConfigTable, parse_address
+from target.configuration.volumes import check_name
 
 SERIAL_PATTERN = re.compile(r"[0-9]{5,12}")
 _TLS_KEYS = ("certificate_file", "private_key_file", "ca_file")
@@ -33,6 +34,8 @@ class RemoteCopyConfig:
     key: SecretSource | None = None
     """The location of the shared secret with which the arrays authenticate each other."""
     tls: LinkTlsConfig | None = None
+    peer_site: str = ""
+    """The name of the peer's site, or "" if it has none."""
 
 
 def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> RemoteCopyConfig:
@@ -44,6 +47,7 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
     listen = parse_address(table.take("listen", str, required=True), table.key_location("listen"))
     peer = parse_address(table.take("peer", str, required=True), table.key_location("peer"))
     peer_serial = table.take("peer_serial", str, required=True)
+    peer_site = table.take("peer_site", str)
     key = table.take_secret("key")
     tls = _parse_tls(table)
     table.reject_unknown_keys()
@@ -52,7 +56,14 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
             f"{table.key_location('peer_serial')} = {peer_serial!r} must be the peer's serial number"
             " (5 to 12 digits, and different from array.serial)"
         )
-    return RemoteCopyConfig(listen, peer, peer_serial, key, tls)
+    return RemoteCopyConfig(
+        listen,
+        peer,
+        peer_serial,
+        key,
+        tls,
+        "" if peer_site is None else check_name(peer_site, table.key_location("peer_site")),
+    )
 
 
 def _parse_tls(table: ConfigTable) -> LinkTlsConfig | None:

@@ -135,8 +135,6 @@ def parse_volumes(source: str, entries: list[Any]) -> tuple[VolumeConfig, ...]:
                 raise UserError(f"{source}: volumes[{number}].{key} = {value!r} is used twice")
         volumes[volume.name] = volume
         luns[volume.lun] = ldevs[volume.ldev] = files[volume.file] = volume.name
-    if not volumes:
-        raise UserError(f"{source}: no [[volumes]]: an array serves at least one volume")
     return tuple(volumes.values())
 
 

@@ -5,7 +5,9 @@ import errno
 import logging
 import os
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
@@ -15,6 +17,7 @@ from storage_model.process.accepting import listen
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from target.iscsi.access import AccessControl
+from target.iscsi.admin_socket import AdminConnection, bind_admin_socket
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
 from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
@@ -66,6 +69,7 @@ class IscsiPortal:
         self.groups: dict[int, PortalGroup] = {}
         self.sessions: SessionTable[PortalConnection] = SessionTable()
         self._servers: list[asyncio.Server] = []
+        self._admin_socket: Path | None = None
         self._connections: set[PortalConnection] = set()
         self.logged_in: set[PortalConnection] = set()
         """The connections that have logged in, including discovery sessions."""
@@ -119,6 +123,17 @@ class IscsiPortal:
         self.groups.setdefault(tag, PortalGroup(tag)).addresses += bound
         return bound[0]
 
+    async def start_admin_socket(self, path: Path) -> None:
+        """Listen on the admin socket at ``path``, as part of the first portal group. A failure is only logged."""
+        tag, loop = min(self.groups), asyncio.get_running_loop()
+        try:
+            listener = bind_admin_socket(path)
+        except OSError as error:
+            log.warning("%s: cannot listen: %s; pairctl must connect to a portal", path, error.strerror or error)
+            return
+        self._admin_socket = path
+        self._servers.append(await loop.create_server(lambda: AdminConnection(self, tag), sock=listener, backlog=1024))
+
     def redirect(self, tag: int, address: str) -> None:
         """Redirect a portal group's logins to ``host:port`` and request logout of its sessions; "" ends redirection."""
         group = self.groups.setdefault(tag, PortalGroup(tag))
@@ -132,7 +147,7 @@ class IscsiPortal:
         )
         if address:
             for connection in list(self._connections):
-                if connection.portal_group_tag == tag:
+                if connection.portal_group_tag == tag and connection.local_user is None:
                     connection.request_logout(self.limits.logout_timeout)
 
     def advertise(self, tag: int, addresses: tuple[str, ...]) -> None:
@@ -159,6 +174,9 @@ class IscsiPortal:
         self._is_stopping = True
         for server in self._servers:
             server.close()
+        if self._admin_socket is not None:
+            with suppress(OSError):
+                self._admin_socket.unlink()
         logout_seconds, command_seconds, abort_seconds = GRACEFUL_STOP_SECONDS if gracefully else IMMEDIATE_STOP_SECONDS
         if gracefully:
             for connection in list(self._connections):

@@ -39,6 +39,7 @@ from target.runtime.event_loop import BUSY_POLL_SECONDS
 from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, send_now
+from target.scsi.unit.lun_mask import LunMask, Role
 from target.scsi.unit.task import TaskOutcome
 
 log = logging.getLogger("pairvol.iscsi")
@@ -109,6 +110,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self.ping = SessionPing()
         self.host = self.peer = ""
         """The initiator's address, without and with the TCP port."""
+        self.local_user: str | None = None  # the name of the user, on the admin socket
         self.login_time = 0.0
         """The time of login, in seconds since the Unix epoch."""
         self._timer: asyncio.TimerHandle | None = None
@@ -121,27 +123,47 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        peer = transport.get_extra_info("peername")
-        local = transport.get_extra_info("sockname")
-        self.peer = socket_address(peer) if peer else "?"
-        self.host = str(peer[0]) if peer else ""
-        if not local or not peer or not self._portal.admit(self):
+        identified = self._identify(transport)
+        if identified is None or not self._portal.admit(self):
             self._transport.abort()  # the socket is already closed, or the portal is stopping
             return
+        local_address, target, access = identified
         self._transport.set_write_buffer_limits(0)
         self._socket: TransportSocket = transport.get_extra_info("socket")
         self._descriptor = self._socket.fileno()
         self._connection = Connection(
-            self._portal.describe_target(self.portal_group_tag, socket_address(local)),
-            local_address=socket_address(local),
+            target,
+            local_address=local_address,
             now=self._loop.time(),
             limits=self._portal.new_connection_limits(),
-            access=self._portal.access,
+            access=access,
             peer_host=self.host,
             buffer_usage=self._portal.buffer_usage,
             can_zero_copy=True,
         )
         self._set_timer()
+
+    def _identify(self, transport: asyncio.BaseTransport) -> tuple[str, TargetDescription, AccessControl] | None:
+        """Set ``host`` and ``peer``. Return the local address, the target and its rules, or None if disconnected."""
+        peer, local = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        self.peer = socket_address(peer) if peer else "?"
+        self.host = str(peer[0]) if peer else ""
+        if not local or not peer:
+            return None
+        address = socket_address(local)
+        return address, self._portal.describe_target(self.portal_group_tag, address), self._portal.access
+
+    @property
+    def role(self) -> Role:
+        assert self._connection is not None
+        return (self._connection.mask or LunMask()).role
+
+    @property
+    def origin(self) -> str:
+        """The local user, or the initiator with its CHAP user and address, for the record of an operator's command."""
+        assert self._connection is not None
+        account = f" as {user}" if (user := self._connection.chap_user) else ""
+        return self.local_user or f"{self._connection.initiator_name}{account} from {self.host}"
 
     def get_buffer(self, sizehint: int) -> memoryview:
         self._segment_buffer = self._connection.segment_buffer() if self._connection is not None else None

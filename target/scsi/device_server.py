@@ -17,6 +17,7 @@ from typing import Any, Final
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport
+from storage_model.protocol.management import MANAGEMENT_LUN
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
@@ -94,6 +95,7 @@ class DeviceServer:
         self._nexuses: set[ITNexus] = set()
         self.lun_identities = LunIdentities()
         self.fault_timer: CallLater | None = None
+        self.manage: Callable[[ScsiTask], TaskResult] | None = None  # executes the commands for the management LUN
         self.build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport(
             target_iqn, "", "", 0, 0, (), ()
         )
@@ -210,6 +212,8 @@ class DeviceServer:
         """
         lu = self.visible_units(task.nexus).get(task.lun)
         if lu is None:
+            if task.lun == MANAGEMENT_LUN and self.manage is not None:
+                return self.manage(task)
             return execute_without_unit(task, self.visible_units(task.nexus))
         tasks = lu.tasks
         if tasks.is_full and id(task) not in tasks.stalled:

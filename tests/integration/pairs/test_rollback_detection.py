@@ -32,7 +32,9 @@ def stored_generation(state: Path, whose: str) -> int:
 async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
     """Restore the array's state directory from a backup that lacks one replicated write with no dirty bit."""
     backup = array.directory / "backup"
-    shutil.copytree(array.state, backup)  # copied while the array runs, like a VM snapshot
+    shutil.copytree(
+        array.state, backup, ignore=shutil.ignore_patterns("*.sock")
+    )  # copied while the array runs, like a VM snapshot
     assert (await arrays.a.write(0, 8, NEW)).status == 0
     assert (await arrays.a.execute(0, SYNCHRONIZE_CACHE)).status == 0
     await arrays.a.control(0, PairOut.SPLIT)

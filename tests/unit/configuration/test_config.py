@@ -206,7 +206,7 @@ def test_invalid_value_gives_the_exact_error(good: str, wrong: str, line: str) -
         ("a = " + "[" * 100_000, "f.toml: not TOML: "),
         ("", "f.toml: [array] is missing"),
         ("array = 5", "f.toml: array = 5 must be a table"),
-        ("[array]", "f.toml: no [[volumes]]: an array serves at least one volume"),
+        ("[array]", "f.toml: no [[volumes]]: an array without a state_dir serves at least one volume"),
         ("volumes = [1]\n[array]", "f.toml: [volumes[0]] must be a table"),
         ("[volumes]\n[array]", "f.toml: [volumes] must be written with two brackets, [[volumes]]"),
         ('[array]\n[[volumes]]\nname="v"\nsize="1MiB"\nfile="f"\n[[pairs]]\nname="p"\nvolume="v"',

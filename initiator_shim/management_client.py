@@ -1,0 +1,58 @@
+"""Client for the management commands of ``storage_model.protocol.management``. [C]"""
+
+from collections.abc import Callable
+
+from initiator_shim.initiator.command_executor import CommandExecutor
+from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.task import ScsiOutcome
+from storage_model.errors import UserError
+from storage_model.protocol.management import (
+    MANAGEMENT_LUN,
+    MAX_REPLY_BYTES,
+    MAX_REQUEST_BYTES,
+    POLL_SECONDS,
+    JsonObject,
+    ManagementReply,
+    ManagementRequest,
+    encode_poll,
+    encode_submit,
+)
+from storage_model.standards.scsi_task import ScsiStatus
+
+
+async def run_command(
+    executor: CommandExecutor,
+    request: ManagementRequest,
+    timeout: float = 10.0,
+    on_progress: Callable[[str], None] = lambda line: None,
+) -> JsonObject:
+    """Run a command in the array, however long it takes, and return its result.
+
+    ``timeout`` limits each exchange, in seconds. Raises UserError if the array refuses the command, or SessionError.
+    """
+    data = request.encode()
+    if len(data) > MAX_REQUEST_BYTES:
+        raise UserError(f"{request.command}: the arguments exceed {MAX_REQUEST_BYTES} bytes")
+    _check(await executor.execute(MANAGEMENT_LUN, encode_submit(len(data)), data, 0, timeout))
+    while True:
+        try:
+            outcome = await executor.execute(
+                MANAGEMENT_LUN, encode_poll(), b"", MAX_REPLY_BYTES, timeout + POLL_SECONDS
+            )
+            _check(outcome)
+            reply = ManagementReply.decode(outcome.data_in)
+        except (SessionError, ValueError) as error:
+            raise SessionError(f"{error}; the command may be incomplete, so repeat it") from None
+        for line in reply.progress:
+            on_progress(line)
+        if reply.error is not None:
+            raise UserError(reply.error)
+        if reply.result is not None:
+            return reply.result
+
+
+def _check(outcome: ScsiOutcome) -> None:
+    if outcome.status == ScsiStatus.BUSY:
+        raise UserError("the array is running too many commands; try again later")
+    if outcome.status != ScsiStatus.GOOD:
+        raise UserError("this target has no management commands; check that it is a pairvol-array process")

@@ -1,0 +1,7 @@
+"""The management commands of ``pairctl``, in the order of ``--help``. [IO]"""
+
+from initiator_shim.pairctl.management import configuration
+
+COMMANDS = [
+    *configuration.COMMANDS,
+]

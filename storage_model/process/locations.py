@@ -1,0 +1,29 @@
+"""The default state directory, and the names in a state directory that the array and ``pairctl`` share. [IO]"""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+ADMIN_SOCKET = "admin.sock"
+"""The Unix socket on which the array accepts iSCSI sessions of local administrators."""
+SYSTEM_STATE_DIR = Path("/var/lib/pairvol")
+
+
+def default_state_dir() -> Path:
+    """Return $PAIRVOL_STATE_DIR, else /var/lib/pairvol for root, else ~/.local/state/pairvol."""
+    if configured := os.environ.get("PAIRVOL_STATE_DIR"):
+        return Path(configured).absolute()
+    if os.geteuid() == 0:
+        return SYSTEM_STATE_DIR
+    return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "pairvol")
+
+
+@contextmanager
+def short_socket_path(path: str | Path) -> Iterator[str]:
+    """Yield an alias of ``path`` that fits in the 108 bytes of a Unix socket address. Raises OSError."""
+    directory = os.open(Path(path).parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        yield f"/proc/self/fd/{directory}/{Path(path).name}"
+    finally:
+        os.close(directory)

@@ -1,0 +1,88 @@
+"""Wire format of the management commands, such as ``pairctl volume add``.
+
+They are addressed to a vendor-specific well-known logical unit, so they work on an array without volumes. The CDBs are
+those of ``pair_cdb`` with service action 1Fh, and their data is one UTF-8 JSON object:
+
+1. PAIR CONTROL OUT sends a :class:`ManagementRequest`, which starts a job. A session has one job at a time.
+2. PAIR CONTROL IN returns a :class:`ManagementReply` as soon as the job has news, or after ``POLL_SECONDS``. The client
+   repeats it until the reply has a result or an error.
+
+A job continues if its session ends.
+"""
+
+import json
+from dataclasses import asdict, dataclass, field
+from typing import Any, TypeAlias
+
+from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIR_CONTROL_OUT
+from storage_model.standards.iscsi_codes import lun_from_bytes
+from storage_model.volume import Buffer
+
+JsonObject: TypeAlias = dict[str, Any]
+
+MANAGEMENT_LUN = lun_from_bytes(bytes.fromhex("c1ff000000000000"))
+"""Well-known logical unit FFh (SAM-5 4.7.7.5.1), which no standard assigns. REPORT LUNS does not list it."""
+SERVICE_ACTION = 0x1F
+MAX_REQUEST_BYTES = 64 << 10
+MAX_REPLY_BYTES = 8 << 20
+POLL_SECONDS = 1.0
+
+
+def encode_submit(length_bytes: int) -> bytes:
+    """Return the CDB that sends a request of ``length_bytes``."""
+    return bytes((PAIR_CONTROL_OUT, SERVICE_ACTION, *bytes(8), *length_bytes.to_bytes(4), 0, 0))
+
+
+def encode_poll() -> bytes:
+    """Return the CDB that fetches the next reply."""
+    return bytes((PAIR_CONTROL_IN, SERVICE_ACTION, *bytes(8), *MAX_REPLY_BYTES.to_bytes(4), 0, 0))
+
+
+def decode_object(data: Buffer) -> JsonObject:
+    """Parse a JSON object. Raises ValueError."""
+    try:
+        value = json.loads(bytes(data))
+    except RecursionError:
+        raise ValueError("nested too deeply") from None
+    if not isinstance(value, dict):
+        raise ValueError("not a JSON object")
+    return value
+
+
+@dataclass(frozen=True, slots=True)
+class ManagementRequest:
+    """A command, such as ``volume add``, and its arguments by name."""
+
+    command: str
+    arguments: JsonObject = field(default_factory=dict)
+
+    def encode(self) -> bytes:
+        return json.dumps(asdict(self)).encode()
+
+    @classmethod
+    def decode(cls, data: Buffer) -> "ManagementRequest":
+        """Raises ValueError if ``data`` is malformed."""
+        match decode_object(data):
+            case {"command": str(command), "arguments": dict(arguments)}:
+                return cls(command, arguments)
+        raise ValueError("command or arguments is missing")
+
+
+@dataclass(frozen=True, slots=True)
+class ManagementReply:
+    """The progress lines of a job since the previous reply and, if it has ended, its ``result`` or its ``error``."""
+
+    progress: tuple[str, ...] = ()
+    result: JsonObject | None = None
+    error: str | None = None
+
+    def encode(self) -> bytes:
+        return json.dumps({"progress": self.progress, "result": self.result, "error": self.error}).encode()
+
+    @classmethod
+    def decode(cls, data: Buffer) -> "ManagementReply":
+        """Raises ValueError if ``data`` is malformed."""
+        match decode_object(data):
+            case {"progress": list(progress), "result": dict() | None as result, "error": str() | None as error}:
+                return cls(tuple(map(str, progress)), result, error)
+        raise ValueError("progress, result or error is missing")

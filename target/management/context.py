@@ -1,0 +1,159 @@
+"""The interface between the management service and the handler of a command. [IO]"""
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from storage_model.errors import UserError
+from storage_model.protocol.management import JsonObject
+from target.array import Array
+from target.configuration.table import ConfigTable
+from target.link.interface import LinkDown
+from target.link.rpc import RpcConnection
+from target.reload import DropIns, Reloader
+from target.state.drop_in_store import DropInChanges
+
+QUERY_TIMEOUT_SECONDS = 3.0
+PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
+LOCK, UNLOCK, STEP = "lock", "unlock", "step"
+"""The RPC methods of the management service."""
+
+
+class Arguments(ConfigTable):
+    """The arguments of a command. ``take`` checks their types; an argument that is JSON null counts as absent."""
+
+    def __init__(self, command: str, values: JsonObject) -> None:
+        super().__init__(command, "", {key: value for key, value in values.items() if value is not None})
+
+
+class PeerUnavailable(UserError):
+    """The peer is not connected, or the link was lost during a command."""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSession:
+    """The peer array, whose command lock this array holds until the block of :meth:`Context.both_sites` ends."""
+
+    site: str
+    _connection: RpcConnection
+    _lock_id: str
+    _origin: str
+
+    async def call(self, step: str, /, **arguments: Any) -> JsonObject:
+        """Run a row of ``PEER_STEPS`` at the peer. Raises its UserError, or PeerUnavailable."""
+        message = {"step": step, "arguments": arguments, "origin": self._origin, "lock": self._lock_id}
+        try:
+            return await self._connection.call(STEP, message)
+        except LinkDown:
+            raise PeerUnavailable(
+                f"the link to {self.site} was lost during the command; repeat the command when the link is up"
+            ) from None
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """The environment of one command, or of one step that the peer has requested.
+
+    ``origin`` describes who entered the command, and where. ``is_local`` is True for a session on the admin socket.
+    ``progress`` sends one line to the operator. A command that changes anything holds :meth:`this_site` or
+    :meth:`both_sites`, and leaves that block before a long wait. A step runs under the lock of its command.
+    """
+
+    array: Array
+    reloader: Reloader
+    origin: str
+    is_local: bool
+    progress: Callable[[str], None]
+    _lock: asyncio.Lock
+
+    @property
+    def drop_ins(self) -> DropIns:
+        """The array's drop-ins and secrets. Raises UserError if it has no state directory."""
+        return self.reloader.drop_ins
+
+    async def apply(self, changes: DropInChanges) -> list[str]:
+        """Change drop-ins and reload. Return a description of the changes, or raise UserError and change nothing."""
+        return await self.reloader.apply(changes)
+
+    @asynccontextmanager
+    async def this_site(self) -> AsyncIterator[None]:
+        """Exclude other commands at this array for the duration of the block."""
+        await self._wait_for_lock(self._lock.acquire())
+        try:
+            yield
+        finally:
+            self._lock.release()
+
+    @asynccontextmanager
+    async def both_sites(self) -> AsyncIterator[PeerSession]:
+        """Exclude other commands at both arrays for the duration of the block. Raises PeerUnavailable.
+
+        The array with the lower serial number is locked first, which prevents a deadlock.
+        """
+        connection, config, lock_id = self._require_peer(), self.array.config, uuid.uuid4().hex
+        assert config.remote_copy is not None
+        is_first = config.serial < config.remote_copy.peer_serial
+        async with AsyncExitStack() as locks:
+            if is_first:
+                await locks.enter_async_context(self.this_site())
+            locks.callback(connection.notify, UNLOCK, {"lock": lock_id})
+            try:
+                await self._wait_for_lock(connection.call(LOCK, {"lock": lock_id}))
+            except LinkDown:
+                raise self._not_connected() from None
+            if not is_first:
+                await locks.enter_async_context(self.this_site())
+            yield PeerSession(config.peer_site_name, connection, lock_id, self._origin_for_peer)
+
+    async def query_peer(self, step: str, /, **arguments: Any) -> JsonObject:
+        """Run a read-only row of ``PEER_STEPS`` at the peer, without a lock. Raises UserError or PeerUnavailable."""
+        message = {"step": step, "arguments": arguments, "origin": self._origin_for_peer}
+        try:
+            async with asyncio.timeout(QUERY_TIMEOUT_SECONDS):
+                return await self._require_peer().call(STEP, message)
+        except (LinkDown, TimeoutError):
+            raise PeerUnavailable(f"{self.array.config.peer_site_name} does not respond") from None
+
+    @property
+    def _origin_for_peer(self) -> str:
+        return f"{self.origin} at {self.array.config.site_name}"
+
+    def _require_peer(self) -> RpcConnection:
+        peer = self.array.peer
+        if peer is None:
+            raise PeerUnavailable("this array has no second site; add one with pairvol join, or with [remote_copy]")
+        if peer.rpc is None:
+            raise self._not_connected()
+        return peer.rpc
+
+    def _not_connected(self) -> PeerUnavailable:
+        site = self.array.config.peer_site_name
+        return PeerUnavailable(f"{site} is not connected, so nothing was changed; see pairctl health")
+
+    async def _wait_for_lock(self, acquire: Awaitable[object]) -> None:
+        timer = asyncio.get_running_loop().call_later(
+            PROGRESS_DELAY_SECONDS, self.progress, "waiting for another command to finish"
+        )
+        try:
+            await acquire
+        finally:
+            timer.cancel()
+
+
+Handler = Callable[[Context, Arguments], Awaitable[JsonObject]]
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """One row of ``COMMANDS`` or ``PEER_STEPS``. The handler returns the result, or raises UserError.
+
+    ``local_only`` restricts a command to the admin socket, because it takes a path or returns a secret.
+    ``is_read_only`` commands are not logged, and such steps need no lock.
+    """
+
+    handler: Handler
+    local_only: bool = False
+    is_read_only: bool = False

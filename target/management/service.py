@@ -1,0 +1,225 @@
+"""The management service: authorizes commands, runs them as jobs, and runs the steps of the peer's commands. [IO]"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from storage_model.errors import CheckCondition, PairvolError, UserError
+from storage_model.protocol.management import (
+    MAX_REQUEST_BYTES,
+    POLL_SECONDS,
+    SERVICE_ACTION,
+    JsonObject,
+    ManagementReply,
+    ManagementRequest,
+)
+from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIR_CONTROL_OUT
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import VolumeError
+from target.array import Array
+from target.iscsi.session import SessionKey
+from target.iscsi.transport import PortalConnection
+from target.link.rpc import RpcConnection
+from target.management.context import LOCK, UNLOCK, Arguments, Command, Context
+from target.management.table import COMMANDS, PEER_STEPS
+from target.reload import Reloader
+from target.scsi.check_condition import build_check_condition
+from target.scsi.unit.lun_mask import Role
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+log = logging.getLogger("pairvol.management")
+
+MAX_TASKS = 1024  # jobs, their polls, and the steps of the peer
+MAX_UNSENT_PROGRESS_LINES = 64
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _Job:
+    """A command that a session has submitted. ``has_news`` is set while there is progress or an outcome to fetch."""
+
+    progress: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_UNSENT_PROGRESS_LINES))
+    result: JsonObject | None = None
+    error: str | None = None
+    has_news: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def report(self, line: str) -> None:
+        self.progress.append(line)
+        self.has_news.set()
+
+
+@dataclass(slots=True)
+class _PeerLock:
+    """The peer's request for this array's command lock, and the steps that run under it."""
+
+    is_held: asyncio.Event = field(default_factory=asyncio.Event)
+    is_released: asyncio.Event = field(default_factory=asyncio.Event)
+    steps: list[asyncio.Task[JsonObject]] = field(default_factory=list)
+
+
+class ManagementService:
+    """The server of ``storage_model.protocol.management``. Create it before the array starts; then call ``start``."""
+
+    def __init__(self, array: Array, reloader: Reloader) -> None:
+        self._array = array
+        self._reloader = reloader
+        self._lock = asyncio.Lock()
+        self._peer_locks: dict[str, _PeerLock] = {}
+        self._jobs: WeakKeyDictionary[PortalConnection, _Job] = WeakKeyDictionary()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._is_started = asyncio.Event()
+        self._is_stopping = False
+        array.set_management(self._execute_task, self._execute_call)
+
+    def start(self) -> None:
+        """Run the commands and steps that have arrived while the array was starting, and all later ones."""
+        self._is_started.set()
+
+    async def stop(self) -> None:
+        """Cancel all commands and steps. Repeating a command after the next start completes it."""
+        self._is_stopping = True
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def new_context(
+        self, origin: str, *, is_local: bool = False, progress: Callable[[str], None] | None = None
+    ) -> Context:
+        return Context(self._array, self._reloader, origin, is_local, progress or (lambda line: None), self._lock)
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        if self._is_stopping:
+            task.cancel()
+        return task
+
+    async def _execute_task(self, task: ScsiTask) -> TaskOutcome:
+        """Execute a SCSI command that is addressed to the management LUN."""
+        assert self._array.portal is not None
+        nexus, cdb = task.nexus, task.cdb.ljust(16, b"\0")
+        connection = self._array.portal.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
+        if connection is None or cdb[0] not in (PAIR_CONTROL_IN, PAIR_CONTROL_OUT) or cdb[1] != SERVICE_ACTION:
+            return _illegal_request(AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
+        if cdb[0] == PAIR_CONTROL_IN:
+            return await self._spawn(self._poll(connection))  # a command begins outside of a task, so it has no timeout
+        if connection in self._jobs or len(self._tasks) >= MAX_TASKS:
+            return TaskOutcome(ScsiStatus.BUSY)
+        try:
+            request = ManagementRequest.decode(task.data_out[:MAX_REQUEST_BYTES])
+        except ValueError:
+            return _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST)
+        job = self._jobs[connection] = _Job()
+        _ = self._spawn(self._run_job(job, request, connection))
+        return TaskOutcome(transfer_length_bytes=len(task.data_out))
+
+    async def _poll(self, connection: PortalConnection) -> TaskOutcome:
+        if (job := self._jobs.get(connection)) is None:
+            return _illegal_request(AscAscq.COMMAND_SEQUENCE_ERROR)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(POLL_SECONDS):
+                await job.has_news.wait()
+        data = ManagementReply(tuple(job.progress), job.result, job.error).encode()
+        job.progress.clear()
+        job.has_news.clear()
+        if job.result is not None or job.error is not None:
+            self._jobs.pop(connection, None)
+        return TaskOutcome(data_in=data, transfer_length_bytes=len(data))
+
+    async def _run_job(self, job: _Job, request: ManagementRequest, connection: PortalConnection) -> None:
+        try:
+            command = self._authorize(request.command, connection)
+            is_local = connection.local_user is not None
+            context = self.new_context(connection.origin, is_local=is_local, progress=job.report)
+            job.result = await self._run(request.command, command, context, request.arguments)
+        except UserError as error:
+            job.error = str(error)
+        except asyncio.CancelledError:
+            job.error = "the array is stopping; repeat the command when it has restarted"
+            raise
+        finally:
+            job.has_news.set()
+
+    def _authorize(self, name: str, connection: PortalConnection) -> Command:
+        """Return the command ``name`` if the session may run it. Raises UserError."""
+        command = COMMANDS.get(name)
+        if command is None:
+            raise UserError(f"the array has no command {name[:40]!r}; use the pairctl of the array's version")
+        if connection.role is not Role.ADMIN and (connection.role is Role.HOST or not command.is_read_only):
+            raise UserError(
+                f"{name} needs an administrator; run pairctl on the array's machine, or log in with the account of an"
+                " access rule that has admin = true"
+            )
+        if command.local_only and connection.local_user is None:
+            raise UserError(f"{name} takes a path or prints a secret; run it on the array's machine")
+        return command
+
+    async def _run(self, name: str, command: Command, context: Context, arguments: JsonObject) -> JsonObject:
+        """Run a command or a step, and log its outcome unless it is read-only. Raises only UserError."""
+        await self._is_started.wait()
+        level = logging.DEBUG if command.is_read_only else logging.INFO
+        label = f"{name} {subject[:223]}" if isinstance(subject := arguments.get("name"), str) else name
+        try:
+            result = await command.handler(context, Arguments(name, arguments))
+        except (PairvolError, VolumeError, OSError) as error:
+            log.log(level, "%s by %s: failed: %s", label, context.origin, error)
+            raise UserError(str(error)) from None
+        except Exception as error:  # a bug in a command must not stop the array
+            failure = f"internal error: {type(error).__name__}: {error}"
+            log.error("%s by %s: %s", label, context.origin, failure)
+            log.debug("%s", label, exc_info=error)
+            raise UserError(failure) from None
+        log.log(level, "%s by %s: completed", label, context.origin)
+        return result
+
+    async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
+        """Execute a call of the peer: take or release the command lock, or run a step."""
+        lock_id = str(message.get("lock"))
+        lock = self._peer_locks.get(lock_id)
+        if method == LOCK:
+            if len(self._tasks) >= MAX_TASKS:
+                raise UserError(f"too many commands are waiting at {self._array.config.site_name}; try again later")
+            lock = self._peer_locks[lock_id] = _PeerLock()
+            _ = self._spawn(self._hold_lock(connection, lock_id, lock))
+            await lock.is_held.wait()
+            return {}
+        if method == UNLOCK:
+            if lock is not None:
+                lock.is_released.set()
+            return {}
+        name, arguments, site = str(message.get("step")), message.get("arguments"), self._array.config.site_name
+        step = PEER_STEPS.get(name)
+        if step is None or not isinstance(arguments, dict) or not (step.is_read_only or lock is not None):
+            raise UserError(f"{site} cannot run step {name[:40]!r}; upgrade both arrays to the same version")
+        task = self._spawn(self._run(name, step, self.new_context(str(message.get("origin"))), arguments))
+        if lock is not None:
+            lock.steps.append(task)
+        try:
+            return await task
+        except UserError as error:
+            raise UserError(f"at {site}: {error}") from None
+
+    async def _hold_lock(self, connection: RpcConnection, lock_id: str, lock: _PeerLock) -> None:
+        """Hold the command lock for the peer until it releases it or disconnects, and its steps have ended."""
+        ends = [asyncio.create_task(event.wait()) for event in (lock.is_released, connection.closed)]
+        try:
+            async with self._lock:
+                lock.is_held.set()
+                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.gather(*lock.steps, return_exceptions=True)
+        finally:
+            self._peer_locks.pop(lock_id, None)
+            for end in ends:
+                end.cancel()
+
+
+def _illegal_request(code: AscAscq) -> TaskOutcome:
+    return build_check_condition(CheckCondition(SenseKey.ILLEGAL_REQUEST, code), None)

@@ -1,0 +1,11 @@
+"""The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
+
+from target.management import configuration
+from target.management.context import Command
+
+COMMANDS: dict[str, Command] = {
+    "config show": Command(configuration.show_config, is_read_only=True),
+    "reload": Command(configuration.reload),
+}
+
+PEER_STEPS: dict[str, Command] = {}

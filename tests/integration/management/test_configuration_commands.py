@@ -1,0 +1,68 @@
+"""``pairctl reload`` and ``pairctl config show``, drop-ins, and access to the management commands."""
+
+import stat
+import tomllib
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.management_client import run_command
+from scripts.harness.arrays import Array
+from storage_model.errors import UserError
+from storage_model.protocol.management import ManagementRequest
+from target.state.drop_in_store import DropInStore
+from tests.support.management import local_pairctl, manage
+
+CONFIG = """
+[array]
+site = "berlin"
+state_dir = "state"
+portals = ["127.0.0.1:0"]
+[[volumes]]
+name = "db"
+size = "1MiB"
+"""
+SECOND_VOLUME = '[[volumes]]\nname = "log"\nsize = "2MiB"\n'
+
+
+@pytest.fixture
+async def array(tmp_path: Path) -> AsyncIterator[Array]:
+    (tmp_path / "site.toml").write_text(CONFIG)
+    array = await Array(tmp_path, "--config", str(tmp_path / "site.toml"), name="array").start()
+    yield array
+    await array.stop()
+
+
+async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: Array, tmp_path: Path) -> None:
+    state, file = tmp_path / "state", tmp_path / "site.toml"
+    file.write_text(CONFIG.replace("1MiB", "3MiB") + SECOND_VOLUME)
+    changes = 'volume db: size: "1MiB" -> "3MiB"\nvolume log: added\nberlin: configuration reloaded\n'
+    assert await local_pairctl(state, "reload") == (0, changes, "")
+    file.write_text(CONFIG + SECOND_VOLUME)
+    refused = await local_pairctl(state, "reload")
+    assert refused.status == 2 and "volume db cannot shrink" in refused.error and refused.error.count("\n") == 1
+    shown = tomllib.loads((await local_pairctl(state, "config", "show")).output)
+    assert [(volume["name"], volume["size"]) for volume in shown["volumes"]] == [("db", "3MiB"), ("log", "2MiB")]
+
+
+async def test_drop_ins_extend_the_file_and_the_socket_ignores_access_rules(array: Array, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    assert stat.S_IMODE((state / "admin.sock").stat().st_mode) == 0o600
+    session = await array.connect("iqn.2026-11.org.example:host")
+    with pytest.raises(UserError, match="reload needs an administrator"):
+        await run_command(session, ManagementRequest("reload"))
+    with pytest.raises(UserError, match="no command 'format'"):
+        await run_command(session, ManagementRequest("format"))
+    session.close()
+    drop_in = {"volumes": [{"name": "log", "size": "1MiB"}], "access": [{"initiator": "iqn.2026-11.org.example:x"}]}
+    DropInStore(state).write({"volume-log": drop_in})
+    changes = ["volume log: added", "access rule for iqn.2026-11.org.example:x: added"]
+    assert (await manage(state, "reload"))["changes"] == changes
+    await array.kill()
+    await array.start()
+    assert [volume["name"] for volume in (await manage(state, "config show"))["volumes"]] == ["db", "log"]
+    assert (tmp_path / "site.toml").read_text() == CONFIG
+    await array.stop()
+    stopped = await local_pairctl(state, "reload")
+    assert stopped.status == 2 and "no array is running" in stopped.error
