@@ -43,6 +43,7 @@ from target.configuration.reload import (
 )
 from target.configuration.volume_files import base_directory, check_no_misplaced_files
 from target.configuration.volumes import VolumeConfig
+from target.history.recorder import EventHistory
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
@@ -132,6 +133,7 @@ class Array:
         self._offline_changes: OfflineChangeDetector | None = None
         self._rpc_handler: RpcHandler = reject_call
         self.urls: list[str] = []
+        self.history = EventHistory()
 
     def set_management(self, execute_task: Callable[[ScsiTask], TaskResult], execute_call: RpcHandler) -> None:
         """Set the handlers of management commands and of the peer's calls. Call before :meth:`start`."""
@@ -150,6 +152,7 @@ class Array:
             security = None if config.remote_copy is None else load_link_security(config.remote_copy)
             self._open_state()
             config = self._config  # now includes the serial number and IQN
+            self.history.open(self._state_dir, f"array {config.serial}")
             self._server.target_iqn = config.iqn
             self._server.fault_timer = asyncio.get_running_loop().call_later if config.allow_faults else None
             assert self._store is not None
@@ -182,7 +185,8 @@ class Array:
             for unit in self.units.values():
                 self._sanitize_store.resume(unit)
             await self._start_portals()
-        except BaseException:
+        except BaseException as error:
+            await self.history.close(error)
             await self.stop()
             raise
 
@@ -535,6 +539,7 @@ class Array:
         The portals stop first, so that every acknowledged write is in the volumes when they close. With ``gracefully``,
         initiators get a logout request and one second to comply.
         """
+        self.history.make_current()
         if self.portal is not None:
             await self.portal.stop(gracefully=gracefully)
         for unit in self.units.values():
@@ -566,6 +571,7 @@ class Array:
             await self._lun_identity_store.stop()
         if self._store is not None:
             self._store.close()
+        await self.history.close()
         if self._state is not None:
             self._state.close()
 

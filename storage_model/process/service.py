@@ -29,6 +29,7 @@ def configure_logging(level: str) -> None:
     timestamps, each message starts with its syslog priority instead.
     """
     handler = logging.StreamHandler()
+    handler.setLevel(level.upper())  # the array's event history lowers the level of some loggers
     plain = "%(levelname)s %(name)s: %(message)s"
     handler.setFormatter(_JournalFormatter(plain) if _is_journal(2) else logging.Formatter(f"%(asctime)s {plain}"))
     logging.basicConfig(level=level.upper(), handlers=[handler])
