@@ -215,6 +215,9 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--http-token-file", metavar="FILE", help="file with the web UI's password (http.token_file)")
     parser.add_argument("--http-other", metavar="URL", help="the peer's web UI, with the same password (http.other)")
     parser.add_argument(
+        "--http-host", action="append", metavar="NAME", help="a DNS name of the web UI; repeatable (http.hosts)"
+    )
+    parser.add_argument(
         "--trace",
         action="append",
         metavar="cdb|FILE.pcapng",
@@ -258,7 +261,8 @@ def load_configuration(
     if options.background_rate:
         rate = parse_background_rate(options.background_rate, "--background-rate")
         config = replace(config, background_rate=rate)
-    config = replace(config, web=override_web(config.web, options.http, options.http_token_file, options.http_other))
+    http = options.http, options.http_token_file, options.http_other, options.http_host
+    config = replace(config, web=override_web(config.web, *http))
     if options.trace:
         config = replace(config, trace=tuple(options.trace))
     if options.allow_faults:

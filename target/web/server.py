@@ -11,7 +11,7 @@ import aiohttp
 from aiohttp import web
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address
+from storage_model.options.address import Address, split_address
 from storage_model.options.secret import Secret
 from target.array import Array
 from target.web.metrics import render_metrics
@@ -29,6 +29,14 @@ _HEADERS = {
 }
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+def _parse_host(header: str) -> str:
+    """Return the host of a ``Host`` header, without the port and the brackets of an IPv6 address."""
+    try:
+        return split_address(header, default_port=80, brackets=True).host
+    except ValueError:
+        return header
 
 
 class WebServer:
@@ -73,23 +81,38 @@ class WebServer:
 
     @web.middleware
     async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        if not self._is_authorized(request.headers.get("Authorization", "")):
-            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="pairvol", charset="UTF-8"'})
-        response = await handler(request)
+        refusal = self._refuse(request)
+        response = await handler(request) if refusal is None else refusal
         response.headers.update(_HEADERS)
         return response
 
-    def _is_authorized(self, authorization: str) -> bool:
+    def _refuse(self, request: web.Request) -> web.Response | None:
+        """Return the response to a request that has an unknown ``Host`` or lacks the password, and otherwise None.
+
+        The check of ``Host`` prevents DNS rebinding. A request with the password is exempt, because a browser sends a
+        password only to the name for which it was entered, and an unknown name never gets the prompt.
+        """
+        if self._has_password(request.headers.get("Authorization", "")):
+            return None
+        config, name = self._array.config.web, _parse_host(request.headers.get("Host", "localhost"))
+        if config is not None and not config.accepts_host(name):
+            fix = "use the IP address, or add the name to http.hosts and run pairctl reload (or use --http-host NAME)"
+            return web.Response(status=421, text=f"{name[:255]!a} is not a known name of this web UI: {fix}\n")
+        if self._token is not None:
+            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="pairvol", charset="UTF-8"'})
+        return None
+
+    def _has_password(self, authorization: str) -> bool:
         """Return whether the header has the token, as a bearer token or as the Basic password of any user."""
         if self._token is None:
-            return True
+            return False
         scheme, _, given = authorization.partition(" ")
         if scheme.lower() == "basic":
             try:
                 given = base64.b64decode(given).decode().partition(":")[2]
             except ValueError:
                 return False
-        return hmac.compare_digest(given.encode(), self._token.value)
+        return hmac.compare_digest(given.encode(errors="replace"), self._token.value)
 
     async def _get_page(self, request: web.Request) -> web.Response:
         return web.Response(text=files("target.web").joinpath("page.html").read_text("utf-8"), content_type="text/html")

@@ -111,6 +111,19 @@ async def test_token_is_accepted_as_bearer_or_basic_authentication(tmp_path: Pat
             (f"Basic {browser}", 200),
         ):
             assert (await get(url, headers={"Authorization": header} if header else {}))[0] == expected_status, header
+        scraper = {"Host": "san.example.org:8080", "Authorization": "Bearer a long enough password"}
+        assert (await get(f"{url}metrics", headers=scraper))[0] == 200, "with the password, any name is accepted"
+        assert (await get(url, headers=scraper | {"Authorization": "Bearer wrong"}))[0] == 421, "no password prompt"
+
+
+async def test_request_for_an_unknown_host_name_is_rejected(tmp_path: Path) -> None:
+    async with array_with_web_ui(tmp_path, "--http-host", "san.example.org") as (_, url):
+        for host in ("localhost:8080", "192.0.2.1", "[::1]:80", "[::1]", "SAN.example.org.:443"):
+            assert (await get(url, headers={"Host": host}))[0] == 200, host
+        for host in ("example.org", "127.0.0.1.example.org:80", "localhost.example.org", "localhost:x", "["):
+            for path in ("", "status.json", "metrics"):
+                status, text = await get(url + path, headers={"Host": host, "X-Forwarded-Host": "localhost"})
+                assert (status, text.count("\n")) == (421, 1) and "http.hosts" in text, host
 
 
 def test_unsafe_or_incomplete_http_options_are_rejected() -> None:

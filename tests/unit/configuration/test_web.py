@@ -39,6 +39,8 @@ def test_each_option_overrides_only_its_own_key(tmp_path: Path) -> None:
         ('listen = "nowhere"', r"^a\.toml: http\.listen.*nowhere"),
         ('token_file = "token"', r"^a\.toml: http\.token_file requires .*http\.listen$"),
         ('listen = "127.0.0.1:1"\nother = "b:8080"', r"^a\.toml: http\.other: 'b:8080' is not a URL"),
+        ('listen = "127.0.0.1:1"\nhosts = ["b:8080"]', r"^a\.toml: http\.hosts: 'b:8080' is not a DNS name"),
+        ('listen = "127.0.0.1:1"\nhosts = [1]', r"^a\.toml: http\.hosts: 1 is not a DNS name"),
         ('listn = "127.0.0.1:1"', r"^a\.toml: http\.listn is not a known key.*listen"),
     ],
 )
@@ -51,6 +53,12 @@ def test_bad_key_is_named_in_the_error(keys: str, error: str) -> None:
 def test_reload_that_changes_the_section_is_refused(new: str) -> None:
     with pytest.raises(UserError, match=r"^a\.toml: \[http\] cannot change"):
         volume_changes(parse_config(SECTION, "a.toml"), parse_config(new, "a.toml"))
+
+
+def test_reload_may_change_the_host_names() -> None:
+    new = parse_config(f'{SECTION}hosts = ["san.example.org"]', "a.toml")
+    volume_changes(parse_config(SECTION, "a.toml"), new)
+    assert new.web is not None and new.web.accepts_host("san.example.org")
 
 
 @pytest.mark.parametrize(
