@@ -14,11 +14,14 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address, split_address
 from storage_model.options.secret import Secret
 from target.array import Array
+from target.history.event import select_events
 from target.web.metrics import render_metrics
-from target.web.status import build_status, start_event_log, stop_event_log
+from target.web.status import build_status
 
 log = logging.getLogger("pairvol.web")
 
+MAX_EVENTS = 200
+"""The number of latest events in ``/status.json``."""
 _PEER_TIMEOUT_SECONDS = 1.0
 """Time limit for fetching the peer's status. After a timeout, the page shows local information only."""
 _HEADERS = {
@@ -46,13 +49,12 @@ class WebServer:
         self._array = array
         self._token = token
         self._peer_url = peer_url.rstrip("/")
-        self._event_log = start_event_log()
         self._client: aiohttp.ClientSession | None = None
         self._runner: web.AppRunner | None = None
 
     async def start(self, address: Address) -> str:
         """Start listening and return the URL of the web UI. Raises UserError."""
-        build_status(self._array, self._event_log)  # the first report turns on I/O statistics
+        build_status(self._array)  # the first report turns on I/O statistics
         app = web.Application(middlewares=[self._authenticate])
         app.add_routes(
             [
@@ -73,7 +75,6 @@ class WebServer:
         return f"http://{Address(host, port)}/"
 
     async def stop(self) -> None:
-        stop_event_log(self._event_log)
         if self._runner is not None:
             await self._runner.cleanup()
         if self._client is not None:
@@ -119,7 +120,7 @@ class WebServer:
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
         return web.Response(
-            body=render_metrics(build_status(self._array, self._event_log), self._array.units),
+            body=render_metrics(build_status(self._array), self._array.units),
             content_type="text/plain",
         )
 
@@ -129,7 +130,8 @@ class WebServer:
         The query parameter ``alone`` omits the peer's status. Arrays set it when they query each other, to avoid a
         loop.
         """
-        status = build_status(self._array, self._event_log)
+        status = build_status(self._array)
+        status["events"] = [event.as_json() for event in select_events(self._array.history.events)[-MAX_EVENTS:]]
         if "alone" not in request.query:
             status["other"] = await self._fetch_peer_status()
         return web.json_response(status)

@@ -22,7 +22,7 @@ from storage_model.standards.scsi_sense_codes import AscAscq
 from target.remote_copy.host_access import ACCESS_TABLE
 from target.testing import ArrayPair
 from target.web.metrics import render_metrics
-from target.web.status import EventLog, build_status
+from target.web.status import build_status
 from tests.support.pages import pages
 
 UPDATE_COMMAND = "python -m tests.support.generated_pages"
@@ -82,7 +82,7 @@ def _metrics() -> str:
     with TemporaryDirectory() as directory, closing(ArrayPair(Path(directory))) as pair:
         array = pair.a.array
         array.witness.endpoint_states["http://192.0.2.9:2379"] = True  # a family shows its labels only in a sample
-        text = pair.a.thread.call(lambda: render_metrics(build_status(array, EventLog()), array.units)).decode()
+        text = pair.a.thread.call(lambda: render_metrics(build_status(array), array.units)).decode()
     rows = []
     for family in text_string_to_metric_families(text):
         name = f"{family.name}_total" if family.type == "counter" else family.name

@@ -24,7 +24,7 @@ from scripts.harness.processes import ROOT, free_port
 from scripts.harness.waiting import wait_until
 from target.testing import ArrayPair, Site
 from target.web.metrics import render_metrics as metrics_of
-from target.web.status import EventLog, build_status
+from target.web.status import build_status
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import ArrayProcess, running_array
 
@@ -66,7 +66,7 @@ async def test_status_and_metrics_are_served_read_only(tmp_path: Path, require_t
 
 def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     def scraped(site: Site) -> str:
-        return site.thread.call(lambda: metrics_of(build_status(site.array, EventLog()), site.array.units)).decode()
+        return site.thread.call(lambda: metrics_of(build_status(site.array), site.array.units)).decode()
 
     with closing(ArrayPair(tmp_path)) as pair:
         for site in (pair.a, pair.b):
@@ -232,8 +232,8 @@ async def test_page_shows_both_sites_and_passes_accessibility_checks(
         with closing(ArrayPair(tmp_path)) as pair:
             pair.a.host().execute(Reserve6())
             pair.wait_until_mirrored()
-            a, b = (site.thread.call(partial(build_status, site.array, EventLog())) for site in (pair.a, pair.b))
-            report.update(a, other=b)
+            a, b = (site.thread.call(partial(build_status, site.array)) for site in (pair.a, pair.b))
+            report.update(a, other=b | {"events": []}, events=[])
             report["pairs"][0]["in_doubt"] = True  # an in-doubt update is not shown as a problem
             text = await render()
             for phrase in (
@@ -243,7 +243,7 @@ async def test_page_shows_both_sites_and_passes_accessibility_checks(
             ):
                 assert phrase in text, text
             pair.cut_link()
-            report.update(pair.a.thread.call(partial(build_status, pair.a.array, EventLog())), other=None)
+            report.update(pair.a.thread.call(partial(build_status, pair.a.array)), other=None)
             text = await render("--force-dark-mode", "--window-size=400,900")
             for phrase in ("Array 30096 cannot be reached.", "data: suspended (error)", "link is down"):
                 assert phrase in text, text

@@ -84,7 +84,7 @@ async def test_arrays_in_one_process_record_only_their_own_lines() -> None:
             await both_open.wait()
             return texts(history.events)[1:]
 
-    assert await asyncio.gather(run("berlin"), run("paris")) == [["at berlin"], ["at paris"]]
+    assert list(await asyncio.gather(run("berlin"), run("paris"))) == [["at berlin"], ["at paris"]]
 
 
 async def test_control_characters_are_escaped_and_long_lines_are_cut() -> None:
@@ -139,7 +139,12 @@ async def test_stalled_disk_blocks_neither_logging_nor_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stalled, recovered = threading.Event(), threading.Event()
-    monkeypatch.setattr(event_log, "_append_to_file", lambda path, events: (stalled.set(), recovered.wait()))
+
+    def stall(path: Path, events: Sequence[Event]) -> None:
+        stalled.set()
+        recovered.wait()
+
+    monkeypatch.setattr(event_log, "_append_to_file", stall)
     monkeypatch.setattr(recorder, "CLOSE_TIMEOUT_SECONDS", 0.01)
     try:
         async with opened(tmp_path) as history:
