@@ -152,7 +152,7 @@ class Array:
             security = None if config.remote_copy is None else load_link_security(config.remote_copy)
             self._open_state()
             config = self._config  # now includes the serial number and IQN
-            self.history.open(self._state_dir, f"array {config.serial}")
+            self.history.open(self._state_dir, config.site_name)
             self._server.target_iqn = config.iqn
             self._server.fault_timer = asyncio.get_running_loop().call_later if config.allow_faults else None
             assert self._store is not None

@@ -20,7 +20,7 @@ class Event(NamedTuple):
     level: str
     """The log level: info, warning or error."""
     category: str
-    """The last part of the logger's name, such as link, pair or command."""
+    """The last part of the logger's name, such as link, pair or management."""
     kind: str
     """An opaque key that is equal for all events with the same message template."""
     text: str
