@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.errors import UserError
+from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
 from storage_model.pair.states import PairRole
@@ -43,6 +44,7 @@ from target.configuration.reload import (
 )
 from target.configuration.volume_files import base_directory, check_no_misplaced_files
 from target.configuration.volumes import VolumeConfig
+from target.health.monitor import HealthMonitor
 from target.history.recorder import EventHistory
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import TargetDescription
@@ -132,6 +134,7 @@ class Array:
         self._changed_offline: frozenset[str] = frozenset()  # pairs whose files changed while they were not served
         self._offline_changes: OfflineChangeDetector | None = None
         self._rpc_handler: RpcHandler = reject_call
+        self._health = HealthMonitor(self, lambda: self._offline.current)
         self.urls: list[str] = []
         self.history = EventHistory()
 
@@ -185,6 +188,7 @@ class Array:
             for unit in self.units.values():
                 self._sanitize_store.resume(unit)
             await self._start_portals()
+            self._health.start()
         except BaseException as error:
             await self.history.close(error)
             await self.stop()
@@ -408,6 +412,10 @@ class Array:
         if self._state_dir is not None:
             await self.portal.start_admin_socket(self._state_dir / ADMIN_SOCKET)
 
+    def health(self) -> Health:
+        """Return the health of this array and its peer. Waits for neither a disk nor the peer."""
+        return self._health.evaluate()
+
     def report(self, nexus: ITNexus) -> ArrayReport:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         assert self.portal is not None
@@ -540,6 +548,7 @@ class Array:
         initiators get a logout request and one second to comply.
         """
         self.history.make_current()
+        await self._health.stop()
         if self.portal is not None:
             await self.portal.stop(gracefully=gracefully)
         for unit in self.units.values():

@@ -49,8 +49,12 @@ class OfflineSet:
                 f"volume {volume.name} (LUN {volume.lun}) is offline until a reload: {cause}"
                 for volume, cause in self.volumes.items()
             ),
-            *(f"pair {name} is offline: {cause}" for name, cause in self.orphans.items()),
+            *self.describe_orphans(),
         ]
+
+    def describe_orphans(self) -> list[str]:
+        """Return a message for the operator about each pair without a volume."""
+        return [f"pair {name} is offline: {cause}" for name, cause in self.orphans.items()]
 
     def remove_from(self, config: ArrayConfig) -> ArrayConfig:
         """Return ``config`` without the offline volumes and their pairs."""

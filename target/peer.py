@@ -83,6 +83,9 @@ class Peer:
             witness or NoWitness(), (serial, config.peer_serial), store.identity, asyncio.sleep
         )
         self._refusal_task: asyncio.Task[None] | None = None
+        self.received_facts = b""
+        """The payload of the peer's latest HEALTH frame on this connection."""
+        self._published_facts = b""
         self._generations = GenerationExchange(store, (serial, config.peer_serial), self.link, asyncio.sleep)
         self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
         self._registers = WitnessRegisters(
@@ -93,12 +96,13 @@ class Peer:
             asyncio.sleep,
             EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
         )
+        self._self_fencing = SelfFencing(store.watchdog, store.probe, self.link, self.controls, asyncio.sleep)
         self._failover = FailoverMonitor(
             self.controls,
             self.link,
             self._registers,
             Heartbeat(time.monotonic),
-            SelfFencing(store.watchdog, store.probe, self.link, self.controls, asyncio.sleep),
+            self._self_fencing,
             lambda: store.has_lost_power(read_boot_id()),
             lambda: store.record_startup(read_boot_id()),
             asyncio.sleep,
@@ -121,6 +125,27 @@ class Peer:
     def missing_pairs(self) -> tuple[str, ...]:
         """The names of the local pairs that the connected peer does not have."""
         return () if self._peer_pairs is None else tuple(sorted(self.controls.keys() - self._peer_pairs.keys()))
+
+    @property
+    def pairs_only_at_peer(self) -> tuple[str, ...]:
+        """The names of the connected peer's pairs that this array does not have."""
+        return () if self._peer_pairs is None else tuple(sorted(self._peer_pairs.keys() - self.controls.keys()))
+
+    @property
+    def witness_unusable_reason(self) -> str:
+        """The reason why this array cannot use the witness; "" if it can, or has not polled it yet."""
+        return self._registers.unusable_reason
+
+    @property
+    def isolation_reason(self) -> str:
+        """The failure of the state directory for which this array has dropped the link, or ""."""
+        return self._self_fencing.reason
+
+    def publish_facts(self, payload: bytes) -> None:
+        """Send this array's health facts to the peer, now and after each reconnection."""
+        self._published_facts = payload
+        if payload and self._peer_pairs is not None:
+            self.link.send(Frame(FrameType.HEALTH, payload=payload))
 
     def list_problems(self) -> Iterator[str]:
         """Yield a message for the operator about each problem with the link, the pairs or the witness."""
@@ -272,6 +297,7 @@ class Peer:
         self._alua_sync.send_states()
         self._failover.send_heartbeat()
         self._generations.on_link_up(hello)
+        self.publish_facts(self._published_facts)
 
     async def _restart_handshakes(self, changed: Collection[str]) -> None:
         """Repeat the handshake for each consistency group that contains a pair that the peer has reconfigured.
@@ -293,6 +319,7 @@ class Peer:
         if self.rpc is not None:
             self.rpc.close()
         self.rpc = self._peer_pairs = None
+        self.received_facts = b""
         self._failover.on_link_down()
         self._generations.on_link_down()
         await asyncio.gather(*(control.on_link_down(reason) for control in self.controls.values()))
@@ -320,6 +347,8 @@ class Peer:
         elif frame.type is FrameType.RPC:
             if self.rpc is not None:
                 self.rpc.receive(frame)
+        elif frame.type is FrameType.HEALTH:
+            self.received_facts = bytes(frame.payload)
         elif frame.type is FrameType.GENERATION:
             await self._generations.receive(frame)
         elif frame.type is FrameType.PAIRS:

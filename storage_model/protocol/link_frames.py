@@ -157,6 +157,8 @@ class FrameType(IntEnum):
     """
     RPC = 48
     """Array-level notification with a call or a reply of a management command, as JSON (``target.link.rpc``)."""
+    HEALTH = 50
+    """Array-level notification of the sender's ``SiteFacts``, as JSON. It affects only health reports."""
 
 
 _TYPES = {int(each): each for each in FrameType}

@@ -110,9 +110,14 @@ class Handshake:
         return ""
 
     @property
+    def difference(self) -> str:
+        """Like :attr:`volume_mismatch`, but also for an existing pair that the handshake has rejected."""
+        return self.volume_mismatch or (self.reject_reason if self._replica.link.is_up else "")
+
+    @property
     def problem(self) -> str:
         """A message for the operator if the peer's volume differs from the local one; otherwise empty."""
-        difference = self.volume_mismatch or (self.reject_reason if self._replica.link.is_up else "")
+        difference = self.difference
         fix = "they cannot be mirrored until both arrays are configured with the same value"
         return difference and f"local and peer volumes do not match: {difference}; {fix}"
 

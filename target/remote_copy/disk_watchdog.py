@@ -19,6 +19,7 @@ log = logging.getLogger("pairvol.pair")
 
 
 T = TypeVar("T")
+_SLOW_TICKS = 2
 
 
 class DiskStalled(InTransition):
@@ -71,6 +72,11 @@ class DiskWatchdog:
     def is_stalled(self) -> bool:
         """True while an operation that has timed out is still pending at the disk, and so may yet change its data."""
         return self._timed_out_count > 0
+
+    @property
+    def is_slow(self) -> bool:
+        """True while a request has been pending for a second. A flush gets as much longer as its timeout is."""
+        return any(io.deadline_tick - self._ticks < DISK_IO_TIMEOUT_TICKS - _SLOW_TICKS for io in self._in_flight)
 
     def check_not_stalled(self) -> None:
         """Raise DiskStalled if an operation that has timed out is still pending at the disk."""

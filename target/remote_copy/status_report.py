@@ -76,7 +76,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
         arbiter=replica.current.arbiter if committed.arbiter else Arbiter.NONE,  # not one that is only prepared
         protection=Protection.NONE if replica.role is PairRole.SMPL else replica.group.get_protection(),
         is_stretched=identity.is_stretched,
-        host_service=_host_service(replica),
+        host_service=get_host_service(replica),
         is_progress_known=report is not None,
         unreadable=() if report is None else report.unreadable,
         mismatches=replica.record.mismatches,
@@ -84,7 +84,8 @@ def build_pair_status(replica: Replica) -> PairStatus:
     )
 
 
-def _host_service(replica: Replica) -> HostService:
+def get_host_service(replica: Replica) -> HostService:
+    """Return the I/O that ``replica`` serves now."""
     rule = ACCESS_TABLE[classify_access(replica)]
     if rule.reads is not Verdict.ALLOW:
         return HostService.NONE

@@ -58,11 +58,15 @@ class WorkerThreads:
         else:
             future.set_exception(error)
 
-    def shut_down(self) -> None:
-        """Block until all submitted work is done, and stop the threads. Needs no event loop."""
+    def abandon(self) -> None:
+        """Let the threads end after the submitted work, without waiting for them."""
         self._is_closed = True
         for _ in self._threads:
             self._queue.put(None)
+
+    def shut_down(self) -> None:
+        """Block until all submitted work is done, and stop the threads. Needs no event loop."""
+        self.abandon()
         for thread in self._threads:
             thread.join()
 

@@ -64,6 +64,11 @@ class Etcd:
         """Whether the last request succeeded, by the URL of each endpoint that has been tried."""
         return {member.endpoint.url: not member.error for member in self._cluster.members if member.error is not None}
 
+    @property
+    def endpoint_errors(self) -> dict[str, str | None]:
+        """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
+        return {member.endpoint.url: member.error for member in self._cluster.members}
+
     async def request(self, path: str, request: Document) -> Document:
         """Send a JSON gateway request such as ``kv/range``. Raises StoreUnreachable."""
         return await self._cluster.request(path, request)

@@ -73,6 +73,11 @@ class WitnessClient(KeyValueStore, Protocol):
         """Whether the last request succeeded, by the URL of each endpoint that has been tried."""
         ...
 
+    @property
+    def endpoint_errors(self) -> dict[str, str | None]:
+        """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
+        ...
+
     def list_problems(self) -> list[str]:
         """Return a message for each endpoint that fails while others work."""
         ...
@@ -88,6 +93,7 @@ class NoWitness:
     def __init__(self, reason: str = "the configuration has no [witness]") -> None:
         self._reason = reason
         self.endpoint_states: dict[str, bool] = {}
+        self.endpoint_errors: dict[str, str | None] = {}
 
     def list_problems(self) -> list[str]:
         return []

@@ -1,0 +1,162 @@
+"""The health function, from which ``pairctl``, the web UI and the metrics take their verdicts."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from storage_model.health.facts import Service, SiteFacts
+from storage_model.health.pair_findings import check_pair, check_protection
+from storage_model.health.report import Finding, Health, Kind, Level, SiteSummary, VolumeSummary, list_names
+from storage_model.health.service_findings import check_disks, check_service
+from storage_model.health.site_findings import check_link, check_pair_lists, check_site, check_witness
+from storage_model.health.volume_view import VolumeView
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_json import seconds_left
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+_KIND_ORDER = {kind: position for position, kind in enumerate(Kind)}
+
+
+def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus], now: float) -> Health:
+    """Return the health of both sites, as far as the local array can know it.
+
+    ``peer`` is the latest report of the connected peer, if any. ``pairs`` has the status of each local replica, by pair
+    name. ``now`` is in Unix seconds.
+    """
+    sites = [local] if peer is None else [local, peer]
+    views = _build_views(local, peer, pairs)
+    found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites)]
+    found += (finding for site in sites for finding in check_site(site, now))
+    found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
+    if local.isolation:  # the peer is taking over, so this array must not
+        found = [replace(each, fixes=()) if each.kind is Kind.NOT_SERVED else each for each in found]
+    findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
+    findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
+    health = Health(
+        findings=tuple(findings), sites=_summarize_sites(local, peer), volumes=tuple(map(_summarize_volume, views))
+    )
+    return _add_headline(health)
+
+
+def select_pairs(health: Health, pairs: Iterable[str]) -> Health:
+    """Return ``health`` for only the volumes of ``pairs``, and for the sites as a whole."""
+    wanted = set(pairs)
+    volumes = tuple(volume for volume in health.volumes if volume.pair in wanted)
+    names, findings = {volume.name for volume in volumes}, []
+    for finding in health.findings:
+        if selected := tuple(name for name in finding.volumes if name in names):
+            findings.append(replace(finding, subject=list_names(selected), volumes=selected))
+        elif not finding.volumes:
+            findings.append(finding)
+    return _add_headline(Health(findings=tuple(findings), sites=health.sites, volumes=volumes))
+
+
+def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
+    remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
+    peer_name, is_link_up = ("", False) if local.link is None else (local.link.peer_name, local.link.is_up)
+    return [
+        VolumeView(local.name, volume, pairs.get(volume.pair), peer_name, remote.get(volume.pair), is_link_up)
+        for volume in local.volumes
+    ]
+
+
+def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
+    return [] if peer is None else [VolumeView(peer.name, volume) for volume in peer.volumes if not volume.pair]
+
+
+def _check_volume(view: VolumeView) -> Iterator[Finding]:
+    for check in (check_service, check_disks, check_pair, check_protection):
+        yield from check(view)
+
+
+def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Combine the findings that say the same about different volumes."""
+    groups: dict[tuple[object, ...], list[Finding]] = {}
+    for finding in findings:
+        groups.setdefault((finding.kind, finding.level, finding.site, finding.text, finding.detail), []).append(finding)
+    for group in groups.values():
+        volumes = tuple(name for finding in group for name in finding.volumes)
+        fixes = tuple(dict.fromkeys(fix for finding in group for fix in finding.fixes))
+        yield replace(group[0], subject=list_names(volumes), since=_earliest(group), volumes=volumes, fixes=fixes)
+
+
+def _earliest(findings: Iterable[Finding]) -> float | None:
+    return min((finding.since for finding in findings if finding.since), default=None)
+
+
+def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
+    names = set(finding.volumes)
+    statuses = [view.status for view in views if view.status is not None and view.volume.name in names]
+    if not all(status.is_progress_known for status in statuses):
+        return finding
+    size, left = sum(each.size_bytes for each in statuses), sum(each.differing_bytes for each in statuses)
+    seconds = max(seconds_left(status) or 0 for status in statuses)
+    remaining = f", about {seconds // 60} min" if seconds >= 120 else f", about {seconds} s" if seconds else ""
+    return replace(finding, text=f"copying: {100 * (size - left) // size}% done, {format_bytes(left)} left{remaining}")
+
+
+def _add_headline(health: Health) -> Health:
+    if not health.findings:
+        return replace(health, summary=_describe_healthy(health))
+    first = health.findings[0]
+    worst = [finding for finding in health.findings if finding.level is first.level]
+    title, summary, since = first.level.label, f"{first.subject}: {first.text}", first.since
+    if first.level is Level.NO_SERVICE:
+        title += f" at {' and '.join(dict.fromkeys(finding.site for finding in worst))}"
+        summary = list_names(list(dict.fromkeys(name for finding in worst for name in finding.volumes)))
+        since = _earliest(worst)
+    return replace(health, level=first.level, title=title, summary=summary, since=since)
+
+
+def _describe_healthy(health: Health) -> str:
+    count, sites = len(health.volumes), " and ".join(site.name for site in health.sites)
+    volumes = "no volumes" if not count else "1 volume" if count == 1 else f"{count} volumes"
+    return f"{volumes} at {sites}" if len(health.sites) < 2 else f"{sites} are connected; {volumes}"
+
+
+def _summarize_sites(local: SiteFacts, peer: SiteFacts | None) -> tuple[SiteSummary, ...]:
+    own = SiteSummary(local.name, local.serial, True, None, local.witness, local.file_systems, local.certificates)
+    if (link := local.link) is None:
+        return (own,)
+    other = SiteSummary(link.peer_name, link.peer_serial, link.is_up, link.since)
+    if peer is not None:
+        other = replace(other, witness=peer.witness, file_systems=peer.file_systems, certificates=peer.certificates)
+    return own, other
+
+
+def _summarize_volume(view: VolumeView) -> VolumeSummary:
+    volume, status = view.volume, view.status
+    if status is None:
+        state = "offline" if volume.service is Service.OFFLINE else "not replicated"
+        return VolumeSummary(volume.name, volume.lun, volume.size_bytes, "local", "", "", (volume.service,), state)
+    kind = "active/active" if status.is_stretched else "active/passive"
+    return VolumeSummary(
+        volume.name,
+        volume.lun,
+        status.size_bytes,
+        "quorum disk" if view.has(StatusFlag.QUORUM) else kind,
+        volume.pair,
+        status.group_name,
+        (volume.service, view.peer_service),
+        _describe_state(view, status),
+    )
+
+
+def _describe_state(view: VolumeView, status: PairStatus) -> str:
+    if view.volume.service is Service.OFFLINE:
+        return "offline"
+    if status.role is PairRole.SMPL:
+        return "pair not created"
+    if view.has(StatusFlag.SPLIT_BRAIN):
+        return "split brain"
+    if status.state is PairState.PSUS:
+        return "armed" if view.is_armed else "split"
+    if status.state is PairState.PSUE:
+        return "suspended"
+    if not view.has(StatusFlag.LINK_UP):
+        return "disconnected"
+    if status.state is PairState.COPY:
+        return f"copying, {status.copy_percent}%" if status.is_progress_known else "copying"
+    protection = {Protection.NONE: "", Protection.PROTECTED: ", protected"}.get(status.protection, ", not protected")
+    return f"in sync{protection}"

@@ -1,0 +1,140 @@
+"""The observations of one array that its health is computed from. The arrays send them to each other.
+
+All times are in Unix seconds, on the clock of the array that made the observation.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+
+class Service(StrEnum):
+    """The treatment of hosts' I/O to a volume at one site."""
+
+    READ_WRITE = "read-write"
+    READ_ONLY = "read-only"
+    """Writes are rejected, although this replica should accept them."""
+    STANDBY = "standby"
+    """The replica is the S-VOL of an active/passive pair, so hosts are expected to use the other site."""
+    HELD = "held"
+    REFUSED = "refused"
+    OFFLINE = "offline"
+    UNKNOWN = "unknown"
+    """The site is not connected."""
+
+
+class DiskState(StrEnum):
+    """The condition of a volume's backing store."""
+
+    OK = "ok"
+    SLOW = "slow"
+    STALLED = "stalled"
+    FAILED = "failed"
+    """The disk has lost acknowledged writes."""
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeFacts:
+    """One volume. ``pair`` is the name of its pair, or "" if none is configured."""
+
+    name: str
+    lun: int
+    size_bytes: int
+    pair: str = ""
+    service: Service = Service.READ_WRITE
+    service_since: float | None = None
+    cause: str = ""
+    """The reason for ``service``, if the pair's status does not show it."""
+    disk: DiskState = DiskState.OK
+    disk_since: float | None = None
+    is_current: bool = True
+    """False if the replica lacks writes, or may lack them."""
+    mismatch: str = ""
+    """The setting in which the peer's volume differs, with both values."""
+    peer_size_bytes: int | None = None
+    """The size that the connected peer advertises for its volume."""
+    stale_lun_sessions: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class LinkFacts:
+    """The replication link. ``since`` is the time at which it went up or down, or the array started."""
+
+    peer_name: str
+    peer_serial: str
+    is_up: bool
+    since: float | None = None
+    down_reason: str = ""
+    pairs_only_here: tuple[str, ...] = ()
+    pairs_only_at_peer: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointFacts:
+    """One etcd member. ``error`` is "" if the latest request succeeded, and None before the first request."""
+
+    url: str
+    error: str | None = None
+    since: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class WitnessFacts:
+    """The witness as one array sees it. The array polls it only if ``is_needed``, that is, for stretched pairs."""
+
+    is_needed: bool = False
+    is_usable: bool = False
+    reason: str = ""
+    """The reason why the witness is unusable; "" if it is usable, or if the first polls have not ended."""
+    since: float | None = None
+    endpoints: tuple[EndpointFacts, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class FileSystemFacts:
+    """A file system that holds volume files or the state directory. ``path`` is one of those directories."""
+
+    path: str
+    total_bytes: int
+    free_bytes: int
+    unallocated_bytes: int = 0
+    """The space that the holes of the volume files would take if hosts filled them."""
+    has_state_directory: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CertificateFacts:
+    """The end of validity of a certificate. ``name`` is its purpose, such as "link"."""
+
+    name: str
+    expires_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class SiteFacts:
+    """One array. ``name`` is the site's name, or "array SERIAL". ``link`` is None if the array has no peer."""
+
+    name: str
+    serial: str
+    volumes: tuple[VolumeFacts, ...] = ()
+    link: LinkFacts | None = None
+    witness: WitnessFacts = WitnessFacts()
+    file_systems: tuple[FileSystemFacts, ...] = ()
+    certificates: tuple[CertificateFacts, ...] = ()
+    isolation: str = ""
+    """The failure of the state directory for which the array has dropped the link."""
+    isolation_since: float | None = None
+    orphans: tuple[str, ...] = ()
+    """A message for each stored pair whose volume is not configured."""
+
+    def restrict_to(self, volumes: Collection[VolumeFacts]) -> "SiteFacts":
+        """Return the facts that an initiator may see if LUN masking limits it to ``volumes``.
+
+        They contain no path, no address and no name of another volume.
+        """
+        pairs, link = {volume.pair for volume in volumes}, self.link
+        if link is not None:
+            only_here = tuple(name for name in link.pairs_only_here if name in pairs)
+            link = replace(link, down_reason="", pairs_only_here=only_here, pairs_only_at_peer=())
+        witness = replace(self.witness, reason="", endpoints=())
+        return SiteFacts(self.name, self.serial, tuple(replace(each, cause="") for each in volumes), link, witness)

@@ -1,0 +1,186 @@
+"""The findings on the redundancy of a pair, each with the least destructive command that restores it."""
+
+from collections.abc import Iterator
+
+from storage_model.health.facts import Service
+from storage_model.health.report import Finding, Fix, Kind
+from storage_model.health.service_findings import suggest_replacement
+from storage_model.health.site_findings import site_argument
+from storage_model.health.volume_view import VolumeView
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.extents import Extents
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, sides_needing_force
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+_MAX_SHOWN_EXTENTS = 8
+
+
+def check_pair(view: VolumeView) -> Iterator[Finding]:
+    """Yield the reasons why the volume's pair does not have two equal, current replicas."""
+    status = view.status
+    if status is None or view.volume.service is Service.OFFLINE:
+        return
+    yield from _check_settings(view)
+    if status.role is PairRole.SMPL:
+        yield from _check_unpaired(view, status)
+        return
+    damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
+    yield from damage or _check_suspension(view, status)
+    yield from _check_blocks(view, status)
+    yield from _check_only_replica(view, status)
+    if status.state is PairState.COPY and view.has(StatusFlag.LINK_UP):
+        yield view.report(Kind.COPYING, "copying")
+
+
+def check_protection(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding if a stretched pair in PAIR would not survive the loss of a site."""
+    status = view.status
+    if status is None or status.state is not PairState.PAIR:
+        return
+    if status.protection not in (Protection.NONE, Protection.PROTECTED):
+        reason = status.protection.text.replace("this array", view.site).replace("the peer", view.peer)
+        yield view.report(Kind.NOT_PROTECTED, "not protected against the loss of a site", reason)
+
+
+def _check_settings(view: VolumeView) -> Iterator[Finding]:
+    volume = view.volume
+    if volume.peer_size_bytes not in (None, volume.size_bytes) and view.status and view.status.role != PairRole.SMPL:
+        sizes = volume.size_bytes, volume.peer_size_bytes or 0
+        text = f"{format_bytes(sizes[0])} at {view.site}, but {format_bytes(sizes[1])} at {view.peer}"
+        fix = Fix("To complete the growth", f"pairctl volume grow {volume.name} {max(sizes)}")
+        yield view.report(Kind.SIZES_DIFFER, f"the sizes differ: {text}", "", fix)
+    elif volume.mismatch:
+        detail = "they cannot be mirrored until both arrays are configured with the same value"
+        yield view.report(Kind.SETTINGS_DIFFER, f"the volumes do not match: {volume.mismatch}", detail)
+
+
+def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
+    if view.has(StatusFlag.ROLLED_BACK):
+        text = f"{view.site} has no record of the pair, but it was created before"
+        fix = Fix(f"At {view.peer}", f"pairctl site replace {site_argument(view.site)}")
+        if view.has(StatusFlag.LINK_UP):
+            fix = Fix(f"If {view.peer} has the data, run there", f"pairctl create {status.pair_name}")
+        yield view.report(Kind.ROLLED_BACK, text, "", fix, site=view.site)
+        return
+    fixes = [Fix("At the site that has the data", f"pairctl create {status.pair_name}")]
+    is_possible = view.has(StatusFlag.LINK_UP) and not view.volume.mismatch
+    yield view.report(Kind.NOT_CREATED, "not replicated: the pair has not been created", "", *fixes * is_possible)
+
+
+def _site_of(view: VolumeView, side: str) -> str:
+    """Return the site that has the P-VOL (``p``) or the S-VOL (``s``)."""
+    assert view.status is not None
+    return view.site if (view.status.role is PairRole.P_VOL) == (side == "p") else view.peer
+
+
+def _command_name(status: PairStatus) -> str:
+    """Return the name by which to address the pair. The stretched pairs of a group change state only together."""
+    return (status.is_stretched and status.group_name) or status.pair_name
+
+
+def suggest_resync(view: VolumeView, condition: str = "") -> tuple[Fix, ...]:
+    """Return a resync command for each replica that is a reasonable source. It has --force only if all need it."""
+    status = view.status
+    assert status is not None
+    sides = [side for side in OTHER_SIDE if side not in sides_needing_force(status)]
+    force = "" if sides else " --force"
+    sides = sides or [side for flag, side in INCONSISTENT_SIDES.items() if not view.has(flag)] or list(OTHER_SIDE)
+    condition = condition or ("" if view.has(StatusFlag.LINK_UP) else f"Once {view.peer} is connected")
+    return tuple(
+        Fix(
+            f"{condition}{', to' if condition else 'To'} keep the data of {_site_of(view, side)}",
+            f"pairctl resync {_command_name(status)} --good {side}{force}",
+        )
+        for side in sides
+    )
+
+
+def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
+    """Yield a finding for a split brain. A disconnected array cannot tell whether its peer was promoted too."""
+    if not view.has(StatusFlag.SPLIT_BRAIN):
+        return
+    fixes, name = suggest_resync(view), status.pair_name
+    if not view.has(StatusFlag.LINK_UP | StatusFlag.SUPERSEDED):
+        condition = "If both sites were promoted by force, stop the hosts and run at the site whose data you keep"
+        fixes += (Fix(condition, f"pairctl delete {name} --force && pairctl create {name} --overwrite"),)
+    yield view.report(Kind.SPLIT_BRAIN, "SPLIT BRAIN: each replica has data that the other lacks", "", *fixes)
+
+
+def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
+    """Yield a finding for each replica whose disk has failed, and for each that was rolled back."""
+    since = status.suspended_at or None
+    for site, failed, rolled_back in (
+        (view.site, StatusFlag.DISK_FAILED, StatusFlag.ROLLED_BACK),
+        (view.peer, StatusFlag.PEER_DISK_FAILED, StatusFlag.PEER_ROLLED_BACK),
+    ):
+        if view.has(failed):
+            fixes = suggest_resync(view, "After repairing the disk")
+            if len(sides_needing_force(status)) == 1:  # the other replica is intact
+                fixes += suggest_replacement(view, site)
+            text = f"disk failed: the replica at {site} has lost writes"
+            yield view.report(Kind.DISK_FAILED, text, "", *fixes, site=site, since=since)
+        if view.has(rolled_back):
+            text = f"rolled back: {site} has an earlier state and rejects host I/O"
+            yield view.report(Kind.ROLLED_BACK, text, "", *suggest_resync(view), site=site)
+
+
+def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
+    """Yield the most specific finding for a suspended pair whose replicas are undamaged."""
+    since, is_connected = status.suspended_at or None, view.has(StatusFlag.LINK_UP)
+    fixes = suggest_resync(view, "If it stays suspended") if is_connected else ()
+    outlook = "" if is_connected or status.state is PairState.PSUS else "it resyncs when the sites reconnect"
+    inconsistent = [_site_of(view, side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
+    is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
+    if status.state is PairState.PSUS and (is_connected or not is_stale_here):
+        if not view.is_armed:
+            fix = Fix(f"To resume, at {_site_of(view, 'p')}", f"pairctl resync {_command_name(status)}")
+            yield view.report(Kind.SPLIT, "split: writes are not replicated", "", fix)
+    elif inconsistent:
+        text = f"inconsistent: the copy to {inconsistent[0]} was interrupted"
+        yield view.report(Kind.INCONSISTENT, text, outlook, *fixes, site=inconsistent[0])
+    elif is_stale_here or view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED):
+        stale, current = (view.site, view.peer) if is_stale_here else (view.peer, view.site)
+        text = f"stale: the replica at {stale} lacks writes that {current} has acknowledged"
+        if view.has(StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED):
+            text = f"superseded: {current} took over without the replica at {stale}"
+        fixes = tuple(fix for fix in fixes if fix.condition.endswith(current))
+        yield view.report(Kind.STALE, text, outlook, *fixes, site=stale, since=since)
+    elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):
+        yield view.report(Kind.SUSPENDED, "replication is suspended", outlook, *fixes, since=since)
+
+
+def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
+    if status.unreadable:
+        text = f"unreadable: the copy source cannot read {_format_extents(status.unreadable)}"
+        detail = "the copy completes once a host has rewritten these blocks or the disk is repaired"
+        yield view.report(Kind.UNREADABLE, text, detail)
+    if status.mismatches:
+        text = f"mismatch: verify found different data in {_format_extents(status.mismatches)}"
+        split = f"pairctl split {_command_name(status)} && " if view.is_replicating else ""
+        fixes = (Fix(fix.condition, split + fix.command) for fix in suggest_resync(view))
+        yield view.report(Kind.MISMATCH, text, "", *fixes)
+
+
+def _format_extents(extents: Extents) -> str:
+    shown = ", ".join(f"{end - start} bytes at offset {start}" for start, end in extents[:_MAX_SHOWN_EXTENTS])
+    return shown + (", and more (see pairctl status --json)" if len(extents) > _MAX_SHOWN_EXTENTS else "")
+
+
+def _check_only_replica(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
+    """Yield a finding if hosts depend on one site, because the other replica cannot take over without data loss."""
+    if status.state is PairState.PAIR or view.is_armed or view.has(StatusFlag.SPLIT_BRAIN):
+        return
+    if status.state is PairState.COPY:
+        if view.volume.is_current and view.remote is not None and view.remote.is_current:
+            return  # the copy has ended, or has just begun
+        site = view.site if view.volume.is_current else view.peer
+    elif view.volume.is_current and view.volume.service is Service.READ_WRITE:
+        site = view.site
+    elif view.remote is not None and view.remote.is_current and view.remote.service is Service.READ_WRITE:
+        site = view.peer
+    else:
+        return
+    text = f"{site} has the only current replica"
+    yield view.report(Kind.ONLY_REPLICA, text, f"stopping {site} stops service", site=site)

@@ -1,0 +1,157 @@
+"""The health of two sites: a level, the findings behind it, and a summary of each site and volume.
+
+The JSON form has the field names of these classes. All times are in Unix seconds, and None if they are unknown.
+"""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any
+
+from storage_model.health.facts import CertificateFacts, FileSystemFacts, Service, WitnessFacts
+from storage_model.protocol.typed_json import encode_dataclass
+
+MAX_LISTED_NAMES = 4
+
+
+class Level(StrEnum):
+    """The severity of a finding, or of the worst one."""
+
+    HEALTHY = "healthy"
+    AT_RISK = "at-risk"
+    """Hosts are served, but redundancy is reduced, or a failure is foreseeable."""
+    NO_SERVICE = "no-service"
+    """Hosts are refused at this site, or a volume is served at neither site."""
+
+    @property
+    def number(self) -> int:
+        """0, 1 or 2: the exit status of ``pairctl health``, and the value of the metric."""
+        return list(Level).index(self)
+
+    @property
+    def label(self) -> str:
+        """The level as a headline shows it, such as AT RISK."""
+        return self.name.replace("_", " ")
+
+
+class Kind(StrEnum):
+    """The type of a finding. Findings of one level are listed in this order."""
+
+    ISOLATED = "isolated"
+    OFFLINE = "offline"
+    NOT_SERVED = "not_served"
+    SPLIT_BRAIN = "split_brain"
+    LINK_DOWN = "link_down"
+    DISK_FAILED = "disk_failed"
+    DISK_STALLED = "disk_stalled"
+    ROLLED_BACK = "rolled_back"
+    UNREADABLE = "unreadable"
+    MISMATCH = "mismatch"
+    INCONSISTENT = "inconsistent"
+    STALE = "stale"
+    ONE_SITE_ONLY = "one_site_only"
+    SETTINGS_DIFFER = "settings_differ"
+    SIZES_DIFFER = "sizes_differ"
+    NOT_CREATED = "not_created"
+    SUSPENDED = "suspended"
+    SPLIT = "split"
+    COPYING = "copying"
+    WITNESS_UNUSABLE = "witness_unusable"
+    WITNESS_ENDPOINT = "witness_endpoint"
+    NOT_PROTECTED = "not_protected"
+    ONLY_REPLICA = "only_replica"
+    STALE_LUN_MAPPING = "stale_lun_mapping"
+    DISK_SLOW = "disk_slow"
+    LOW_SPACE = "low_space"
+    CERTIFICATE = "certificate"
+
+
+@dataclass(frozen=True, slots=True)
+class Fix:
+    """A complete command, and the condition under which to run it, such as "If berlin is certainly off"."""
+
+    condition: str
+    command: str
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One problem. It reads "SUBJECT: TEXT since SINCE; DETAIL".
+
+    ``subject`` is a site, "witness", or a short list of volumes. ``volumes`` has the names of all affected volumes, and
+    is empty for a problem of a whole site. ``site`` is "" if the problem belongs to neither site in particular.
+    """
+
+    kind: Kind
+    subject: str
+    text: str
+    detail: str = ""
+    since: float | None = None
+    level: Level = Level.AT_RISK
+    site: str = ""
+    volumes: tuple[str, ...] = ()
+    fixes: tuple[Fix, ...] = ()
+
+    def describe(self, since: str = "") -> str:
+        """Return the sentence without its subject. ``since`` is the formatted time, if it is to be shown."""
+        return self.text + (since and f" since {since}") + (self.detail and f"; {self.detail}")
+
+
+@dataclass(frozen=True, slots=True)
+class SiteSummary:
+    """One site. The fields after ``since``, the time of the last link change, are empty unless ``is_reachable``."""
+
+    name: str
+    serial: str
+    is_reachable: bool = True
+    since: float | None = None
+    witness: WitnessFacts | None = None
+    file_systems: tuple[FileSystemFacts, ...] = ()
+    certificates: tuple[CertificateFacts, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeSummary:
+    """One local volume. ``service`` has an entry for each site that has the volume, in the order of the sites."""
+
+    name: str
+    lun: int
+    size_bytes: int
+    kind: str
+    """The type of replication: "local", "active/passive", "active/active" or "quorum disk"."""
+    pair: str
+    group: str
+    service: tuple[Service, ...]
+    state: str
+    """The state of replication, in words."""
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The health of an array and its peer. ``sites`` has this array first; ``findings`` has the worst first."""
+
+    level: Level = Level.HEALTHY
+    title: str = Level.HEALTHY.label
+    """The start of the headline, such as "NO SERVICE at paris"."""
+    summary: str = ""
+    """The rest of the headline, such as the names of the affected volumes."""
+    since: float | None = None
+    findings: tuple[Finding, ...] = ()
+    sites: tuple[SiteSummary, ...] = ()
+    volumes: tuple[VolumeSummary, ...] = ()
+
+    def format_headline(self, since: str = "") -> str:
+        """Return the health in one line. ``since`` is the formatted time, if it is to be shown."""
+        return self.title + (since and f" since {since}") + (self.summary and f": {self.summary}")
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the object that ``pairctl health --json`` prints: the fields, and ``headline``."""
+        return {"headline": self.format_headline(), **json.loads(encode_dataclass(self))}
+
+
+def list_names(names: Sequence[str]) -> str:
+    """Join the first few names with commas, and count the others."""
+    if len(names) <= MAX_LISTED_NAMES:
+        return ", ".join(names)
+    return f"{', '.join(names[: MAX_LISTED_NAMES - 1])} and {len(names) - MAX_LISTED_NAMES + 1} more"

@@ -1,0 +1,106 @@
+"""The findings on the service that hosts get from a volume, and on its disks."""
+
+from collections.abc import Iterator
+
+from storage_model.health.facts import DiskState, Service, VolumeFacts
+from storage_model.health.report import Finding, Fix, Kind, Level
+from storage_model.health.site_findings import site_argument
+from storage_model.health.volume_view import VolumeView
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_json import sides_needing_force
+from storage_model.protocol.pair_status import HostService, StatusFlag
+
+_REFUSALS = {
+    Service.READ_ONLY: "hosts can only read",
+    Service.HELD: "host I/O is held",
+    Service.REFUSED: "hosts are refused",
+    Service.OFFLINE: "offline",
+}
+_STALE_FLAGS = StatusFlag.STALE | StatusFlag.SUPERSEDED | StatusFlag.ROLLED_BACK
+_RESCAN = Fix("At each such Linux host", "echo 1 > /sys/block/sdX/device/delete; iscsiadm -m session -R")
+
+
+def check_service(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding for each site that does not serve the volume although it should."""
+    volume, peer_service = view.volume, view.peer_service
+    if volume.service in _REFUSALS:
+        yield _report_refusal(view, view.site, volume, Level.NO_SERVICE, *_suggest_takeover(view))
+    elif volume.service is Service.STANDBY and _is_p_vol_missing(view):
+        assert view.status is not None
+        is_readable = view.status.host_service is not HostService.NONE
+        yield view.report(
+            Kind.NOT_SERVED,
+            f"{_REFUSALS[Service.READ_ONLY if is_readable else Service.REFUSED]} at {view.site}",
+            f"this is the S-VOL{_describe_risk(view)}",
+            *_suggest_takeover(view),
+            site=view.site,
+            since=view.status.suspended_at or None,
+            level=Level.AT_RISK if is_readable and not view.is_link_up else Level.NO_SERVICE,
+        )
+    if view.remote is not None and peer_service in _REFUSALS:
+        level = Level.AT_RISK if volume.service is Service.READ_WRITE else Level.NO_SERVICE
+        yield _report_refusal(view, view.peer, view.remote, level)
+
+
+def _is_p_vol_missing(view: VolumeView) -> bool:
+    return not view.is_link_up or view.peer_service is Service.OFFLINE
+
+
+def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
+    kind, detail = Kind.NOT_SERVED, volume.cause
+    if volume.service is Service.OFFLINE:
+        kind, fixes = Kind.OFFLINE, (Fix(f"After fixing the cause, at {site}", "pairctl reload"),)
+        fixes += suggest_replacement(view, site) if volume.pair else ()
+    elif fixes:
+        detail = (detail + _describe_risk(view)).removeprefix("; ")
+    text = f"{_REFUSALS[volume.service]} at {site}"
+    return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
+
+
+def _is_known_bad(view: VolumeView) -> bool:
+    assert view.status is not None
+    own = "p" if view.status.role is PairRole.P_VOL else "s"
+    return view.has(_STALE_FLAGS) or own in sides_needing_force(view.status)
+
+
+def _describe_risk(view: VolumeView) -> str:
+    """Return the clause that warns of lost writes after a forced takeover, if the array cannot rule them out."""
+    if _is_known_bad(view) or view.volume.service is Service.READ_ONLY:
+        return ""
+    return f"; this replica may be stale, if {view.peer} has continued alone"
+
+
+def _suggest_takeover(view: VolumeView) -> tuple[Fix, ...]:
+    status = view.status
+    if status is None or status.role is PairRole.SMPL or not _is_p_vol_missing(view):
+        return ()
+    command = f"pairctl takeover {status.group_name or status.pair_name} --force"
+    condition = f"If the volume at {view.peer} is lost" if view.is_link_up else f"If {view.peer} is certainly off"
+    if _is_known_bad(view):
+        return (Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete"),)
+    return (Fix(condition, command),)
+
+
+def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
+    """Return the command that rebuilds the replica at ``site`` on a new disk."""
+    command = f"pairctl volume replace {view.volume.name} --site {site_argument(site)}"
+    return (Fix(f"If the disk at {site} is lost", command),)
+
+
+def check_disks(view: VolumeView) -> Iterator[Finding]:
+    """Yield the findings on slow and stalled disks, and on host sessions that must rescan, at both sites."""
+    is_paired = view.status is not None and view.status.state is not PairState.SMPL
+    for site, volume in ((view.site, view.volume), (view.peer, view.remote)):
+        if volume is None:
+            continue
+        since = volume.disk_since
+        if volume.disk is DiskState.SLOW:
+            yield view.report(Kind.DISK_SLOW, f"the disk at {site} is slow", site=site, since=since)
+        elif volume.disk is DiskState.STALLED:
+            yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", site=site, since=since)
+        elif volume.disk is DiskState.FAILED and not is_paired:
+            detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
+            yield view.report(Kind.DISK_FAILED, f"disk failed: {site} has lost writes", detail, site=site, since=since)
+        if volume.stale_lun_sessions:
+            text = f"host sessions at {site} have a stale LUN mapping"
+            yield view.report(Kind.STALE_LUN_MAPPING, text, "the WWID changed, so they must rescan", _RESCAN, site=site)

@@ -1,0 +1,127 @@
+"""The findings that concern a whole site: the link, the state directory, the witness, free space and certificates."""
+
+from collections.abc import Iterator, Sequence
+
+from storage_model.health.facts import EndpointFacts, FileSystemFacts, Service, SiteFacts
+from storage_model.health.report import Finding, Fix, Kind, list_names
+from storage_model.options.sizes import format_bytes
+
+LOW_SPACE_RATIO = 0.05
+STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
+"""The free space that suffices for a state directory, however large its file system is."""
+CERTIFICATE_WARNING_DAYS = 30
+_SECONDS_PER_DAY = 86400
+_REPLACE_WITNESS = Fix("If the witness is lost for good", "pairctl witness set URL")
+
+
+def site_argument(name: str) -> str:
+    """Return a site as a command line takes it: its name, or its serial number if it has no name."""
+    return name.removeprefix("array ")
+
+
+def check_site(site: SiteFacts, now: float) -> Iterator[Finding]:
+    """Yield the problems of one site's state directory, stored pairs, file systems and certificates."""
+    name = site.name
+    if site.isolation:
+        detail = f"{site.isolation}; repair or free its file system, and do not force a takeover at {name}"
+        yield Finding(Kind.ISOLATED, name, "self-fenced", detail, site.isolation_since, site=name)
+    for message in site.orphans:
+        yield Finding(Kind.OFFLINE, name, message, site=name)
+    for each in filter(_is_low_on_space, site.file_systems):
+        text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
+        yield Finding(Kind.LOW_SPACE, name, text, "free space there, or writes will fail", site=name)
+    for certificate in site.certificates:
+        days = (certificate.expires_at - now) / _SECONDS_PER_DAY
+        if days < CERTIFICATE_WARNING_DAYS:
+            text = "has expired" if days <= 0 else f"expires in {days:.0f} days" if days >= 2 else "expires in a day"
+            is_link = certificate.name.startswith("link")
+            fixes = (Fix("To renew it", "pairctl link rekey" if is_link else "pairctl reload"),)
+            detail = "" if is_link else "replace its file first"
+            yield Finding(
+                Kind.CERTIFICATE, name, f"the {certificate.name} certificate {text}", detail, site=name, fixes=fixes
+            )
+
+
+def _is_low_on_space(file_system: FileSystemFacts) -> bool:
+    """Return True if the file system is nearly full, and the array could fill the rest. Either alone is no risk."""
+    needed = file_system.unallocated_bytes + file_system.has_state_directory * STATE_DIRECTORY_RESERVE_BYTES
+    return file_system.free_bytes < min(needed, file_system.total_bytes * LOW_SPACE_RATIO)
+
+
+def check_link(local: SiteFacts) -> Iterator[Finding]:
+    """Yield a finding if the link is down, unless this array has dropped it."""
+    link = local.link
+    if link is None or link.is_up or local.isolation:
+        return
+    peer = link.peer_name
+    is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
+    detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
+    detail += link.down_reason and f" ({link.down_reason})"
+    replace_site = Fix(f"If {peer} is lost for good", f"pairctl site replace {site_argument(peer)}")
+    fixes = (replace_site,) if is_serving else ()
+    yield Finding(Kind.LINK_DOWN, peer, "no answer", detail, link.since, site=peer, fixes=fixes)
+
+
+def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield the problems that ``sites`` have with the witness. A problem that both sites have is reported once."""
+    found: dict[tuple[Kind, str, str], dict[str, float | None]] = {}
+    for site in sites:
+        for kind, text, detail, since in _list_witness_problems(site):
+            found.setdefault((kind, text, detail), {})[site.name] = since
+    for (kind, text, detail), times in found.items():
+        only_at = next(iter(times)) if len(times) < len(sites) else ""
+        yield Finding(
+            kind,
+            "witness",
+            text + (only_at and f" (seen from {only_at})"),
+            detail,
+            min(filter(None, times.values()), default=None),
+            site=only_at,
+            fixes=(_REPLACE_WITNESS,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
+        )
+
+
+def _list_witness_problems(site: SiteFacts) -> Iterator[tuple[Kind, str, str, float | None]]:
+    witness = site.witness
+    if not witness.is_needed:
+        return
+    failed = [endpoint for endpoint in witness.endpoints if endpoint.error]
+    if failed and len(failed) < len(witness.endpoints):
+        for each in failed:
+            yield Kind.WITNESS_ENDPOINT, _describe_failure(each), "the other endpoints are used", each.since
+    if witness.reason and failed and len(failed) == len(witness.endpoints):
+        yield from ((Kind.WITNESS_UNUSABLE, _describe_failure(each), "", each.since) for each in failed)
+    elif witness.reason:
+        yield Kind.WITNESS_UNUSABLE, "cannot be used", witness.reason.partition(": ")[2], witness.since
+
+
+def _describe_failure(endpoint: EndpointFacts) -> str:
+    address = endpoint.url.partition("://")[2]
+    if endpoint.error == "Connection refused":
+        return f"{address} has refused connections"
+    return f"{address} has failed ({endpoint.error})"
+
+
+def check_pair_lists(local: SiteFacts, peer: SiteFacts | None) -> Iterator[Finding]:
+    """Yield a finding for the pairs that only this site has, and one for those that only the peer has.
+
+    Pairs that are missing because their volume is offline are left out.
+    """
+    if (link := local.link) is None:
+        return
+    for names, site, other, other_facts in (
+        (link.pairs_only_here, local.name, link.peer_name, peer),
+        (link.pairs_only_at_peer, link.peer_name, local.name, local),
+    ):
+        offline = {each.pair for each in other_facts.volumes if each.service is Service.OFFLINE} if other_facts else ()
+        if missing := [name for name in names if name not in offline]:
+            is_misnamed = link.pairs_only_here and link.pairs_only_at_peer
+            advice = "repeat the interrupted pairctl volume add or remove, or add the [[pairs]] section there"
+            yield Finding(
+                Kind.ONE_SITE_ONLY,
+                list_names(missing),
+                f"the pair is configured at {site}, but not at {other}",
+                "give each pair the same name at both sites" if is_misnamed else advice,
+                site=other,
+                volumes=tuple(each.name for each in local.volumes if each.pair in missing),
+            )

@@ -1,0 +1,63 @@
+"""One volume as both sites see it: the input of the checks on volumes and pairs."""
+
+from dataclasses import dataclass
+
+from storage_model.health.facts import Service, VolumeFacts
+from storage_model.health.report import Finding, Fix, Kind, Level
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeView:
+    """A volume of ``site``. ``status`` is None without a pair, and ``remote`` is None unless the peer has reported it.
+
+    The peer's report can be a second old, so the status of a pair that is replicating takes precedence over it.
+    """
+
+    site: str
+    volume: VolumeFacts
+    status: PairStatus | None = None
+    peer: str = ""
+    remote: VolumeFacts | None = None
+    is_link_up: bool = False
+
+    def has(self, flags: StatusFlag) -> bool:
+        """Return True if the pair's status has any of ``flags``."""
+        return self.status is not None and bool(self.status.flags & flags)
+
+    @property
+    def is_replicating(self) -> bool:
+        """True if the pair is connected, and in COPY or PAIR."""
+        status = self.status
+        return status is not None and self.has(StatusFlag.LINK_UP) and status.state in (PairState.COPY, PairState.PAIR)
+
+    @property
+    def is_armed(self) -> bool:
+        """True for an active/passive quorum disk that is split, which is its normal state."""
+        status = self.status
+        if status is None or status.is_stretched:
+            return False
+        return self.has(StatusFlag.QUORUM) and status.state is PairState.PSUS
+
+    @property
+    def peer_service(self) -> Service:
+        """The service at the peer's replica."""
+        if (status := self.status) is not None and self.is_replicating:
+            return Service.READ_WRITE if status.is_stretched or status.role is PairRole.S_VOL else Service.STANDBY
+        if self.remote is None or (self.has(StatusFlag.LINK_UP) and self.remote.service is Service.OFFLINE):
+            return Service.UNKNOWN
+        return self.remote.service
+
+    def report(
+        self,
+        kind: Kind,
+        text: str,
+        detail: str = "",
+        *fixes: Fix,
+        site: str = "",
+        since: float | None = None,
+        level: Level = Level.AT_RISK,
+    ) -> Finding:
+        """Return a finding about this volume."""
+        return Finding(kind, self.volume.name, text, detail, since, level, site, (self.volume.name,), fixes)
