@@ -201,7 +201,7 @@ class PairFactory:
             has_peer_paths=self._has_peer_paths,
             on_changed=self._on_replica_changed,
             on_access_changed=lambda: announce_changes(self._server, unit),
-            on_wwid_changed=lambda: self._server.set_identity(unit, UnitIdentity(replica.wwid)),
+            on_wwid_changed=lambda: self._announce_wwid(unit, replica),
         )
         replica: Replica = Replica(
             identity,
@@ -216,6 +216,10 @@ class PairFactory:
         )
         reservations = PairReservations(replica, self._store.load_pair_reservation(pair.name), self._store)
         return PairControl(replica, group, reservations), reservations
+
+    def _announce_wwid(self, unit: LogicalUnit, replica: Replica) -> None:
+        is_rebuilt = replica.record.committed.empty_at == replica.identity.serial
+        self._server.set_identity(unit, UnitIdentity(replica.wwid), is_regained=is_rebuilt)
 
     def _has_peer_paths(self) -> bool:
         """Return True if the peer has port groups of its own, or has not reported them since this array started."""

@@ -5,11 +5,14 @@ import logging
 import time
 import uuid
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
 
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.volume import VolumeError
 from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.failover.enrolment import EnrolmentCheck
@@ -23,6 +26,7 @@ from target.pairs.alua_sync import AluaSync
 from target.pairs.control import PairControl
 from target.pairs.first_contact import FirstContact
 from target.pairs.group import PairGroup
+from target.pairs.replacement import Replacement
 from target.remote_copy.replica import Replica
 from target.runtime.machine_identity import read_boot_id
 from target.scsi.unit.alua import TargetPortGroups
@@ -30,6 +34,9 @@ from target.state.metadata_store import MetadataStore
 from target.witness.registers import KeyValueStore, NoWitness, WitnessRegisters
 
 log = logging.getLogger("pairvol.array")
+
+_NO_ARRAY = "none"
+"""An expected identity that no array has."""
 
 
 class Peer:
@@ -75,8 +82,9 @@ class Peer:
             key=security.key,
             tls=security.tls,
         )
-        self.link.get_created_pairs = self._created_pairs
-        self.link.on_refused_as_replacement = self._on_refused_as_replacement
+        self.link.add_history = self._add_history
+        self.link.on_identity_refused = self._on_identity_refused
+        self.replacement = Replacement(self, store, (serial, config.peer_serial), time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
         self.first_contact = FirstContact(
@@ -97,6 +105,7 @@ class Peer:
             EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
         )
         self._self_fencing = SelfFencing(store.watchdog, store.probe, self.link, self.controls, asyncio.sleep)
+        self._registers.retirements = self.replacement
         self._failover = FailoverMonitor(
             self.controls,
             self.link,
@@ -115,6 +124,11 @@ class Peer:
     @property
     def groups(self) -> list[PairGroup]:
         return list({id(control.group): control.group for control in self.controls.values()}.values())
+
+    @property
+    def identity(self) -> str | None:
+        """The peer's identity; None before the first contact, and ``ANY_BLANK_ARRAY`` while it is being replaced."""
+        return self._peer_identity
 
     @property
     def is_witness_responding(self) -> bool:
@@ -160,6 +174,7 @@ class Peer:
             )
             yield f"array {peer} has no pair {', '.join(missing)}{instead}"
         yield from filter(None, [self.first_contact.problem])
+        yield from self.replacement.list_problems()
         problems = ((name, control.pair.handshake.problem) for name, control in self.controls.items())
         yield from (f"{name}: {problem}" for name, problem in problems if problem)
         yield from (f"{', '.join(group.replicas)}: {group.problem}" for group in self.groups if group.problem)
@@ -172,6 +187,7 @@ class Peer:
     def add(self, control: PairControl) -> None:
         """Register a pair. A connected peer does not learn of it until :meth:`advertise` is called."""
         self.controls[control.replica.identity.name] = self._by_ldev[control.replica.identity.ldev] = control
+        control.before_resync = self.replacement.before_resync
 
     def remove(self, name: str) -> PairControl:
         """Unregister a pair and return its controller. Call :meth:`advertise` afterwards to notify the peer."""
@@ -220,21 +236,54 @@ class Peer:
             await control.stop()
         await asyncio.gather(*filter(None, (self._handshake_task, self._refusal_task)), return_exceptions=True)
 
+    async def accept_replacement(self) -> None:
+        """Durably retire the lost peer, and accept the next array that has its serial number and no pair records.
+
+        Each pair that has a current P-VOL here is then copied to that array automatically, also after a restart. Hosts,
+        WWIDs and reservations are not affected. Raises PairRefused with PEER_REACHABLE if the link is up, or with BUSY
+        during a tiebreak. After a VolumeError or a crash, call it again.
+        """
+        await self.replacement.accept(rebuild=True)
+
+    async def set_identity(self, identity: str) -> None:
+        """Durably store the identity of a new peer, and discard what was known of its predecessor."""
+        await self._store.save_peer_identity(self._config.peer_serial, identity)
+        self._generations.reset_peer()
+        self._registers.set_peer_identity(identity)
+        self._peer_identity = identity
+
     def _expected_identity(self) -> str | None:
         """Return the array identity that the peer must present when it connects, or None if any is acceptable.
 
         While any pair exists or has a state change in doubt, only the array that it was created with is accepted.
         """
+        if self.replacement.is_in_progress:
+            return _NO_ARRAY
         paired = any(replica.role is not PairRole.SMPL or replica.is_in_doubt for replica in self.replicas)
         return self._peer_identity if paired or self.offline_pairs else None
 
-    def _created_pairs(self) -> tuple[str, ...]:
+    def _add_history(self, hello: Hello) -> Hello:
         names = (name for name, control in self.controls.items() if control.replica.record.committed.wwid)
-        return (*names, *self.offline_pairs)
+        return replace(
+            hello,
+            created_pairs=(*names, *self.offline_pairs),
+            is_blank=not self.offline_pairs and all(replica.record.is_blank for replica in self.replicas),
+            retired_peers=self.replacement.retired_peers,
+        )
 
-    def _on_refused_as_replacement(self, hello: Hello) -> None:
-        if self._refusal_task is None or self._refusal_task.done():
-            self._refusal_task = asyncio.create_task(self._detect_lost_records(hello))
+    def _on_identity_refused(self, hello: Hello) -> None:
+        own = replace(self._add_history(self.link.hello), peer_identity=self._expected_identity())
+        if not own.accepts(hello):
+            self.replacement.on_peer_refused(hello)
+        elif self._refusal_task is None or self._refusal_task.done():
+            self._refusal_task = asyncio.create_task(self._handle_refusal(hello))
+
+    async def _handle_refusal(self, hello: Hello) -> None:
+        """Stop serving the volumes that the peer's refusal of this array shows to be empty or stale."""
+        await self._detect_lost_records(hello)
+        if hello.identity == self._peer_identity and self._store.identity in hello.retired_peers:
+            with suppress(VolumeError):  # the next refusal retries
+                await self.replacement.on_retired()
 
     async def _detect_lost_records(self, hello: Hello) -> None:
         """Stop serving each volume that has no record of a pair that the peer has created. Ends the initial hold."""
@@ -258,10 +307,8 @@ class Peer:
         with the same serial number could pass for this peer.
         """
         await self._detect_lost_records(hello)
-        await self._store.save_peer_identity(hello.serial, hello.identity)
-        self._generations.reset_peer()
-        self._registers.set_peer_identity(hello.identity)
-        self._peer_identity, self._handshake_task = hello.identity, None
+        await self.set_identity(hello.identity)
+        self._handshake_task = None
         self._start_handshakes(hello)
 
     async def _connect_after_rollback(self, hello: Hello, serials: frozenset[str]) -> None:

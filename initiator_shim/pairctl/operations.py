@@ -71,7 +71,9 @@ async def change_pairs(
     units = [
         unit for unit in units if not is_in_target_state(command, unit.status)
     ] or units  # if all are in the target state, let the command be rejected
-    for unit in units if group else ():
+    # Without a link, a resync may accept a rebuilt peer, which first suspends the pairs that await a tiebreak.
+    may_suspend = command.good_side is not Side.NONE and not any(map(_is_connected, units))
+    for unit in units if group and not may_suspend else ():
         refusal = _predict_refusal(command, unit.status)
         if refusal is not None:
             text = f"{refusal.text}; {_NONE_CHANGED}"

@@ -36,8 +36,9 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
 def describe_lost_record(evidence: str, peer_serial: str) -> str:
     """Return the message for a volume that is not served because its array has no record of an existing pair."""
     return (
-        f"this array has no record of the pair, but {evidence}; the volume rejects host I/O until it is paired again."
-        f" At array {peer_serial}, run pairctl delete --force if the pair still exists there, and then pairctl create"
+        f"this array has no record of the pair, but {evidence}; the volume rejects host I/O until it is rebuilt."
+        f" At array {peer_serial}, run the resync command that pairctl status shows there; WWIDs and reservations"
+        " stay. If the pair was deleted there, run pairctl create instead"
     )
 
 
@@ -65,6 +66,8 @@ def _epoch_cause(before: PairRecord, new: PairEpoch) -> str:
     old = before.committed
     if new.state is PairState.SMPL:
         return "the pair was deleted"
+    if new.empty_at and not old.empty_at:
+        return f"array {new.empty_at} was replaced; its replica is empty until a resync"
     if new.superseded and new.superseded != old.superseded:
         is_automatic = new.arbiter and not new.is_forced
         return f"{'automatic' if is_automatic else 'forced'} takeover by array {new.p_serial}"

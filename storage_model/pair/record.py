@@ -79,6 +79,13 @@ class PairEpoch:
     """The arbiter of a stretched pair, which selects the survivor of a partition (``storage_model.pair.tiebreak``)."""
     is_repair: bool = False
     """True if this resync also copies the regions in which a verify has found different data."""
+    empty_at: str = ""
+    """The serial number of the array that has replaced a lost one, until the resync to it starts; otherwise "".
+
+    Its replica counts as rolled back, and cannot be promoted or become the source even by force.
+    """
+    should_rebuild: bool = False
+    """True if the resync to the array ``empty_at`` starts automatically."""
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -127,6 +134,8 @@ class PairEpoch:
                 **({"wwid_holder": self.wwid_holder} if self.wwid_holder else {}),
                 **({"arbiter": self.arbiter} if self.arbiter else {}),
                 **({"is_repair": True} if self.is_repair else {}),
+                **({"empty_at": self.empty_at} if self.empty_at else {}),
+                **({"should_rebuild": True} if self.should_rebuild else {}),
             }
         )
 
@@ -155,6 +164,8 @@ class PairEpoch:
                 str(fields.get("wwid_holder", "")),
                 str(fields.get("arbiter", "")),
                 is_repair=bool(fields.get("is_repair")),
+                empty_at=str(fields.get("empty_at", "")),
+                should_rebuild=bool(fields.get("should_rebuild")),
             )
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
             raise ValueError(f"not a pair epoch: {text[:80]!r}: {error!r}") from None
@@ -436,6 +447,8 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     is_unresolved = value.state in (PairState.PSUS, PairState.PSUE) and not value.superseded
     stays_unpaired = value.state is record.state is PairState.SMPL
     rolled_back = record.rolled_back if is_unresolved or stays_unpaired else ()
+    if value.empty_at:
+        rolled_back = tuple(sorted({*rolled_back, value.empty_at}))
     # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
     is_psue = value.state is PairState.PSUE
     stays_suspended = is_psue or value.state is record.state is PairState.PSUS

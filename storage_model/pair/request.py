@@ -227,6 +227,8 @@ def _resync_epoch(
         good = Side.S_VOL
     if request.claim is not None and new_role is not PairRole.P_VOL:
         raise PairRefused(Refusal.IS_S_VOL, "ownership can be claimed only at the P-VOL's array")
+    if committed.empty_at and (committed.empty_at == committed.p_serial) is (good is Side.P_VOL):
+        raise PairRefused(Refusal.RECORD_LOST)
     if not request.force:
         _check_resync_source(record, request, good, p_vol_written)
     if swapped:
@@ -235,7 +237,9 @@ def _resync_epoch(
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
     arm = committed.should_arm and request.claim is None  # a fault delayed the split after a release
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
-    return replace(base, s_vol_writable=False, superseded="", is_repair=request.is_repair)
+    return replace(
+        base, s_vol_writable=False, superseded="", is_repair=request.is_repair, empty_at="", should_rebuild=False
+    )
 
 
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
@@ -266,6 +270,8 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
     the WWID; with ``request.force``, it is treated as stale.
     """
     committed = record.committed
+    if committed.empty_at == request.serial:
+        raise PairRefused(Refusal.RECORD_LOST)
     owner = committed.owner if committed.owner is not None and committed.owner.serial == request.serial else None
     known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not request.force else record
     is_up_to_date = not known.may_lack_data(request.serial) and request.serial not in record.disk_failed
@@ -281,6 +287,8 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
         owner=owner if request.claim is None else Owner(request.serial, request.claim),
         superseded=other_serial,
         wwid=committed.wwid if is_up_to_date or not committed.wwid else derive_wwid(committed.wwid, number),
+        empty_at=committed.empty_at,
+        should_rebuild=committed.should_rebuild,
     )
 
 

@@ -33,6 +33,10 @@ LINK_CONNECT_TIMEOUT_SECONDS: Final = 3.0
 """Time limit for one attempt to connect to the peer."""
 LINK_RECONNECT_BACKOFF_SECONDS: Final = (0.1, 0.2, 0.5, 1.0)
 """Delays between attempts to connect to the peer. The last delay repeats; each varies at random by up to 25 %."""
+REPLACEMENT_SEEN_SECONDS: Final = 5.0
+"""Time after the last connection attempt of a peer that has lost its state, during which a resync accepts that peer."""
+REPLACEMENT_WAIT_SECONDS: Final = 6.0
+"""Time that such a resync waits for a running tiebreak to end and for the accepted peer to connect."""
 LINK_STABLE_SECONDS: Final = 1.0
 """Lifetime below which a connection counts as a failed attempt, if the previous one was as short."""
 LINK_REQUEST_TIMEOUT_SECONDS: Final = 12.0

@@ -23,6 +23,8 @@ KEY_FEATURE = "key"
 """Required feature: both arrays must authenticate with the shared key."""
 STRETCHED_FEATURE = "stretched"
 """Required feature: support for the frames of stretched pairs."""
+ANY_BLANK_ARRAY = ""
+"""The expected identity of a peer that is being replaced: any array that has no pair records is accepted."""
 FEATURES = frozenset({KEY_FEATURE, STRETCHED_FEATURE})
 
 
@@ -107,6 +109,16 @@ class Hello:
     """The identity that the receiver must have, or None if the sender accepts any."""
     created_pairs: tuple[str, ...] = ()
     """The names of the pairs that exist, or have existed, according to the sender's records."""
+    is_blank: bool = False
+    """True if the sender has no record of any pair, so that it can replace a lost array."""
+    retired_peers: tuple[str, ...] = ()
+    """The identities of the sender's former peers, which were replaced and are never accepted again."""
+
+    def accepts(self, other: "Hello") -> bool:
+        """Return True if the sender of this HELLO accepts the sender of ``other`` as its peer."""
+        is_replacement = self.peer_identity == ANY_BLANK_ARRAY and other.is_blank
+        is_expected = is_replacement or self.peer_identity in (None, other.identity)
+        return is_expected and other.identity not in self.retired_peers
 
     def to_frame(self) -> Frame:
         """Encode the HELLO as a frame."""
@@ -121,6 +133,8 @@ class Hello:
             "pairs": [pair.to_json() for pair in self.pairs],
             "peer_identity": self.peer_identity,
             "created_pairs": self.created_pairs,
+            "is_blank": self.is_blank,
+            "retired_peers": self.retired_peers,
         }
         return Frame(FrameType.HELLO, payload=json.dumps(document).encode())
 
@@ -143,6 +157,8 @@ class Hello:
                 Generation(int(own), int(peer)),
                 None if (expected := document.get("peer_identity")) is None else str(expected),
                 tuple(str(name) for name in document.get("created_pairs", ())),
+                is_blank=bool(document.get("is_blank")),
+                retired_peers=tuple(str(identity) for identity in document.get("retired_peers", ())),
             )
         # OverflowError: JSON Infinity.
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:

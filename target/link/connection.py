@@ -60,7 +60,7 @@ class ConnectionOwner(Protocol):
     tasks: dict[asyncio.Task[None], int]
     handler_bytes: int
     get_peer_identity: Callable[[], str | None]
-    on_refused_as_replacement: Callable[[Hello], None]
+    on_identity_refused: Callable[[Hello], None]
     write_now: Callable[[Frame], bool]
     on_frame: Callable[[Frame], Awaitable[None]]
 
@@ -276,8 +276,8 @@ class LinkConnection(asyncio.BufferedProtocol):
                 self._send_delay_probe()
                 self._owner.on_established(self, event.hello)
             else:
-                if event.refusing_peer is not None:
-                    self._owner.on_refused_as_replacement(event.refusing_peer)
+                if event.peer is not None:
+                    self._owner.on_identity_refused(event.peer)
                 self.disconnect(event.reason)
 
     def _dispatch_frame(self, frame: Frame) -> None:

@@ -64,8 +64,8 @@ class LinkFailed:
     """Event: the link has failed. Send the remaining data, then close. ``reason`` is one line for the log."""
 
     reason: str
-    refusing_peer: Hello | None = None
-    """The authenticated peer's HELLO, if it refuses this array because it shares pairs with a predecessor."""
+    peer: Hello | None = None
+    """The authenticated peer's HELLO, if either array refuses the identity of the other."""
 
 
 LinkEvent = LinkOpened | Frame | RequestsDone | LinkFailed
@@ -229,15 +229,10 @@ class LinkProtocol:
         refused only after authentication, so that it can trust the peer's list of pairs.
         """
         for refusing, refused in ((self._hello, peer), (peer, self._hello)):
-            if refusing.peer_identity not in (None, refused.identity):
+            if not refusing.accepts(refused):
                 self._has_sent_hello = True  # do not discard it
-                reason = (
-                    f"array {refused.serial} is not the one that array {refusing.serial} shares pairs with: its state"
-                    " directory was lost or replaced, or a second array has its serial number. If it was lost, run"
-                    f" pairctl delete --force and pairctl create at array {refusing.serial}"
-                )
-                failed = self._fail(reason)
-                return LinkFailed(_PEER_REFUSES + failed.reason, peer) if refusing is peer else failed
+                reason = self._fail(_describe_refusal(refusing, refused)).reason
+                return LinkFailed(_PEER_REFUSES + reason if refusing is peer else reason, peer)
         self._is_established = True
         self._stream.max_payload_length = MAX_PAYLOAD_LENGTH
         self._stream.can_preallocate = True  # before the handshake, an announced length allocates no memory
@@ -314,6 +309,19 @@ class LinkProtocol:
         self._has_failed = True
         self.reject(reason)
         return LinkFailed(_sanitize_reason(reason))
+
+
+def _describe_refusal(refusing: Hello, refused: Hello) -> str:
+    """Return the reason why the sender of ``refusing`` does not accept the identity of the sender of ``refused``."""
+    problem = f"array {refused.serial} is not the one that array {refusing.serial} shares pairs with"
+    if refused.identity in refusing.retired_peers:
+        return f"{problem}: it was replaced. Stop it, or start it with an empty state directory"
+    if not refused.is_blank:
+        return f"{problem}: it has other pair records. Stop it, or start it with an empty state directory"
+    return (
+        f"{problem}: its state directory was lost or replaced, or a second array has its serial number. If it was lost,"
+        f" run the resync command that pairctl status shows at array {refusing.serial}"
+    )
 
 
 def _sanitize_reason(reason: str) -> str:

@@ -120,10 +120,10 @@ class LinkTransport:
         self.on_disk_stall = on_disk_stall
         self.is_dispensable = is_dispensable
         self.get_peer_identity = get_peer_identity
-        self.get_created_pairs: Callable[[], tuple[str, ...]] = tuple
-        """Returns the value of ``Hello.created_pairs``."""
-        self.on_refused_as_replacement: Callable[[Hello], None] = lambda hello: None
-        """Receives the HELLO of a peer that refuses this array because it shares pairs with a predecessor."""
+        self.add_history: Callable[[Hello], Hello] = lambda hello: hello
+        """Fills in the fields of a HELLO that describe this array's pair records and former peers."""
+        self.on_identity_refused: Callable[[Hello], None] = lambda hello: None
+        """Receives the authenticated peer's HELLO if either array refuses the identity of the other."""
         self._get_generation = get_generation
         self._get_pairs = get_pairs
         self.scheduler = LinkScheduler()
@@ -383,7 +383,7 @@ class LinkTransport:
     def make_hello(self) -> Hello:
         """Build a connection's HELLO with the current generation numbers and pairs, and a new nonce if a key is set."""
         hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
-        hello = replace(hello, created_pairs=self.get_created_pairs())
+        hello = self.add_history(hello)
         if any(pair.stretched for pair in hello.pairs):
             hello = replace(hello, required=(STRETCHED_FEATURE,))
         if self.key is None:
@@ -399,6 +399,9 @@ class LinkTransport:
 
     def on_established(self, connection: LinkConnection, hello: Hello) -> None:
         """Make a connection the active one after its handshake, replacing any previous connection."""
+        if not replace(self.add_history(self.hello), peer_identity=self.get_peer_identity()).accepts(hello):
+            connection.reject("the expected peer has changed during the handshake; retry")
+            return
         if self._connection is not None:
             self._connection.disconnect("replaced by a new connection from the peer")
         if self._disconnect_task is not None and not self._disconnect_task.done():

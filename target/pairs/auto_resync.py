@@ -12,6 +12,7 @@ from asyncio import create_task
 from collections.abc import Awaitable, Callable, Mapping
 
 from storage_model.pair.record import PairRefused
+from storage_model.pair.replacement import can_rebuild_peer
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.pair.timeouts import (
@@ -132,8 +133,9 @@ def _resync_source(replica: Replica) -> Side:
 
 
 def _needs_resync(replica: Replica) -> bool:
-    """Return True if the pair is in PSUE, this array is its leader, and the peer is connected."""
-    return replica.state is PairState.PSUE and replica.is_leader and replica.is_connected
+    """Return True if the pair is in PSUE or awaits a rebuild, this array is its leader, and the peer is connected."""
+    is_due = replica.state is PairState.PSUE or replica.record.committed.should_rebuild
+    return is_due and replica.is_leader and replica.is_connected
 
 
 def _can_auto_resync(pair: Pair, to_bad_disk: bool) -> bool:
@@ -141,6 +143,8 @@ def _can_auto_resync(pair: Pair, to_bad_disk: bool) -> bool:
     if pair.handshake.may_peer_still_write:
         return False
     replica, record = pair.replica, pair.replica.record
+    if record.committed.empty_at:
+        return can_rebuild_peer(record, replica.identity.serial) and pair.handshake.has_peer_caught_up
     source = replica.identity.serial if _resync_source(replica) is Side.P_VOL else replica.identity.peer_serial
     bad = source in record.disk_failed if to_bad_disk else bool(record.disk_failed)
     return replica.group.is_yielding or not (record.rolled_back or bad or replica.peer.saw_split_brain)

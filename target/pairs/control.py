@@ -9,7 +9,7 @@ from typing import Protocol
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
 from storage_model.protocol.link_frames import Frame, FrameType, ReadyFlag
 from storage_model.protocol.pair_status import PairStatus
@@ -67,6 +67,8 @@ class PairControl:
         self.lu_sync = self.pair.lu_sync
         self.quorum_owner = QuorumOwner(self.pair, group.requests)
         self.forwarding = self.pair.forwarding
+        self.before_resync: Callable[[PairControl, PairRequest], Awaitable[None]] | None = None
+        """Awaited before an operator's resync that names its source, to accept a peer that has lost its state."""
         group.add(self.pair)
 
     def attach(self, unit: PairedUnit) -> None:
@@ -255,6 +257,8 @@ class PairControl:
 
     async def request(self, request: PairRequest) -> int:
         """Execute a pair-control command and return the resulting epoch. Raises PairRefused, also on timeout."""
+        if self.before_resync is not None and request.good_side is not Side.NONE and request.claim is None:
+            await self.before_resync(self, request)
         if request.claim is None or request.verb is PairVerb.RELEASE:
             return await self.group.requests.request(self.replica.identity.name, request)
         return await self.quorum_owner.claim(request)

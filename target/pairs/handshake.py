@@ -48,7 +48,7 @@ class Handshake:
 
         It holds the epoch number, pair state, reservation state, whether no change was prepared, and the health flags.
         """
-        self._peer_superseded_serial = ""  # from the peer's last PAIR_STATUS
+        self._peer_epoch = PairEpoch()  # from the peer's last PAIR_STATUS
 
     def on_link_up(self, advertised: AdvertisedPair | None) -> None:
         """Begin the handshake: check that the peer's volume matches the local one, and send the local pair status.
@@ -233,9 +233,15 @@ class Handshake:
     def on_connected(self, status: PeerStatus) -> None:
         """Mark the pair as connected, once the peer's status has been merged."""
         self._replica.peer.on_connected(self.peer_pair, status.state)
-        self._peer_superseded_serial = status.committed.superseded
+        self._peer_epoch = status.committed
         self._lu_sync.on_connected()
         share_mismatches(self._replica)
+
+    @property
+    def has_peer_caught_up(self) -> bool:
+        """True if the pair is connected, and the peer has adopted the epoch that marks its replica as empty, if any."""
+        committed = self._replica.record.committed
+        return self._replica.is_connected and (not committed.empty_at or self._peer_epoch == committed)
 
     @property
     def may_peer_still_write(self) -> bool:
@@ -244,7 +250,7 @@ class Handshake:
         Until then the replica that was replaced may still accept host writes, so an automatic resync could discard
         some.
         """
-        return self._replica.record.committed.superseded not in ("", self._peer_superseded_serial)
+        return self._replica.record.committed.superseded not in ("", self._peer_epoch.superseded)
 
     def try_reconcile(self, status: PeerStatus) -> bool:
         """Return True if the peer's status can be merged with the local pair record, and False on a split brain.

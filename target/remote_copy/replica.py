@@ -317,6 +317,8 @@ class Replica:
 
         After a fault in PAIR the dirty bits cannot show this, because a crash also leaves mirrored regions dirty.
         """
+        if self.record.committed.empty_at == self.identity.serial:
+            return False
         if (self.state is PairState.PSUE and self.record.was_in_sync) or self.is_failover_ready:
             return self.identity.serial in self.record.ahead
         return self.has_unsynced_data

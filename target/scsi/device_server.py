@@ -604,9 +604,14 @@ class DeviceServer:
         lu.unit_attentions.add_nexus(nexus)
         self._check_lun_identity(lu, nexus)
 
-    def set_identity(self, lu: LogicalUnit, identity: UnitIdentity) -> None:
-        """Change the identity of an LU, and flag the nexuses that know its old WWID as stale."""
+    def set_identity(self, lu: LogicalUnit, identity: UnitIdentity, *, is_regained: bool = False) -> None:
+        """Change the identity of an LU, and flag the nexuses that know its old WWID as stale.
+
+        ``is_regained`` is True if a rebuilt array gets back the WWID that its predecessor served at this LUN.
+        """
         lu.identity = identity
+        if is_regained:
+            self.lun_identities.rebind(lu)
         for nexus in self._nexuses:
             if lu.lun in self.visible_units(nexus):
                 self._check_lun_identity(lu, nexus)

@@ -8,7 +8,7 @@ import json
 import logging
 import sqlite3
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from threading import Lock
@@ -54,6 +54,8 @@ CREATE TABLE IF NOT EXISTS array (
 CREATE TABLE IF NOT EXISTS peer (
     serial TEXT PRIMARY KEY, identity TEXT NOT NULL, generation INTEGER NOT NULL DEFAULT 0
 ) STRICT;
+-- The identities of former peers that were replaced, oldest first.
+CREATE TABLE IF NOT EXISTS retired_peer (identity TEXT NOT NULL) STRICT;
 -- The highest generation number that this array may have written to the witness; detects a restored witness.
 CREATE TABLE IF NOT EXISTS witness_generation (generation INTEGER NOT NULL) STRICT;
 -- The kernel's boot ID while an array with stretched pairs runs. A clean shutdown deletes it.
@@ -88,7 +90,7 @@ RESERVED_BYTES = 1 << 20
 _CHECKPOINT_PAGES = 64
 """The size of the write-ahead log (256 KiB) at which SQLite starts to reuse it. The rest is for large transactions."""
 
-_RECREATE_HINT = "recreate the pairs from the peer (pairctl delete --force, then pairctl create)"
+_RECREATE_HINT = "rebuild this array from its peer (run the resync command that pairctl status shows there)"
 _RECOVERY_HINT = (
     "nothing was changed. Restore the state directory from a backup, or start with an empty one and " + _RECREATE_HINT
 )
@@ -240,6 +242,15 @@ class MetadataStore:
         """Durably store the peer's identity and reset its generation number to 0. Raises MediumFailure."""
         statement = "INSERT OR REPLACE INTO peer (serial, identity) VALUES (?, ?)"
         await self._execute("the peer's identity", statement, (serial, identity))
+
+    def load_retired_peers(self) -> tuple[str, ...]:
+        """Return the identities of the former peers that were replaced, oldest first."""
+        return tuple(str(row[0]) for row in self._fetch_all("SELECT identity FROM retired_peer ORDER BY rowid"))
+
+    async def save_retired_peers(self, identities: Collection[str]) -> None:
+        """Durably replace the list of retired peers. Raises MediumFailure."""
+        rows: list[_Statement] = [("INSERT INTO retired_peer VALUES (?)", (identity,)) for identity in identities]
+        await self._execute_all("the list of retired peers", [("DELETE FROM retired_peer", ()), *rows])
 
     def load_generation(self, peer_serial: str) -> Generation:
         """Return this array's generation number and the highest one that the peer has reported (0 if none)."""

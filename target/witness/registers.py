@@ -8,11 +8,13 @@ not taken over any of the mirroring pairs, and the array has written a new gener
 The arrays exchange their generations in heartbeats. An array uses a witness only if it finds the peer's generation
 there too, because the peer could otherwise win the same tiebreak at another witness.
 
+An array that has replaced its peer overwrites the generation of the retired one, which then cannot write any register.
+
 Keys contain the arrays' random identities, not their serial numbers, so that installations can share one etcd.
 """
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from typing import NamedTuple, Protocol
 
@@ -124,6 +126,19 @@ class WitnessGenerationStore(Protocol):
         ...
 
 
+class Retirements(Protocol):
+    """The replacements of lost arrays, which the witness passes on to the retired ones."""
+
+    @property
+    def retired_peers(self) -> Sequence[str]:
+        """The identities of this array's former peers."""
+        ...
+
+    async def on_retired(self) -> None:
+        """Stop serving hosts, because the peer has replaced this array. Raises VolumeError."""
+        ...
+
+
 class WitnessTrust(Enum):
     """Whether the witness can be trusted, or whether it or this array was restored from a backup.
 
@@ -183,6 +198,7 @@ class WitnessRegisters:
         """True if the last poll found the peer's generation."""
         self._has_logged_mismatch = self._has_logged_distrust = self._is_enrolling = self._is_healthy = False
         self.is_usable_by_peer = False
+        self.retirements: Retirements | None = None
 
     @property
     def is_usable(self) -> bool:
@@ -216,7 +232,7 @@ class WitnessRegisters:
         self._min_peer_generation = generation or self._min_peer_generation
 
     def set_peer_identity(self, identity: str) -> None:
-        """Record the identity of a new peer. No pair exists at this point, so no register is in use."""
+        """Record the identity of a new peer. No pair has an arbiter at this point, so no register is in use."""
         self._peer_identity, self._peer_generation, self._min_peer_generation = identity, 0, 1
         self._is_peer_enrolled = self.is_usable_by_peer = False
 
@@ -269,7 +285,13 @@ class WitnessRegisters:
 
     async def _poll(self, *, advance: bool) -> None:
         try:
-            self._update_trust(await self._store.read(self._generation_key))
+            found = await self._store.read(self._generation_key)
+            if self.retirements is not None and found == _retirement(by=self._peer_identity):
+                self._trust, self._is_healthy = WitnessTrust.UNKNOWN, False
+                await self.retirements.on_retired()
+                return
+            self._update_trust(found)
+            await self._publish_retirements(is_full=advance)
             enroll = self._trust is not WitnessTrust.TRUSTED and await self._confirm_mirroring()
             if enroll or (advance and self._trust is WitnessTrust.TRUSTED):
                 await self._advance_generation(enroll=enroll)
@@ -285,6 +307,18 @@ class WitnessRegisters:
                 log.info("witness: reachable again")
             self._failed_polls = 0  # the poll after a failure has tested a write
         self._is_healthy = self._trust is WitnessTrust.TRUSTED and self._is_same_witness
+
+    async def _publish_retirements(self, *, is_full: bool) -> None:
+        """Overwrite the generation of the last retired peer or, with ``is_full``, those of all retired peers.
+
+        This is repeated, because the witness may lose its data, and a retired array may win a compare-and-set.
+        """
+        retired = () if self.retirements is None else self.retirements.retired_peers
+        mark = _retirement(by=self._identity)
+        for identity in retired if is_full else retired[-1:]:
+            found = await self._store.read(_generation_key(identity))
+            if found != mark:
+                await self._store.compare_and_swap(_generation_key(identity), found, mark)
 
     async def _check_same_witness(self) -> None:
         is_reported, expected = bool(self._peer_generation), self._min_peer_generation
@@ -337,6 +371,10 @@ class WitnessRegisters:
 
 def _generation_key(identity: str) -> str:
     return f"pairvol/mark/{identity}"
+
+
+def _retirement(*, by: str) -> str:
+    return f"retired by {by}"
 
 
 def _parse_generation(found: str | None) -> int:

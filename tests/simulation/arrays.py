@@ -163,9 +163,14 @@ class SimulatedArray:
         self._network = network
 
     @property
+    def peer_connection(self) -> target.peer.Peer | None:
+        """The array's ``Peer``; None while the array is not running."""
+        return None if self._array is None else self._array.peer
+
+    @property
     def controls(self) -> dict[str, PairControl]:
         """The pair controls by name; empty while the array is not running."""
-        return {} if self._array is None or self._array.peer is None else self._array.peer.controls
+        return {} if self.peer_connection is None else self.peer_connection.controls
 
     def new_volume_id(self) -> str:
         """Return the ID for a new volume. It is empty for active/passive pairs, whose hosts never rescan."""

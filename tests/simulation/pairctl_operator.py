@@ -96,8 +96,8 @@ class PairctlOperator:
         """Do what the array's status advises, and create or resync the pairs that were deleted or split."""
         for name in self.names:
             text = (await self.run(array, f"status {name}")).text
-            if "state directory was lost or replaced" in text and "(L)" in text and "SMPL" not in text:
-                await self.insist(array, "delete", name)  # the procedure for a lost state directory
+            if rebuild := re.search(rf"pairctl (resync {name} --good [ps])", text):
+                await self.run(array, rebuild[1])
             elif advice := _ADVISED_RESYNC.search(text):
                 await self._resync(array, name, advice[0], text)
             elif re.search(r"\(L\).*SMPL", text):

@@ -27,6 +27,7 @@ class LunIdentities:
         self.on_change: Callable[[ITNexus], None] = lambda nexus: None
         self._active: dict[ITNexus, dict[int, str]] = {}
         self._lost: dict[ITNexus, dict[int, str]] = {}  # lost without a logout, oldest first
+        self._unread: dict[ITNexus, set[int]] = {}  # the LUNs that an active nexus uses without having read their WWIDs
 
     def restore(self, known: Iterable[tuple[ITNexus, Mapping[int, str]]]) -> None:
         """Load the records that were persisted before the array restarted."""
@@ -38,9 +39,11 @@ class LunIdentities:
 
     def on_nexus_established(self, nexus: ITNexus) -> None:
         self._active[nexus] = self._lost.pop(nexus, {})
+        self._unread[nexus] = set()
 
     def on_nexus_lost(self, nexus: ITNexus, *, logged_out: bool) -> None:
         units = self._active.pop(nexus, {})
+        self._unread.pop(nexus, None)
         if not units:
             return
         if logged_out:
@@ -56,6 +59,16 @@ class LunIdentities:
         """Record the current WWID for a nexus that uses the LU, unless a WWID is already recorded for that LUN."""
         if unit.lun not in self._active.get(nexus, {}):
             self._record_wwid(nexus, unit)
+            self._unread.get(nexus, set()).add(unit.lun)
+
+    def rebind(self, unit: LogicalUnit) -> None:
+        """Record the LU's new WWID for the nexuses that never read its old one.
+
+        Call this when the LU of a rebuilt array regains its WWID. Those hosts know the disk from the lost array.
+        """
+        for nexus, luns in self._unread.items():
+            if unit.lun in luns:
+                self._record_wwid(nexus, unit)
 
     def record_inquiry(self, nexus: ITNexus, unit: LogicalUnit, page: int | None) -> None:
         """Note that ``nexus`` sent an INQUIRY, and clear its stale LUN mapping if it has now identified the new disk.
@@ -72,6 +85,7 @@ class LunIdentities:
             rescan = unit.stale_nexuses[nexus] = page == VpdPage.SUPPORTED_PAGES
         if page in _IDENTITY_PAGES and not rescan:
             unit.stale_nexuses.pop(nexus, None)
+            self._unread.get(nexus, set()).discard(unit.lun)
             self._record_wwid(nexus, unit)
         else:
             self.record_use(nexus, unit)

@@ -1,0 +1,63 @@
+"""The change of a pair record when an array accepts an empty replacement for its lost peer.
+
+This is a membership change of the two-phase commit: the replacement lacks the votes of its predecessor. The survivor
+therefore first retires the predecessor for good, and then commits one epoch alone that settles whatever was in doubt.
+The replacement adopts that epoch in the handshake, like any array that has missed a commit.
+
+The epoch keeps the roles, the WWID, the fence level and the quorum owner. It gives the survivor's hosts no access that
+they lacked; only a resync or a takeover does.
+"""
+
+from dataclasses import replace
+
+from storage_model.pair.record import PairRecord, fence_record, next_unused_epoch, with_rolled_back
+from storage_model.pair.states import PairState, Side
+from storage_model.pair.tiebreak import is_failover_ready
+
+
+def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, is_quorum: bool, rebuild: bool) -> PairRecord:
+    """Return the survivor's record once its peer has no data. ``serials`` is (this array, peer).
+
+    ``is_quorum`` is True for a quorum volume that is armed by a split. With ``rebuild``, the resync needs no command.
+    """
+    serial, peer_serial = serials
+    committed = record.committed
+    if record.state is PairState.SMPL:
+        return replace(record, prepared=None)
+    is_split = record.state is PairState.PSUS
+    is_fenced = is_failover_ready(record) or record.is_role_in_doubt  # the predecessor may have continued alone
+    if committed.superseded == serial:  # a superseded replica would adopt the empty peer's reservations
+        record = replace(record, ahead=tuple(sorted({*record.ahead, peer_serial})), is_peer_ahead_assumed=False)
+    elif is_fenced:
+        record = fence_record(record, peer_serial)
+    own_side = Side.P_VOL if committed.p_serial == serial else Side.S_VOL
+    value = replace(
+        committed,
+        epoch=next_unused_epoch(record),
+        state=PairState.PSUS if is_split else PairState.PSUE,
+        source=own_side if record.was_in_sync else committed.source,
+        should_arm=committed.should_arm or (is_quorum and is_split and committed.owner is None),
+        superseded=peer_serial if committed.superseded == peer_serial and not is_fenced else "",
+        group="",
+        is_forced=False,
+        arbiter="",
+        empty_at=peer_serial,
+        should_rebuild=rebuild,
+    )
+    return replace(
+        with_rolled_back(record, peer_serial),
+        committed=value,
+        state=value.state,
+        prepared=None,
+        swap_in_doubt=False,
+        is_clean=False,
+        disk_failed=tuple(each for each in record.disk_failed if each == serial),
+        mismatches=(),
+    )
+
+
+def can_rebuild_peer(record: PairRecord, serial: str) -> bool:
+    """Return True if an operator has ordered a rebuild of the peer, and the array ``serial`` has a current P-VOL."""
+    committed = record.committed
+    is_current = not record.may_lack_data(serial) and serial not in record.disk_failed
+    return committed.should_rebuild and committed.p_serial == serial and is_current
