@@ -27,6 +27,7 @@ from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.volume import VolumeError
 from target.array import Array
+from target.check import check_start
 from target.configuration.access import check_luns, parse_access_option, parse_discovery_option
 from target.configuration.config import (
     DEFAULT_PORTAL,
@@ -223,7 +224,7 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="cdb|FILE.pcapng",
         help="cdb: log each SCSI command; FILE.pcapng: capture the iSCSI traffic for Wireshark; repeatable",
     )
-    parser.add_argument("--check", action="store_true", help="validate the configuration and its secrets, then exit")
+    parser.add_argument("--check", action="store_true", help="check that the array would start and serve all volumes")
     parser.add_argument("--control-socket", metavar="PATH", help="accept --reload requests on this Unix socket")
     parser.add_argument(
         "--reload", action="store_true", help="reload the array that runs with --control-socket; wait for the result"
@@ -340,7 +341,7 @@ def _config_from_options(options: argparse.Namespace, state_dir: str | None) -> 
 
 
 def _check_config(config: ArrayConfig) -> None:
-    """Run ``--check``: validate the secrets, certificates and fault files, but open no volume. Raises UserError."""
+    """Run ``--check``: validate the secrets, certificates and fault files. Raises UserError."""
     load_access_rules(config.access, config.discovery, config.volumes)
     if config.remote_copy is not None:
         load_link_security(config.remote_copy)
@@ -466,6 +467,7 @@ def _run(arguments: list[str] | None) -> int:
             config, log_level = load_configuration(arguments)
             if options.check:
                 _check_config(config)
+                asyncio.run(check_start(config, options.control_socket))
                 print(f"{config.source}: configuration is valid")
                 return 0
             configure_logging(log_level)

@@ -24,7 +24,7 @@ class StateDirectory:
             path.parent.mkdir(parents=True, exist_ok=True)
             with suppress(FileExistsError):
                 path.mkdir(mode=0o700)
-            _check_owners(path)
+            _check_owners(path, os.geteuid())
             self._lock = os.open(path / _LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except OSError as error:
             reason = "not a directory" if isinstance(error, FileExistsError | NotADirectoryError) else error.strerror
@@ -39,25 +39,47 @@ class StateDirectory:
         os.close(self._lock)
 
 
-def _check_owners(path: Path) -> None:
+def probe_state_directory(path: Path) -> bool:
+    """Check that an array could use ``path``, but change nothing. Return True if one is running there.
+
+    Raises UserError. Root checks the directory for its owner, who may be the user of a service.
+    """
+    try:
+        if not os.path.lexists(path):
+            parent = next(parent for parent in path.absolute().parents if os.path.lexists(parent))
+            if not (parent.is_dir() and os.access(parent, os.W_OK | os.X_OK)):
+                _raise_unusable(path, f"cannot be created in {parent}")
+            return False
+        _check_owners(path, os.geteuid() or path.stat().st_uid)
+        if not os.access(path, os.W_OK):
+            _raise_unusable(path, "not writable")
+        with suppress(FileNotFoundError), open(path / _LOCK_FILE, "rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except OSError as error:
+        _raise_unusable(path, str(error.strerror))
+    return False
+
+
+def _check_owners(path: Path, own_uid: int) -> None:
     """Raise UserError if other users can modify the directory: they could forge pair metadata and volume data."""
-    _check_owner(path, path, os.lstat(path))  # the owner of a symbolic link controls its target
+    _check_owner(path, path, os.lstat(path), own_uid)  # the owner of a symbolic link controls its target
     status = os.stat(path)
     if not stat.S_ISDIR(status.st_mode):
         _raise_unusable(path, "not a directory")
-    _check_owner(path, path, status)
+    _check_owner(path, path, status, own_uid)
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         _raise_unusable(path, f"writable by other users: chmod go-w {path}, or use a new subdirectory")
     with os.scandir(path) as entries:
         for entry in entries:
             status = entry.stat(follow_symlinks=False)
-            _check_owner(path, Path(entry), status)
+            _check_owner(path, Path(entry), status, own_uid)
             if stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWOTH:
                 _raise_unusable(path, f"{entry.name} is world-writable: chmod o-w {entry.path}")
 
 
-def _check_owner(directory: Path, path: Path, status: os.stat_result) -> None:
-    own_uid = os.geteuid()
+def _check_owner(directory: Path, path: Path, status: os.stat_result, own_uid: int) -> None:
     if status.st_uid not in (own_uid, 0):
         what = "it" if path == directory else f"{path.name} in it"
         hint = f"if you trust {what}: chown -h {own_uid} {path}"

@@ -16,11 +16,9 @@ process left unflushed are unknown, so an error in the first flush after startup
 import asyncio
 import ctypes
 import errno
-import fcntl
 import logging
 import os
 import resource
-import stat
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -33,8 +31,9 @@ from storage_model.errors import UserError
 from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, SpaceExhausted, VolumeError
 from target.runtime.loop_handoff import Handoff, current_handoff
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
-from target.volumes.block_device import check_device, is_block_device, is_missing_device
+from target.volumes.block_device import is_block_device
 from target.volumes.file_extents import FileExtents
+from target.volumes.file_opening import lock_and_size, open_descriptor, preallocate
 from target.volumes.file_system import PageCache, is_on_memory_fs
 from target.volumes.flagged_io import read_cached, write_durably
 from target.volumes.unflushed_writes import MAX_EXACT_RANGES, UnflushedWrites
@@ -143,12 +142,12 @@ class FileVolume:
             raise UserError(f"volume file {path}: {size_bytes} bytes are not whole {block_length}-byte blocks")
         if create and size_bytes is None and not path.exists():
             raise UserError(f"volume file {path}: a new file needs a size")
-        descriptor = _open_descriptor(path, create and not read_only, read_only)
+        descriptor = open_descriptor(path, create and not read_only, read_only)
         try:
             new = os.fstat(descriptor).st_size == 0
-            size_bytes = _check_file(descriptor, path, size_bytes, block_length, create and not read_only, read_only)
+            size_bytes = lock_and_size(descriptor, path, size_bytes, block_length, create and not read_only, read_only)
             if not thin and not read_only and not is_block_device(path):
-                _allocate(descriptor, path, size_bytes, new)
+                preallocate(descriptor, path, size_bytes, new)
             # A log beside a new file belongs to an earlier file of that name and must not be replayed.
             replay_atomic_write(descriptor, path, 0 if new else size_bytes, read_only=read_only)
             volume_id = ensure_volume_id(descriptor, path, new=new)
@@ -541,7 +540,7 @@ class FileVolume:
             if before < size_bytes:
                 os.ftruncate(self._descriptor, size_bytes)
             if not self._is_thin and not is_block_device(self.path):
-                _allocate(self._descriptor, self.path, size_bytes, False)
+                preallocate(self._descriptor, self.path, size_bytes, False)
         except OSError as error:
             raise UserError(
                 f"volume file {self.path}: cannot extend it to {size_bytes} bytes: {error.strerror}"
@@ -612,73 +611,3 @@ def _file_size(descriptor: int) -> int:
     No other I/O depends on the file position.
     """
     return os.lseek(descriptor, 0, os.SEEK_END)
-
-
-def _open_descriptor(path: Path, create: bool, read_only: bool) -> int:
-    flags = os.O_CLOEXEC | os.O_NONBLOCK | (os.O_RDONLY if read_only else os.O_RDWR) | (os.O_CREAT if create else 0)
-    if is_block_device(path):
-        flags = flags & ~os.O_CREAT | os.O_EXCL  # fails if the device is mounted, and prevents mounting (open(2))
-    elif create and is_missing_device(path):
-        raise UserError(f"block device {path}: no such device")
-    try:
-        return os.open(path, flags, 0o600)
-    except FileNotFoundError as error:
-        hint = "" if read_only or is_missing_device(path) else "; to create it, give the volume a size"
-        missing = "no such directory" if create else f"no such file{hint}"
-        raise UserError(f"volume file {path}: {missing}") from error
-    except IsADirectoryError as error:
-        raise UserError(f"volume file {path}: not a regular file") from error
-    except PermissionError as error:
-        problem = (
-            "no permission to read it"
-            if read_only
-            else "it is read-only for this user; to serve it, make the volume write-protected"
-        )
-        raise UserError(f"volume file {path}: {problem}") from error
-    except OSError as error:
-        if error.errno == errno.EBUSY:
-            raise UserError(
-                f"block device {path}: in use: mounted, part of another device, or served already"
-            ) from error
-        reason = "read-only file system" if error.errno == errno.EROFS else error.strerror
-        raise UserError(f"volume file {path}: {reason}") from error
-
-
-def _check_file(
-    descriptor: int, path: Path, size_bytes: int | None, block_length: int, create: bool, read_only: bool
-) -> int:
-    """Lock the file, then set or validate its size and return it. Locking first protects another array's file."""
-    status = os.fstat(descriptor)
-    if stat.S_ISBLK(status.st_mode):
-        return check_device(descriptor, path, size_bytes, block_length)
-    if not stat.S_ISREG(status.st_mode):
-        raise UserError(f"volume file {path}: not a regular file")
-    if not read_only and not status.st_mode & 0o222:  # honour the mode bits even when running as root
-        raise UserError(f"volume file {path}: it is read-only; to serve it, make the volume write-protected")
-    try:
-        fcntl.flock(descriptor, (fcntl.LOCK_SH if read_only else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-    except OSError as error:
-        raise UserError(f"volume file {path}: in use by another array, or by another volume of this one") from error
-    current = os.fstat(descriptor).st_size
-    if current == 0 and create and size_bytes is not None:
-        try:
-            os.ftruncate(descriptor, size_bytes)
-        except OSError as error:
-            raise UserError(f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}") from error
-        return size_bytes
-    if size_bytes is not None and current != size_bytes:
-        larger = f"; to make it larger: truncate -s {size_bytes} {path}" if current < size_bytes else ""
-        raise UserError(f"volume file {path}: it has {current} bytes, not the {size_bytes} of the volume{larger}")
-    if current == 0 or current % block_length:
-        raise UserError(f"volume file {path}: {current} bytes are not a whole number of {block_length}-byte blocks")
-    return current
-
-
-def _allocate(descriptor: int, path: Path, size_bytes: int, new: bool) -> None:
-    """Preallocate the whole volume, so that ENOSPC occurs now instead of during a write. Raises UserError."""
-    try:
-        os.posix_fallocate(descriptor, 0, size_bytes)
-    except OSError as error:
-        if new:
-            os.ftruncate(descriptor, 0)  # free the space; a non-empty file would be accepted at the next start
-        raise UserError(f"volume file {path}: cannot allocate its {size_bytes} bytes: {error.strerror}") from error

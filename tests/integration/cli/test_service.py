@@ -69,7 +69,8 @@ def test_unit_files_are_valid_and_hardened(require_tool: Callable[[str], str], t
 def test_check_validates_a_configuration_without_serving_it(tmp_path: Path) -> None:
     good = tmp_path / "array.toml"
     good.write_text(run("--example", "site-a").stdout)
-    assert run("--config", str(good), "--check").stdout == f"{good}: configuration is valid\n"
+    checked = run("--config", str(good), "--portal", "127.0.0.1:0", "--check")
+    assert checked.stdout == f"{good}: configuration is valid\n"
     assert not (tmp_path / "state-a").exists()
     shutil.copy(good, bad := tmp_path / "bad.toml")
     bad.write_text(good.read_text().replace('# key_file = "link.key"', 'key_file = "link.key"'))

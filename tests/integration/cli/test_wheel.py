@@ -31,7 +31,7 @@ def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
     array, config = prefix / "bin/pairvol-array", tmp_path / "site-a.toml"
     config.write_text(output(array, "--example", "site-a"))
-    assert "configuration is valid" in output(array, "--config", config, "--check")
+    assert "configuration is valid" in output(array, "--config", config, "--portal", "127.0.0.1:0", "--check")
 
 
 @pytest.mark.parametrize(

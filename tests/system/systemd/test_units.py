@@ -101,7 +101,7 @@ async def test_killed_array_is_restarted_with_its_data(container: Container, por
 @pytest.mark.parametrize("unit", [ARRAY, SHIM])
 def test_system_call_outside_the_filter_fails_without_killing(container: Container, unit: str) -> None:
     probe = "import ctypes; libc = ctypes.CDLL(None, use_errno=True); libc.swapoff(None); exit(ctypes.get_errno())"
-    settings = "Type=oneshot\nRestart=no\nExecStartPre=\nExecStart="
+    settings = "Type=oneshot\nRestart=no\nExecStart="
     add_drop_in(container, unit, f'[Service]\n{settings}\nExecStart=python3 -c "{probe}"\n')
     container.attempt(f"systemctl start {unit}")
     assert (container.show(unit, "Result"), container.show(unit, "ExecMainStatus")) == ("exit-code", str(errno.ENOSYS))

@@ -1,0 +1,120 @@
+"""Opening, locking and validation of a volume's file or block device. [IO]"""
+
+import errno
+import fcntl
+import os
+import shutil
+import stat
+from pathlib import Path
+
+from storage_model.errors import UserError
+from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
+from target.volumes.volume_identity import read_volume_id
+
+
+def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: bool = True) -> int:
+    """Open a file, or a block device exclusively, and return the descriptor. Raises UserError."""
+    flags = os.O_CLOEXEC | os.O_NONBLOCK | (os.O_RDONLY if read_only else os.O_RDWR) | (os.O_CREAT if create else 0)
+    if is_block_device(path):  # O_EXCL fails if the device is mounted, and prevents mounting (open(2))
+        flags = flags & ~os.O_CREAT | (os.O_EXCL if is_exclusive else 0)
+    elif create and is_missing_device(path):
+        raise UserError(f"block device {path}: no such device")
+    try:
+        return os.open(path, flags, 0o600)
+    except FileNotFoundError as error:
+        hint = "" if read_only or is_missing_device(path) else "; to create it, give the volume a size"
+        missing = "no such directory" if create else f"no such file{hint}"
+        raise UserError(f"volume file {path}: {missing}") from error
+    except IsADirectoryError as error:
+        raise UserError(f"volume file {path}: not a regular file") from error
+    except PermissionError as error:
+        problem = (
+            "no permission to read it"
+            if read_only
+            else "it is read-only for this user; to serve it, make the volume write-protected"
+        )
+        raise UserError(f"volume file {path}: {problem}") from error
+    except OSError as error:
+        if error.errno == errno.EBUSY:
+            raise UserError(
+                f"block device {path}: in use: mounted, part of another device, or served already"
+            ) from error
+        reason = "read-only file system" if error.errno == errno.EROFS else error.strerror
+        raise UserError(f"volume file {path}: {reason}") from error
+
+
+def lock_and_size(
+    descriptor: int,
+    path: Path,
+    size_bytes: int | None,
+    block_length: int,
+    create: bool,
+    read_only: bool,
+    *,
+    should_lock: bool = True,
+) -> int:
+    """Lock the file, then set or validate its size and return it. Locking first protects another array's file."""
+    status = os.fstat(descriptor)
+    if stat.S_ISBLK(status.st_mode):
+        return check_device(descriptor, path, size_bytes, block_length)
+    if not stat.S_ISREG(status.st_mode):
+        raise UserError(f"volume file {path}: not a regular file")
+    if not read_only and not status.st_mode & 0o222:  # honour the mode bits even when running as root
+        raise UserError(f"volume file {path}: it is read-only; to serve it, make the volume write-protected")
+    try:
+        if should_lock:
+            fcntl.flock(descriptor, (fcntl.LOCK_SH if read_only else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except OSError as error:
+        raise UserError(f"volume file {path}: in use by another array, or by another volume of this one") from error
+    current = os.fstat(descriptor).st_size
+    if current == 0 and create and size_bytes is not None:
+        try:
+            os.ftruncate(descriptor, size_bytes)
+        except OSError as error:
+            raise UserError(f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}") from error
+        return size_bytes
+    if size_bytes is not None and current != size_bytes:
+        larger = f"; to make it larger: truncate -s {size_bytes} {path}" if current < size_bytes else ""
+        raise UserError(f"volume file {path}: it has {current} bytes, not the {size_bytes} of the volume{larger}")
+    if current == 0 or current % block_length:
+        raise UserError(f"volume file {path}: {current} bytes are not a whole number of {block_length}-byte blocks")
+    return current
+
+
+def preallocate(descriptor: int, path: Path, size_bytes: int, new: bool) -> None:
+    """Preallocate the whole volume, so that ENOSPC occurs now instead of during a write. Raises UserError."""
+    try:
+        os.posix_fallocate(descriptor, 0, size_bytes)
+    except OSError as error:
+        if new:
+            os.ftruncate(descriptor, 0)  # free the space; a non-empty file would be accepted at the next start
+        raise UserError(f"volume file {path}: cannot allocate its {size_bytes} bytes: {error.strerror}") from error
+
+
+def probe_file(
+    path: Path, size_bytes: int | None, block_length: int, *, read_only: bool, thin: bool, is_served: bool
+) -> tuple[str, int]:
+    """Check that ``FileVolume.open`` would succeed, but create and change nothing. Raises UserError.
+
+    Returns the volume ID, or "" if the file has none yet, and the size in bytes. If ``is_served``, a running array may
+    have locked the file.
+    """
+    can_create = size_bytes is not None and not read_only and not is_block_device(path)
+    if can_create and not is_missing_device(path) and not (os.path.exists(path) and os.path.getsize(path)):
+        assert size_bytes is not None
+        if not path.parent.is_dir():
+            raise UserError(f"volume file {path}: no such directory")
+        if not os.access(path if path.exists() else path.parent, os.W_OK):
+            raise UserError(f"volume file {path}: no permission to create it")
+        if not thin and size_bytes > shutil.disk_usage(path.parent).free:
+            raise UserError(f"volume file {path}: cannot allocate its {size_bytes} bytes: not enough free space")
+        return "", size_bytes
+    descriptor = open_descriptor(path, False, read_only, is_exclusive=not is_served)
+    try:
+        size_bytes = lock_and_size(
+            descriptor, path, size_bytes, block_length, False, read_only, should_lock=not is_served
+        )
+        volume_id = device_volume_id(descriptor) if is_block_device(path) else read_volume_id(path, descriptor)
+        return volume_id or "", size_bytes
+    finally:
+        os.close(descriptor)
