@@ -191,4 +191,9 @@ def _events_table(broker: Broker) -> Document:
 
 
 def _web_table(web: WebConfig) -> Document:
-    return _table(listen=str(web.address), token_file=web.token and web.token.file, other=web.peer_url)
+    return _table(
+        listen=str(web.address),
+        token_file=web.token and web.token.file,
+        other=web.peer_url,
+        hosts=list(web.hosts) or None,
+    )
