@@ -47,14 +47,17 @@ async def mirroring(arrays: PairOfArrays) -> None:
 async def settled(arrays: PairOfArrays) -> PairRole:
     """Wait until the arrays agree and no change is in doubt, then return the common role of array A's volumes."""
 
-    async def agree() -> bool:
-        both = [await statuses(arrays.a), await statuses(arrays.b)]
-        flags = [status.flags for side in both for status in side]
+    async def agreed_snapshot() -> list[list[PairStatus]] | None:
+        # The pairs are queried one by one, so an automatic resync may commit in between. Epochs only grow: if the
+        # second pass over array A repeats the first, no commit has happened meanwhile.
+        passes = [await statuses(array) for array in (arrays.a, arrays.b, arrays.a)]
+        flags = [status.flags for side in passes for status in side]
         linked = all(StatusFlag.LINK_UP in each and StatusFlag.IN_DOUBT not in each for each in flags)
-        return linked and [status.epoch for status in both[0]] == [status.epoch for status in both[1]]
+        return passes[:2] if linked and len({tuple(status.epoch for status in side) for side in passes}) == 1 else None
 
-    await wait_until(agree, within=20, what="the arrays agree")
-    mine, theirs = await statuses(arrays.a), await statuses(arrays.b)
+    snapshot = await wait_until(agreed_snapshot, within=20, what="the arrays agree")
+    assert snapshot is not None
+    mine, theirs = snapshot
     assert len({status.role for status in mine}) == len({status.role for status in theirs}) == 1, "I9: one side"
     assert {mine[0].role, theirs[0].role} in ({PairRole.P_VOL, PairRole.S_VOL}, {PairRole.SMPL})
     assert len({status.epoch for status in mine}) == 1
