@@ -39,7 +39,7 @@ class AccessRule:
     def revokes_access(self, old: "AccessRule", luns: Collection[int]) -> bool:
         """Return True if an initiator admitted under the rule ``old`` loses access under this rule.
 
-        It does if one of ``luns`` becomes hidden, if it becomes read-only, or if a new CHAP user name is required. A
+        It does if all of its ``luns`` become hidden, if it becomes read-only, or if a new CHAP user name is required. A
         changed secret does not count: as on other targets, it applies from the next login, so it can be changed while
         hosts are active.
         """

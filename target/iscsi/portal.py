@@ -223,8 +223,7 @@ class IscsiPortal:
     def recheck_access(self, luns: Collection[int]) -> None:
         """Apply new access rules: end sessions that lose access, and update the LUN masks of the others.
 
-        ``luns`` are the LUNs that exist both before and after the change. A session that can no longer see one of them
-        is ended.
+        ``luns`` are the LUNs that exist both before and after the change. A session that loses all of them is ended.
         """
         for connection in list(self._connections):
             connection.recheck_access(luns)

@@ -503,7 +503,7 @@ class PortalConnection(asyncio.BufferedProtocol):
     def recheck_access(self, luns: Collection[int]) -> None:
         """Apply new access rules: update the session's LUN mask, or drop the session if it loses access.
 
-        ``luns`` are the LUNs that exist both before and after the change. Losing one of them drops the session.
+        ``luns`` are the LUNs that exist both before and after the change. Losing all of them drops the session.
         """
         connection = self._connection
         if connection is None:

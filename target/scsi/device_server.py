@@ -583,7 +583,8 @@ class DeviceServer:
         """Replace the LUN mask of a logged-in nexus.
 
         If the set of visible LUs changes, those that stay visible report the unit attention REPORTED LUNS DATA HAS
-        CHANGED (SPC-4 6.35).
+        CHANGED (SPC-4 6.35). At an LU that becomes hidden, the commands in flight complete, and then the SCSI-2
+        reservation of the nexus ends.
         """
         before = set(self.visible_units(nexus))
         self._masks.pop(nexus, None)
@@ -591,7 +592,9 @@ class DeviceServer:
             self._masks[nexus] = mask
         now = self.visible_units(nexus)
         for lun in before.difference(now):
-            self._detach_nexus(self.logical_units[lun], nexus)
+            lu = self.logical_units[lun]
+            self._detach_nexus(lu, nexus)
+            lu.tasks.call_when_ended(lu.tasks.find_by_nexus(nexus), partial(lu.release_nexus, nexus))
         for lun, lu in now.items():
             if lun not in before:
                 self._attach_nexus(lu, nexus)
@@ -642,10 +645,7 @@ class DeviceServer:
         units = list(self.logical_units.values())
         for lu in units:
             await _abort_and_wait(lu, lu.tasks.find_by_nexus(nexus))
-            lu.reservation.drop(nexus)
-            lu.removal_preventers.discard(nexus)
-            lu.diagnostic_buffers.remove_nexus(nexus)
-            lu.copies.clear_finished(nexus)
+            lu.release_nexus(nexus)
             self._detach_nexus(lu, nexus)
         await gather(
             *(

@@ -450,6 +450,13 @@ class LogicalUnit:
         self.block_count = self.volume.size_bytes // self.block_length
         self.unit_attentions.establish(AscAscq.CAPACITY_DATA_HAS_CHANGED)
 
+    def release_nexus(self, nexus: ITNexus) -> None:
+        """Release the SCSI-2 reservation and the other resources of a nexus whose last command here has ended."""
+        self.reservation.drop(nexus)
+        self.removal_preventers.discard(nexus)
+        self.diagnostic_buffers.remove_nexus(nexus)
+        self.copies.clear_finished(nexus)
+
     def reset(self, condition: AscAscq) -> None:
         """Reset the LU and establish the unit attention ``condition``. Its tasks must have ended (SAM-5 6.3.3)."""
         self.reservation.clear()

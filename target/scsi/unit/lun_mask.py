@@ -34,11 +34,11 @@ class LunMask:
         return self.luns is not None or self.read_only
 
     def revokes_access(self, old: "LunMask", luns: Collection[int]) -> bool:
-        """Return True if this mask becomes read-only, or hides any of ``luns``, compared with the ``old`` mask."""
+        """Return True if this mask becomes read-only, or hides all of ``luns`` that the ``old`` mask showed."""
         if self.read_only and not old.read_only:
             return True
         had = luns if old.luns is None else old.luns.intersection(luns)
-        return self.luns is not None and not self.luns.issuperset(had)
+        return bool(had) and self.luns is not None and self.luns.isdisjoint(had)
 
 
 class MaskedUnits(Mapping[int, LogicalUnit]):

@@ -148,9 +148,7 @@ async def test_access_change_that_revokes_nothing_keeps_the_session(served: Serv
     volumes = VOLUME.format(0, 1) + VOLUME.format(1, 1)
     first = f'[[access]]\naddresses = ["127.0.0.0/8"]\ninitiator = "{HOST}"\nluns = [0]\n'
     assert "configuration reloaded" in await served.reload(volumes, first)
-    async with asyncio.timeout(10):
-        await served.session.ended  # access to LUN 1 was revoked
-    served.session = await served.array.connect()
+    assert await served.sense(0) == "6 3f0e"  # access to LUN 1 was revoked
     assert (await served.session.execute(0, RESERVE)).status == 0
     assert "configuration reloaded" in await served.reload(volumes, "[[access]]\n" + rules.format(HOST))
     assert await served.sense(0) == ("" if "luns = [0]" in rules else "6 3f0e")

@@ -194,6 +194,19 @@ async def test_session_survives_gaining_a_lun(
     assert [await status(other, lun) for lun in (0, 1)] == [0, 0]
 
 
+async def test_session_that_loses_one_lun_keeps_the_other_and_releases_its_reservation(
+    log_in: LogIn, portal: IscsiPortal, access: AccessControl
+) -> None:
+    session, other = await log_in(ALL), await log_in(MASKED)
+    session.command(ScsiCommandPdu(lun=lun_to_bytes(1), cdb=b"\x16" + bytes(15)))
+    assert (await session.expect(ScsiResponsePdu)).status == 0
+    assert await status(other, 1) == 0x18
+    access.rules = (RULES[0], AccessRule(ALL, mask=LunMask(frozenset({0}))))
+    portal.recheck_access((0, 1))
+    assert [await status(session, lun) for lun in (0, 0, 1, 1)] == [2, 0, 2, 2]
+    assert await status(other, 1) == 0
+
+
 async def test_session_gains_write_access_without_a_new_login(
     log_in: LogIn, portal: IscsiPortal, access: AccessControl
 ) -> None:
