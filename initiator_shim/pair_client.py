@@ -16,6 +16,25 @@ from storage_model.standards.scsi_task import ScsiStatus
 
 STATUS_LENGTH_BYTES = 4096
 _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}
+_DISK_ERROR = "I/O to the array's state directory or to the volume failed; the array's log has the cause"
+_OTHER_VERSION = "the target does not support this command; check that it is a pairvol array of the same version"
+_EXPLANATIONS: dict[int, str] = {
+    AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS: (
+        "some of the group's volumes are hidden from this initiator by the array's access rules; add them to its rule"
+    ),
+    AscAscq.WRITE_PROTECTED: (
+        "the initiator's access rule is read-only; remove read_only from it, or run pairctl on the array's machine"
+    ),
+    AscAscq.LOGICAL_UNIT_NOT_SUPPORTED: (
+        "the LUN has no volume, or the initiator's access rule hides it; pairctl array lists the LUNs"
+    ),
+    AscAscq.INVALID_COMMAND_OPERATION_CODE: _OTHER_VERSION,
+    AscAscq.INVALID_FIELD_IN_CDB: _OTHER_VERSION,
+    AscAscq.WRITE_ERROR: _DISK_ERROR,
+    AscAscq.UNRECOVERED_READ_ERROR: _DISK_ERROR,
+    AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT: "a disk of the array is full; free some space, then retry",
+}
+"""The cause and the fix for the standard sense codes of pair control, by ASC/ASCQ."""
 
 
 class PairRefused(SessionError):
@@ -40,10 +59,9 @@ class PairRefused(SessionError):
 
 
 def _describe_status(status: int, sense: SenseData | None) -> str:
-    if sense is not None and sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
-        return "some of the group's volumes are hidden from this initiator by the array's access rules"
     if sense is not None:
-        return f"the command failed with {format_sense(sense.sense_key, sense.asc_ascq)}"
+        code = format_sense(sense.sense_key, sense.asc_ascq)
+        return _EXPLANATIONS.get(sense.asc_ascq, f"the command failed with {code}; the array's log has the cause")
     known = status in ScsiStatus._value2member_map_
     return f"the array returned {ScsiStatus(status).name.replace('_', ' ') if known else f'status {status:02X}h'}"
 

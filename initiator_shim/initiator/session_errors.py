@@ -31,7 +31,14 @@ class LoginRefused(SessionError):
     def __init__(self, status: int, initiator_name: str) -> None:
         known = status in LoginStatus._value2member_map_
         reason = LoginStatus(status).name.replace("_", " ").lower() if known else "unknown reason"
-        hint = f": {access_rule_hint(initiator_name)}" if status == LoginStatus.AUTHORIZATION_FAILURE else ""
+        hints: dict[int, str] = {
+            LoginStatus.AUTHORIZATION_FAILURE: f": {access_rule_hint(initiator_name)}",
+            LoginStatus.AUTHENTICATION_FAILURE: (
+                f": the CHAP user or secret is missing or wrong; use those of the access rule for {initiator_name}"
+            ),
+            LoginStatus.NOT_FOUND: ": check the target name in the URL, or omit it",
+        }
+        hint = hints.get(status, "")
         super().__init__(f"the target refused the login: {reason} (status {status:04X}h){hint}")
         self.status = status
 

@@ -19,7 +19,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status, send_pair_control
-from initiator_shim.pairctl.arguments import build_pair_command, parse_arguments, selected_name
+from initiator_shim.pairctl.arguments import PAIR_LIST_VERBS, build_pair_command, parse_arguments, selected_name
 from initiator_shim.pairctl.array_view import format_array_report
 from initiator_shim.pairctl.cci import check_currency, format_cli_table
 from initiator_shim.pairctl.display import (
@@ -46,6 +46,7 @@ from initiator_shim.pairctl.exit_codes import (
     WAIT_TIMED_OUT,
     volchk_exit_code,
 )
+from initiator_shim.pairctl.hints import general_hint
 from initiator_shim.pairctl.management.registry import CliCommand
 from initiator_shim.pairctl.operations import change_pairs, find_pairs, take_over
 from initiator_shim.pairctl.progress import (
@@ -201,9 +202,12 @@ async def _cmd_volchk(session: IscsiSession, args: argparse.Namespace) -> int:
 
 
 async def _cmd_curchk(session: IscsiSession, args: argparse.Namespace) -> int:
-    verdicts = [(unit.status.pair_name, *check_currency(unit.status)) for unit in await _find_selected(session, args)]
-    for name, _, verdict in verdicts:
-        print(f"paircurchk : {name} : {verdict}")
+    verdicts = [(unit, *check_currency(unit.status)) for unit in await _find_selected(session, args)]
+    if args.json:
+        pairs = [{"exit_status": code, "verdict": text, **as_json(unit)} for unit, code, text in verdicts]
+        print(json.dumps(pairs, indent=2))
+    else:
+        print("".join(f"paircurchk : {unit.status.pair_name} : {text}\n" for unit, _, text in verdicts), end="")
     return max(exit_code for _, exit_code, _ in verdicts)
 
 
@@ -289,8 +293,8 @@ async def _cmd_wait(session: IscsiSession, args: argparse.Namespace) -> int:
         if all(state is wanted for state in states):
             return OK
         if not as_cci and PairState.SMPL in states and wanted is not PairState.SMPL:
-            unpaired = next(unit for unit in units if unit.status.state is PairState.SMPL)
-            _print_error(f"{label}: {unpaired.status.pair_name} is not paired; create the pair with pairctl create")
+            name = next(unit.status.pair_name for unit in units if unit.status.state is PairState.SMPL)
+            _print_error(f"{label}: {name} is not paired; run pairctl create {name}")
             return WAIT_TIMED_OUT
         if as_cci and PairState.PSUE in states and wanted is not PairState.PSUE:
             failed = next(unit for unit in units if unit.status.state is PairState.PSUE)
@@ -308,11 +312,16 @@ async def _cmd_change_pair(session: IscsiSession, args: argparse.Namespace) -> i
     exit_code = await change_pairs(
         session, units, build_pair_command(args), args.verb, args.timeout_seconds, _print_error
     )
-    if exit_code == OK:
+    if exit_code == OK and args.json:
+        units = await _refresh_status(session, units, args)
+        while getattr(args, "wait", False) and is_copying_or_verifying(units):
+            await asyncio.sleep(_POLL_SECONDS)
+            units = await _refresh_status(session, units, args)
+    elif exit_code == OK:
         for unit in await _refresh_status(session, units, args):
             print(f"{unit.status.pair_name}: {format_role_and_state(unit.status)}")
         if getattr(args, "wait", False):
-            return await _cmd_watch(session, argparse.Namespace(**vars(args), interval=0.5, follow=False, json=False))
+            return await _cmd_watch(session, argparse.Namespace(**vars(args), interval=0.5, follow=False))
     else:
         for line in await _fetch_problems(session, units, args):
             _print_error(line)
@@ -357,7 +366,9 @@ async def _cmd_fault(session: IscsiSession, args: argparse.Namespace) -> int:
     except PairRefused as refused:
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
             raise UserError("fault: fault injection is disabled; start the array with --allow-faults") from None
-        raise
+        raise UserError(f"fault {args.lun}: {refused}{general_hint(refused.refusal)}") from None
+    if args.json:
+        print(json.dumps({"lun": args.lun, "faults": faults.decode().splitlines()}, indent=2))
     return OK
 
 
@@ -366,9 +377,13 @@ async def _cmd_activate(session: IscsiSession, args: argparse.Namespace) -> int:
         try:
             await send_pair_control(session, lun, PairControlOut(PairOut.ACTIVATE), b"", args.timeout_seconds)
         except PairRefused as refused:
-            cause = "not an unpaired Ceph volume" if refused.refusal is Refusal.NOT_CONFIGURED else refused
-            raise UserError(f"activate {lun}: {cause}") from None
-        print(f"LUN {lun}: this gateway is now active")
+            if refused.refusal is Refusal.NOT_CONFIGURED:
+                raise UserError(f"activate {lun}: not an unpaired Ceph volume") from None
+            raise UserError(f"activate {lun}: {refused}{general_hint(refused.refusal)}") from None
+        if not args.json:
+            print(f"LUN {lun}: this gateway is now active")
+    if args.json:
+        print(json.dumps({"activated": args.luns}, indent=2))
     return OK
 
 
@@ -485,7 +500,10 @@ async def _run(args: argparse.Namespace) -> int:
     if args.verb == "resync" and args.swapp:
         url, flag = args.peer, "--peer"  # Figure 4: a swap resync succeeds only at the S-VOL
     async with _open_session(url, flag, args) as session:
-        return await _COMMANDS.get(args.verb, _cmd_change_pair)(session, args)
+        exit_code = await _COMMANDS.get(args.verb, _cmd_change_pair)(session, args)
+        if args.json and args.verb in PAIR_LIST_VERBS:
+            print(json.dumps([as_json(unit) for unit in await _find_selected(session, args)], indent=2))
+        return exit_code
 
 
 def main(arguments: list[str] | None = None) -> int:

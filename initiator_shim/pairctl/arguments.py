@@ -38,6 +38,8 @@ ALIASES = {
     "activate": (),
 }
 """Aliases of each verb. An alias also works as the program name (a symbolic link to pairctl)."""
+PAIR_LIST_VERBS = ("create", "split", "resync", "delete", "rate", "wait", "evtwait")
+"""The verbs for which ``--json`` prints the selected pairs as they are after the command, even if it has failed."""
 
 EPILOG = """\
 NAME is a pair or a consistency group; use -g GROUP or -d PAIR to be explicit. A command on a group is atomic: if the
@@ -239,6 +241,8 @@ def argument_parser(
     _add_array_verbs(verbs)
     _add_watch(_add_verb(verbs, "watch", "show copy and verify progress until all have finished"))
     pair_verbs = set(verbs.choices.values())
+    for name in (*PAIR_LIST_VERBS, "curchk", "fault", "activate"):
+        verbs.choices[name].add_argument("--json", action="store_true", help="print the result as JSON")
     parser.failure_status = failure_status
     parser.set_defaults(management=None)
     for verb in {*pair_verbs, *add_commands(verbs, COMMANDS)}:

@@ -6,8 +6,15 @@ The table has the layout of CCI's ``pairdisplay``.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from initiator_shim.pairctl.hints import data_hints, format_suspended_since, host_service_hints, recovery_hints
+from initiator_shim.pairctl.hints import (
+    data_hints,
+    format_suspended_since,
+    host_service_hints,
+    recovery_hints,
+    resync_hint,
+)
 from storage_model.errors import UserError
+from storage_model.options.suggestion import did_you_mean
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.array_report import ArrayReport
@@ -34,7 +41,7 @@ def select_by_name(units: Sequence[PairUnit], name: str) -> list[PairUnit]:
     chosen = chosen or [unit for unit in units if unit.status.group_name == name]
     if not chosen:
         known = ", ".join(sorted(unit.status.pair_name for unit in units)) or "none"
-        raise UserError(f"no pair or group {name} at this array (pairs: {known})")
+        raise UserError(f"no pair or group {name} at this array (pairs: {known}){_suggest_name(units, name)}")
     return chosen
 
 
@@ -46,8 +53,18 @@ def select_group(units: Sequence[PairUnit], group: str | None, pair: str | None)
     if not chosen:
         selection = " ".join(f"{kind} {name}" for kind, name in (("group", group), ("pair", pair)) if name is not None)
         known = ", ".join(sorted({f"{unit.status.group_name or '-'}/{unit.status.pair_name}" for unit in units}))
-        raise UserError(f"no {selection} at this array (group/pair: {known or 'none'})")
+        guess = _suggest_name(units, pair or group or "")
+        raise UserError(f"no {selection} at this array (group/pair: {known or 'none'}){guess}")
     return chosen
+
+
+def _suggest_name(units: Sequence[PairUnit], name: str) -> str:
+    """Return a suggestion for a name that is misspelt, or that belongs to a volume instead of its pair."""
+    for unit in units:
+        if unit.status.volume_name == name != unit.status.pair_name:
+            return f": volume {name} belongs to pair {unit.status.pair_name}"
+    names = {each for unit in units for each in (unit.status.pair_name, unit.status.group_name)}
+    return "" if name in names else did_you_mean(name, names - {""})
 
 
 def parse_state(text: str) -> PairState:
@@ -257,15 +274,13 @@ def _split_brain_hint(status: PairStatus, can_resync: bool) -> str:
     also have been changed by force, which a disconnected array cannot detect. The steps then cover both cases: resync,
     or delete the pair and create it again.
     """
-    serials = status.serial, status.peer_serial
-    p_vol_array, s_vol_array = serials if status.role is PairRole.P_VOL else serials[::-1]
-    resync = f"resync --good p (keep the data of array {p_vol_array}) or --good s (keep that of array {s_vol_array})"
+    name, resync = status.pair_name, resync_hint(status)
     if can_resync:
         return resync
     return (
         f"if array {status.peer_serial} shows its replica as superseded, {resync} once the arrays reconnect; if it was"
-        " also changed by force, run delete --force on an array that has the pair (this deletes the pair on both and"
-        " keeps the data), then create on the array that has the good data"
+        f" also changed by force, run pairctl delete --force {name} on an array that has the pair (this deletes the"
+        f" pair on both and keeps the data), then pairctl create {name} on the array that has the good data"
     )
 
 

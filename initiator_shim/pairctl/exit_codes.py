@@ -44,6 +44,7 @@ _REJECTED = frozenset(
         Refusal.IN_DOUBT,
         Refusal.NO_VOTE,
         Refusal.BUSY,
+        Refusal.ISOLATED,
     }
 )
 

@@ -22,11 +22,11 @@ _HINTS_BY_VERB = {
     ("takeover", Refusal.PEER_UNREACHABLE): "; use --force to take over without it",
 }
 _DEFAULT_HINTS = {
-    Refusal.NOT_PAIRED: "; create the pair with pairctl create",
-    Refusal.COPYING: "; wait for the copy with pairctl wait NAME PAIR",
-    Refusal.MIRRORING: "; suspend it with pairctl split",
+    Refusal.NOT_PAIRED: "; create the pair with pairctl create {name}",
+    Refusal.COPYING: "; wait for the copy with pairctl wait {name} PAIR",
+    Refusal.MIRRORING: "; suspend it with pairctl split {name}",
     Refusal.EPOCH_CHANGED: "; check pairctl status, then retry",
-    Refusal.ALREADY_SUSPENDED: "; resume replication with pairctl resync",
+    Refusal.ALREADY_SUSPENDED: "; resume replication with pairctl resync {name}",
     Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
     Refusal.OWNED: "; the P-VOL moves when a host of the other site wins a RESERVE",
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
@@ -43,6 +43,9 @@ _DEFAULT_HINTS = {
     Refusal.DISK_FAILED: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
 }
 _NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusal.INCONSISTENT, Refusal.ROLLED_BACK)
+_ISOLATION_ADVICE = (
+    "free space in that directory or repair its disk, and the array rejoins by itself; until then, use the peer"
+)
 _STALE_FLAGS = StatusFlag.STALE | StatusFlag.SUPERSEDED | StatusFlag.ROLLED_BACK
 _SERVICE_TEXTS = {
     HostService.READ_ONLY: "hosts can only read here",
@@ -53,37 +56,53 @@ _MAX_SHOWN_EXTENTS = 8
 _SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
 
 
-def resync_hint(status: PairStatus) -> str:
-    """Return the resync command to suggest for a suspended pair that needs an explicit resync source."""
+def resync_hint(status: PairStatus, name: str = "") -> str:
+    """Return the resync command to suggest for a suspended pair that needs an explicit resync source.
+
+    ``name`` is the pair or group in the command; the default is the pair of ``status``.
+    """
+    name = name or status.pair_name
     good, need_force = good_side(status), sides_needing_force(status)
     if good:
-        return f"resync --good {good}"
-    if not need_force:
-        return "resync --good p or --good s, whichever has the newer data"
+        return f"pairctl resync --good {good} {name}"
     complete = [side for flag, side in INCONSISTENT_SIDES.items() if not flag & status.flags]
-    if len(complete) == 1:
-        return f"resync --good {complete[0]} --force, because only the {_SIDE_LABELS[complete[0]]} has complete data"
-    return "resync --force with --good p or --good s, whichever has the better data"
+    if need_force and len(complete) == 1:
+        (side,) = complete
+        return f"pairctl resync --good {side} --force {name}, because only the {_SIDE_LABELS[side]} has complete data"
+    force = " --force" if need_force else ""
+    return " or ".join(
+        f"pairctl resync --good {side}{force} {name} (keep the data of {_site_of(status, side)})" for side in "ps"
+    )
 
 
-def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus | None = None) -> str:
-    """Return the hint to append to a refusal's message, or "". ``status`` is the pair's status before the command."""
+def _site_of(status: PairStatus, side: str) -> str:
+    is_local = (side == "p") is (status.role is PairRole.P_VOL)
+    return f"array {status.serial if is_local else status.peer_serial}"
+
+
+def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: str = "") -> str:
+    """Return the hint to append to a refusal's message, or "". ``status`` is the pair's status before the command.
+
+    ``name`` is the group, if the command applied to one.
+    """
     if refusal is None:
         return ""
-    need_force = set() if status is None else sides_needing_force(status)
-    needs_source = refusal in _NEEDS_RESYNC_SOURCE or (verb == "resync" and refusal is Refusal.STALE and need_force)
-    if not needs_source:
-        peer = "the peer" if status is None else status.peer_serial
-        return _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, "")).format(peer=peer)
-    command = "" if verb == "resync" else "resync "
-    link = "" if status is None or StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
-    if status is None or not need_force:
-        return f" ({command}--good p or --good s){link}"
-    good = good_side(status)
-    if not good:
-        return f" ({resync_hint(status)}){link}"
-    other = OTHER_SIDE[good]
-    return f" ({command}--good {good}; --good {other} --force discards data only the {_SIDE_LABELS[good]} has){link}"
+    if refusal is Refusal.ISOLATED or (status.is_isolated and refusal is Refusal.PEER_UNREACHABLE):
+        cause = "" if refusal is Refusal.ISOLATED else f", because {Refusal.ISOLATED.text}"
+        return f"{cause}; {_ISOLATION_ADVICE}"
+    name, good = name or status.pair_name, good_side(status)
+    is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)
+    if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
+        hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
+        return hint.format(peer=status.peer_serial, name=name)
+    valid = f"; only the {_SIDE_LABELS[good]} at {_site_of(status, good)} is a valid source" if good else ""
+    link = "" if StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
+    return f"{valid}; run {resync_hint(status, name)}{link}"
+
+
+def general_hint(refusal: Refusal | None) -> str:
+    """Return the hint for a refusal of a command that does not concern a pair, or ""."""
+    return "" if refusal is None else _DEFAULT_HINTS.get(refusal, "").format(name="NAME")
 
 
 def _link_down_hint(status: PairStatus) -> str:
@@ -109,6 +128,9 @@ def host_service_hints(status: PairStatus) -> list[str]:
     name, service, peer = status.pair_name, status.host_service, status.peer_serial
     if status.flags & StatusFlag.LINK_UP or status.role is PairRole.SMPL or service is HostService.OFFLINE:
         return []
+    if status.is_isolated:  # a takeover could not be saved
+        effect = _SERVICE_TEXTS.get(service, "replication has stopped")
+        return [f"{name}: {effect}, because {Refusal.ISOLATED.text}; {_ISOLATION_ADVICE}"]
     if service is HostService.READ_WRITE:
         return [f"{name}: hosts are served here"] if status.state is PairState.PSUE else []
     own = "p" if status.role is PairRole.P_VOL else "s"
@@ -179,8 +201,8 @@ def data_hints(status: PairStatus) -> list[str]:
         )
     if status.mismatches:
         lines.append(
-            f"{name}: mismatch: verify found different data in {_format_extents(status.mismatches)}; to repair, split,"
-            " then resync --good p (the P-VOL is correct) or --good s"
+            f"{name}: mismatch: verify found different data in {_format_extents(status.mismatches)}; to repair, run"
+            f" pairctl split {name}, then pairctl resync --good p {name} (or --good s, if the S-VOL is correct)"
         )
     return lines
 

@@ -20,6 +20,7 @@ from initiator_shim.pairctl.takeover import (
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import TRANSITIONS, PairRole, PairVerb, Refusal, Side
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
+from storage_model.protocol.pair_json import good_side, sides_needing_force
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 
 _VERBS = {
@@ -87,7 +88,11 @@ async def change_pairs(
         await send_pair_control(executor, addressed.lun, command, b"", timeout)
     except PairRefused as refused:
         name, text = (group, _describe_group_refusal(refused)) if group else (addressed.status.pair_name, str(refused))
-        return _report_refusal(report, verb, name, refused.refusal, text, None if group else addressed.status)
+        damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
+        if len({good_side(status) for status in damaged}) > 1:
+            text += "; its pairs need different resync sources, so resync them one by one"
+            name = damaged[0].pair_name
+        return _report_refusal(report, verb, name, refused.refusal, text, damaged[0] if damaged else addressed.status)
     return OK
 
 
@@ -135,7 +140,7 @@ def _common_group_name(units: Sequence[PairUnit]) -> str:
 
 
 def _describe_group_refusal(refused: PairRefused) -> str:
-    unknown = (None, Refusal.NO_VOTE, Refusal.IN_DOUBT)
+    unknown = (None, Refusal.NO_VOTE, Refusal.IN_DOUBT, Refusal.ISOLATED)
     return str(refused) if refused.refusal in unknown else f"{refused}; {_NONE_CHANGED}"
 
 
@@ -151,11 +156,12 @@ def _report_refusal(
     name: str,
     refusal: Refusal | None,
     text: str,
-    status: PairStatus | None,
+    status: PairStatus,
     rest: str = "",
 ) -> int:
     exit_code = refusal_exit_code(refusal)
-    report(f"{verb} {name}: {exit_code} {exit_code_text(exit_code)}: {text}{refusal_hint(verb, refusal, status)}{rest}")
+    hint = refusal_hint(verb, refusal, status, name)
+    report(f"{verb} {name}: {exit_code} {exit_code_text(exit_code)}: {text}{hint}{rest}")
     return exit_code
 
 
@@ -290,7 +296,7 @@ async def _send_takeover_step(
     except PairRefused as refused:
         exit_code = takeover_exit_code(refused.refusal)
         text = _describe_group_refusal(refused) if name else str(refused)
-        text += refusal_hint("takeover", refused.refusal, unit.status)
+        text += refusal_hint("takeover", refused.refusal, unit.status, name)
         _report_takeover_error(report, name or unit.status.pair_name, exit_code, text)
         return exit_code
     return 0

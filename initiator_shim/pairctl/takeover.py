@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 
-from initiator_shim.pairctl.exit_codes import EX_INVSTP, EX_VOLCRE, EX_VOLCUR, refusal_exit_code
+from initiator_shim.pairctl.exit_codes import EX_CMDRJE, EX_INVSTP, EX_VOLCRE, EX_VOLCUR, refusal_exit_code
 from initiator_shim.pairctl.hints import refusal_hint
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
@@ -77,6 +77,8 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
         raise _refusal_error(EX_VOLCUR, Refusal.OFFLINE, status)
     if status.role is PairRole.SMPL:
         raise _refusal_error(EX_INVSTP, Refusal.NOT_PAIRED, status)
+    if status.is_isolated and not force:
+        raise _refusal_error(EX_CMDRJE, Refusal.ISOLATED, status)
     # A stretched P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.
     is_blocked = status.state is PairState.PSUE and status.host_service is HostService.NONE
     stopped = not linked and (status.arbiter or is_blocked or StatusFlag.STALE in status.flags)

@@ -80,5 +80,5 @@ def verify_outcome(status: PairStatus) -> tuple[int, str]:
     return (
         EX_VOLCUR,
         f"{name}: {compared} compared, {differing} in regions that differ{busy};"
-        " repair with split, then resync --good p or s",
+        f" to repair, run pairctl split {name}, then pairctl resync --good p {name} (or --good s)",
     )

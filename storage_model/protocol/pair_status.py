@@ -97,7 +97,8 @@ _STATUS = c.Struct(
     "copy_rate" / c.Int64ub,
     "bytes_per_second" / c.Int64ub,
     "verify" / c.Byte,
-    "reserved_tail" / c.Padding(4),
+    "is_isolated" / c.Flag,
+    "reserved_tail" / c.Padding(3),
     "host_service" / c.Byte,
     "stale_lun_sessions" / c.Int16ub,
     "verified_bytes" / c.Int64ub,
@@ -124,6 +125,7 @@ class PairStatus:
     - ``bytes_per_second``: the speed of the running copy or verify, in bytes of the volume.
     - ``verify_busy_bytes``: the size of the regions that verify skipped because hosts kept writing to them.
     - ``suspended_at``: when a failure suspended replication, in Unix seconds; 0 if none did or the time is unknown.
+    - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.
     - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
       rejected until they rescan.
     """
@@ -155,6 +157,7 @@ class PairStatus:
     stale_lun_sessions: int = 0
     arbiter: Arbiter = Arbiter.NONE
     is_stretched: bool = False
+    is_isolated: bool = False
     host_service: HostService = HostService.READ_WRITE
     is_progress_known: bool = True
     unreadable: Extents = ()

@@ -77,6 +77,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
         protection=Protection.NONE if replica.role is PairRole.SMPL else replica.group.get_protection(),
         is_stretched=identity.is_stretched,
         host_service=get_host_service(replica),
+        is_isolated=replica.group.is_isolated,
         is_progress_known=report is not None,
         unreadable=() if report is None else report.unreadable,
         mismatches=replica.record.mismatches,

@@ -18,7 +18,7 @@ _UNREACHABLE = 242
 _TAKEOVER_SUCCEEDED = (0, 1, 2, 4)
 _PROTECTED = "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues"
 _ADVISED_OPTION = re.compile(r"\buse (?:takeover )?(--force|--incomplete)\b")
-_ADVISED_RESYNC = re.compile(r"resync (?:--force with )?--good [ps](?: --force)?")
+_ADVISED_RESYNC = re.compile(r"resync --good [ps](?: --force)?")
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ class PairctlOperator:
     async def _resync(self, array: SimulatedArray, name: str, advice: str, text: str) -> None:
         if "SPLIT BRAIN" in text or "--force" in advice:
             self._oracle.excuse("pairctl has announced that the resync discards data")
-        options = advice.removeprefix("resync ").replace("with ", "")
+        options = advice.removeprefix("resync ")
         if "also changed by force" in text:
             await self.insist(array, "delete", name)
         else:

@@ -25,7 +25,7 @@ from storage_model.protocol.pair_cdb import (
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import Buffer
+from storage_model.volume import Buffer, VolumeError
 from target.scsi.commands.reserve import reservation_conflict
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
@@ -95,6 +95,10 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
             # RESERVE and is released by WITHDRAW.
             lu.reservation.drop(claim)
         raise _map_refusal(refused.refusal) from None
+    except VolumeError:
+        if lu.pair is not None and lu.pair.status().is_isolated:
+            raise _map_refusal(Refusal.ISOLATED) from None
+        raise
     if claim is not None and lu.io_stats is not None:
         lu.io_stats.claims_won += 1
     # The requester of the change needs no unit attention (SPC-4 5.15.2.7).

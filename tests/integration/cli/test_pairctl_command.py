@@ -50,9 +50,10 @@ async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
         _, output, _ = await pairctl(b, "status", "--json")
         assert [(pair["pair"], pair["role"]) for pair in json.loads(output)] == [("data0", "P-VOL"), ("data1", "SMPL")]
         assert await changed(a, "delete", "data0") == "data0: not paired\n"
-        assert await pairctl(b, "wait", "data0", "SMPL", "--timeout", "5") == (0, "", "")
+        status, output, _ = await pairctl(b, "wait", "data0", "SMPL", "--json")
+        assert (status, [pair["state"] for pair in json.loads(output)]) == (0, ["SMPL"])
         status, _, error = await pairctl(b, "wait", "data0", "PAIR")
-        assert (status, error) == (3, "pairctl: wait data0: data0 is not paired; create the pair with pairctl create\n")
+        assert (status, error) == (3, "pairctl: wait data0: data0 is not paired; run pairctl create data0\n")
 
 
 @pytest.mark.slow
@@ -117,7 +118,7 @@ async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> 
             file.seek(1 << 20)
             file.write(b"rot")
         status, output, _ = await pairctl(a, "verify", "data0", "--wait")
-        assert (status, output.split("; repair with")[0]) == (
+        assert (status, output.split("; to repair")[0]) == (
             225, "data0: 4.0 MiB compared, 64.0 KiB in regions that differ",
         )  # fmt: skip
         _, output, _ = await pairctl(a, "display", "data0", "--json")
@@ -299,7 +300,8 @@ async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
         assert (status, output, error.partition("pairctl: no link to array 30096: ")[0]) == (
             228, "",
             "pairctl: resync data0: 228 invalid state: the pair is suspended by an error (PSUE): specify the resync"
-            " source (--good p or --good s), once array 30096 is reachable: the link to it is down\n",
+            " source; run pairctl resync --good p data0 (keep the data of array 30095) or pairctl resync --good s data0"
+            " (keep the data of array 30096), once array 30096 is reachable: the link to it is down\n",
         )  # fmt: skip
         unreachable = f"iscsi://127.0.0.1:{free_port()}"
         _, _, error = await pairctl(arrays.a.port, "status", "--peer", unreachable)

@@ -7,9 +7,12 @@ from itertools import pairwise
 
 import pytest
 
+from initiator_shim.pairctl.hints import host_service_hints
 from scripts.harness.waiting import wait_until
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, SLOW_STATE_SAVE_TICKS, STATE_SAVE_TIMEOUT_TICKS
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.failover.self_fencing import SelfFencing
@@ -189,3 +192,13 @@ async def test_first_unmirrored_write_fails_if_it_cannot_be_recorded() -> None:
         await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
         pair.a.disk.fails = MediumFailure("EIO")
         assert not await write(pair.a, 1, "unmirrored")
+
+
+async def test_operator_of_an_isolated_array_is_sent_to_the_state_directory(pair: Watched) -> None:
+    pair.b.disk.fails = MediumFailure("ENOSPC")
+    await execute(pair.b, *_REGISTER)
+    await wait_until(lambda: pair.fencing[pair.b].reason, what="the isolation")
+    (hint,) = host_service_hints(pair.b.control.status())
+    assert "cannot write to its state directory" in hint and "takeover" not in hint
+    outcome = await execute(pair.b, PairControlOut(PairOut.TAKEOVER, PairOption.FORCE).encode().hex())
+    assert decode_sense(outcome.sense).asc_ascq == Refusal.ISOLATED.asc_ascq

@@ -407,7 +407,7 @@ async def test_recovery_hint_works_if_only_consistent_replica_lost_writes(
     await pair.quiet()
     for site in (pair.a, pair.b):
         (line,) = recovery_hints(site.control.status())
-        assert "fix the disk, then resync --good p --force" in line
+        assert "fix the disk, then pairctl resync --good p --force" in line
     for side in (Side.P_VOL, Side.S_VOL):
         assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=side)) in (Refusal.STALE, Refusal.INCONSISTENT)
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)

@@ -1,12 +1,15 @@
 """The commands that pairctl sends for a group whose pairs cannot be changed atomically."""
 
+import re
 from dataclasses import dataclass, field, replace
 
 import pytest
 
 from initiator_shim.initiator.task import ScsiOutcome
-from initiator_shim.pairctl.display import PairUnit
+from initiator_shim.pair_client import PairRefused
+from initiator_shim.pairctl.display import PairUnit, select_by_name
 from initiator_shim.pairctl.operations import change_pairs
+from storage_model.errors import UserError
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
@@ -85,3 +88,31 @@ async def test_already_deleted_pair_is_ignored() -> None:
     units = [unit(0, connected=False, state=PairState.SMPL), unit(1, connected=True), unit(2, connected=True)]
     assert (await run_delete(array, units))[0] == 0
     assert array.commands == [(1, True)]
+
+
+@pytest.mark.parametrize(
+    ("other_flag", "command"),
+    [(StatusFlag.NONE, "pairctl resync --good s shop"), (StatusFlag.PEER_DISK_FAILED, "pairctl resync --good s data1")],
+)
+async def test_group_resync_from_a_failed_disk_names_the_valid_source(other_flag: StatusFlag, command: str) -> None:
+    suspended = replace(P_VOL, state=PairState.PSUE, group_name="shop")
+    units = [
+        PairUnit(lun, replace(suspended, pair_name=f"data{lun}", flags=suspended.flags | flag))
+        for lun, flag in enumerate((StatusFlag.NONE, StatusFlag.DISK_FAILED, other_flag))
+    ]
+    lines: list[str] = []
+    resync = PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL)
+    await change_pairs(FakeArray({0: Refusal.STALE}), units, resync, "resync", 5.0, lines.append)
+    assert lines[0].endswith(f"only the S-VOL at array 30096 is a valid source; run {command}")
+
+
+def test_read_only_rule_is_explained_in_words() -> None:
+    assert "access rule is read-only; remove" in str(PairRefused(2, SenseData(7, 0x2700)))
+
+
+@pytest.mark.parametrize(
+    ("name", "guess"), [("dta1", "did you mean data1?"), ("db", "volume db belongs to pair data1")]
+)
+def test_unknown_name_gets_a_suggestion(name: str, guess: str) -> None:
+    with pytest.raises(UserError, match=re.escape(guess)):
+        select_by_name([PairUnit(0, replace(P_VOL, pair_name="data1", volume_name="db"))], name)

@@ -153,10 +153,9 @@ REFUSALS_WITHOUT_HINT = (
 
 def test_hint_names_the_good_option_if_a_resync_source_is_required() -> None:
     for refusal in (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN):
-        assert refusal_hint("resync", refusal) == " (--good p or --good s)"
-        assert refusal_hint("split", refusal) == " (resync --good p or --good s)"
-    assert "the P-VOL's array" in refusal_hint("resync", Refusal.IS_S_VOL)
-    assert refusal_hint("resync", Refusal.MIRRORING) == refusal_hint("resync", None) == ""
+        assert refusal_hint("resync", refusal, P_VOL) == refusal_hint("split", refusal, P_VOL) == f"; run {RESYNC}"
+    assert "the P-VOL's array" in refusal_hint("resync", Refusal.IS_S_VOL, S_VOL)
+    assert refusal_hint("resync", Refusal.MIRRORING, P_VOL) == refusal_hint("resync", None, P_VOL) == ""
 
 
 @pytest.mark.parametrize("verb", ["resync", "split", "verify"])
@@ -164,7 +163,7 @@ def test_resync_hint_mentions_that_the_link_is_down(verb: str) -> None:
     """While the link is down, a resync with --good would also be rejected."""
     advice = ", once array 30096 is reachable: the link to it is down"
     hint = refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, DISCONNECTED)
-    assert "--good p or --good s)" in hint and hint.endswith(advice)
+    assert RESYNC in hint and hint.endswith(advice)
     known = replace(DISCONNECTED, flags=DISCONNECTED.flags | StatusFlag.S_VOL_INCONSISTENT)
     assert refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, known).endswith(advice)
     assert advice not in refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, replace(DISCONNECTED, flags=LINKED))
@@ -176,12 +175,13 @@ INTERRUPTED_COPY = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | Stat
 def test_hint_names_the_complete_replica_after_an_interrupted_copy() -> None:
     for refusal in (Refusal.INCONSISTENT, Refusal.SUSPENDED_BY_ERROR):
         hint = refusal_hint("resync", refusal, INTERRUPTED_COPY)
-        assert hint.startswith(" (--good s;") and "--good p --force" in hint
+        assert hint == ONLY_S_VOL
     assert "specify the resync source" not in Refusal.INCONSISTENT.text
     assert format_remarks(
         [PairUnit(1, INTERRUPTED_COPY)], [PairUnit(1, INTERRUPTED_COPY)], peer_asked=False
     ).splitlines()[0] == (
-        "quorum0: inconsistent: a copy was interrupted, and only the S-VOL has complete data; resync --good s"
+        "quorum0: inconsistent: a copy was interrupted, and only the S-VOL has complete data;"
+        " pairctl resync --good s quorum0"
     )
 
 
@@ -199,7 +199,7 @@ def test_rolled_back_replica_is_reported_with_the_resync_command(
 ) -> None:
     unit = PairUnit(1, replace(status, flags=status.flags | flag))
     line, *_ = format_remarks([unit], [unit], peer_asked=False).splitlines()
-    assert f"rolled back: array {serial} has an earlier state" in line and line.endswith(f"resync --good {side}")
+    assert f"rolled back: array {serial} has an earlier state" in line and line.endswith(f"--good {side} quorum0")
     assert as_json(unit)["good_side"] == side
 
 
@@ -213,7 +213,7 @@ def test_every_other_refusal_has_a_well_formed_hint(refusal: Refusal, verb: str)
 def test_takeover_in_psue_explains_how_to_specify_the_resync_source() -> None:
     with pytest.raises(TakeoverImpossible) as error:
         plan_takeover(replace(P_VOL, state=PairState.PSUE), force=False)
-    assert str(error.value).endswith("specify the resync source (resync --good p or --good s)")
+    assert str(error.value).endswith(f"specify the resync source; run {RESYNC}")
 
 
 def test_status_reported_by_the_peer_overrides_the_inferred_status() -> None:
@@ -439,7 +439,12 @@ def test_only_successful_takeovers_print_an_outcome() -> None:
     )
 
 
-RESYNC = "resync --good p (keep the data of array 30095) or --good s (keep that of array 30096)"
+RESYNC = (
+    "pairctl resync --good p quorum0 (keep the data of array 30095) or"
+    " pairctl resync --good s quorum0 (keep the data of array 30096)"
+)
+ONLY_S_VOL = "; only the S-VOL at array 30096 is a valid source; run pairctl resync --good s quorum0"
+EITHER_BY_FORCE = RESYNC.replace(" quorum0", " --force quorum0").removeprefix("pairctl ")
 
 
 def test_superseded_replica_and_split_brain_are_reported() -> None:
@@ -462,12 +467,12 @@ def test_stale_lun_sessions_are_reported_for_their_array() -> None:
 def test_failed_disk_is_reported_with_the_resync_command() -> None:
     lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.DISK_FAILED)
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
-    advice = "has lost writes; fix the disk, then resync --good"
-    assert text == f"quorum0: disk failed: the S-VOL at array {S_VOL.serial} {advice} p\n"
+    advice = "has lost writes; fix the disk, then pairctl resync --good"
+    assert text == f"quorum0: disk failed: the S-VOL at array {S_VOL.serial} {advice} p quorum0\n"
     assert as_json(PairUnit(1, lost))["disk_failed"] is True
     lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.PEER_DISK_FAILED)
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
-    assert text == f"quorum0: disk failed: the P-VOL at array {P_VOL.serial} {advice} s\n"
+    assert text == f"quorum0: disk failed: the P-VOL at array {P_VOL.serial} {advice} s quorum0\n"
 
 
 @pytest.mark.parametrize(
@@ -476,10 +481,10 @@ def test_failed_disk_is_reported_with_the_resync_command() -> None:
         (StatusFlag.DISK_FAILED | StatusFlag.P_VOL_INCONSISTENT, "resync --good s"),
         (
             StatusFlag.DISK_FAILED | StatusFlag.S_VOL_INCONSISTENT,
-            "resync --good p --force, because only the P-VOL",
+            "resync --good p --force quorum0, because only the P-VOL",
         ),
-        (StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK, "resync --force with --good p or --good s"),
-        (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED, "resync --force with --good p or --good s"),
+        (StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK, EITHER_BY_FORCE),
+        (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED, EITHER_BY_FORCE),
         (StatusFlag.DISK_FAILED | StatusFlag.ROLLED_BACK, "resync --good s"),
     ],
 )
@@ -491,10 +496,10 @@ def test_hints_for_combined_faults_agree_on_one_resync_command(flags: StatusFlag
 
 def test_hint_names_a_valid_source_after_a_disk_failure() -> None:
     lost = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.DISK_FAILED)
-    assert refusal_hint("resync", Refusal.STALE, lost).startswith(" (--good s; --good p --force")
+    assert refusal_hint("resync", Refusal.STALE, lost) == ONLY_S_VOL
     incomplete = replace(lost, flags=lost.flags | StatusFlag.S_VOL_INCONSISTENT)
     for refusal in (Refusal.STALE, Refusal.INCONSISTENT):
-        assert refusal_hint("resync", refusal, incomplete).startswith(" (resync --good p --force")
+        assert refusal_hint("resync", refusal, incomplete).startswith("; run pairctl resync --good p --force q")
 
 
 def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
@@ -503,7 +508,7 @@ def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
     )
     for peer in (None, partitioned):
         text = format_remarks([PairUnit(1, partitioned, peer)], [], peer_asked=True)
-        assert "(this deletes the pair on both and keeps the data), then create" in text
+        assert "(this deletes the pair on both and keeps the data), then pairctl create quorum0" in text
         assert f"if array 30096 shows its replica as superseded, {RESYNC} once the arrays reconnect" in text
     superseded = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
     text = format_remarks([PairUnit(1, partitioned, superseded)], [], peer_asked=True)
