@@ -185,14 +185,15 @@ def _extend_to_groups(
 ) -> dict[str, str]:
     """Return ``causes``, by volume name, with every volume that shares a group of existing pairs with one of them.
 
-    A part of a group must not take over or resync alone.
+    A part of a group must not take over or resync alone. An offline volume that is not paired yet affects no other.
     """
     groups = {pair.group for pair in config.pairs if pair.name in stored}
     members = [(pair.group, pair.volume) for pair in config.pairs if pair.group in groups]
     members += [(pair.parameters.group, volume_of[name]) for name, pair in stored.items()]
+    paired = {volume_of[name] for name in stored}
     extended = dict(causes)
     while True:
-        failed = {group: volume for group, volume in members if volume in extended}
+        failed = {group: volume for group, volume in members if volume in extended and volume in paired}
         added = {
             volume: f"{_GROUP_CAUSE} {group} needs volume {failed[group]}; bring that volume online"
             for group, volume in members

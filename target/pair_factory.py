@@ -26,7 +26,7 @@ from target.configuration.pair_parameters import (
     configured_parameters,
     first_new_region,
 )
-from target.configuration.pairs import PairConfig, consistency_groups
+from target.configuration.pairs import PairConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.pairs.control import PairControl
@@ -193,7 +193,7 @@ class PairFactory:
         # Save the new size only after the added regions are marked dirty.
         self._store.save_pair_parameters(pair.name, parameters, record.rolled_back)
         dirty_regions = DirtyRegions(bitmap, file)
-        group = self._find_or_create_group(array, pair, peer)
+        group = self._find_or_create_group(pair.group, peer)
         hooks = ReplicaHooks(
             is_busy=lambda: (
                 unit.operation is not None or _may_have_lost_writes(replica) or self._is_reloading(pair.name)
@@ -246,9 +246,8 @@ class PairFactory:
         self._update_marker(replica.identity.name, replica.record)
         self._on_changed(replica)
 
-    def _find_or_create_group(self, array: ArrayConfig, pair: PairConfig, peer: Peer) -> PairGroup:
-        """Return the pair's consistency group if ``peer`` already has it, or else a new group."""
-        name = pair.group if pair.group in consistency_groups(array.pairs) else ""
+    def _find_or_create_group(self, name: str, peer: Peer) -> PairGroup:
+        """Return the consistency group ``name`` if ``peer`` already has it, or else a new group."""
         group = peer.find_group(name)
         if group is None:
             group = PairGroup(name, self._store, _wait_shielded, lambda: int(time.time()))

@@ -181,8 +181,8 @@ class Peer:
         yield from self._failover.list_problems(peer)
 
     def find_group(self, name: str) -> PairGroup | None:
-        """Return the consistency group ``name``, or None if it has no pairs yet or ``name`` is "" (a single pair)."""
-        return next((control.group for control in self.controls.values() if name and control.group.name == name), None)
+        """Return the consistency group ``name``, or None if it has no pairs yet."""
+        return next((control.group for control in self.controls.values() if control.group.name == name), None)
 
     def add(self, control: PairControl) -> None:
         """Register a pair. A connected peer does not learn of it until :meth:`advertise` is called."""
@@ -193,19 +193,23 @@ class Peer:
         """Unregister a pair and return its controller. Call :meth:`advertise` afterwards to notify the peer."""
         control = self.controls.pop(name)
         del self._by_ldev[control.replica.identity.ldev]
+        control.group.remove(name)
         return control
 
-    def advertise(self, changed: Collection[str]) -> None:
-        """Notify the peer that the pairs named in ``changed`` were added, removed or reconfigured.
+    def advertise(self, changed: Collection[str], groups: Collection[str]) -> None:
+        """Notify the peer that the pairs ``changed``, of the consistency ``groups``, were added, removed or modified.
 
-        If the link is up, also repeat the handshake with the peer for the consistency groups of these pairs.
+        If the link is up, also repeat their handshakes, and those of the groups' disconnected pairs, which the change
+        may allow to connect. The connected pairs are not disturbed.
         """
+        replicas = (replica for replica in self.replicas if replica.identity.group in groups)
+        changed = {*changed, *(replica.identity.name for replica in replicas if not replica.is_connected)}
         if any(replica.identity.is_stretched for replica in self.replicas):
             self.first_contact.use_witness()
         self.link.advertise_pairs(changed)
         if self._peer_pairs is not None:
             for group in self._groups_containing(changed):
-                group.on_link_up(self._peer_pairs)
+                group.on_link_up(self._peer_pairs, changed)
 
     def _groups_containing(self, pairs: Collection[str]) -> list[PairGroup]:
         return [group for group in self.groups if not group.replicas.keys().isdisjoint(pairs)]
@@ -347,17 +351,16 @@ class Peer:
         self.publish_facts(self._published_facts)
 
     async def _restart_handshakes(self, changed: Collection[str]) -> None:
-        """Repeat the handshake for each consistency group that contains a pair that the peer has reconfigured.
+        """Repeat the handshake for each pair that the peer has reconfigured.
 
-        The pairs of these groups handle this like a link loss followed by a reconnection.
+        These pairs handle this like a link loss followed by a reconnection.
         """
-        groups = self._groups_containing(changed)
-        controls = [control for control in self.controls.values() if control.group in groups]
+        controls = [control for name, control in self.controls.items() if name in changed]
         await asyncio.gather(*(control.on_link_down("pair reconfigured on the peer") for control in controls))
         self._handshake_task = None
         if self._peer_pairs is not None:
-            for group in groups:
-                group.on_link_up(self._peer_pairs)
+            for group in self._groups_containing(changed):
+                group.on_link_up(self._peer_pairs, changed)
 
     async def _on_link_down(self, reason: str) -> None:
         if self._handshake_task is not None:  # deliver link-up to the pairs before link-down

@@ -207,7 +207,7 @@ async def _change_pairs(
         _check_pairs_can_change(array, pairs, units, new.source)
         if peer is not None:
             retired = [peer.controls[pair.name] for pair in pairs.removed]
-        await gather_all(control.retire() for control in retired)
+        await _retire(retired)
         for pair in pairs.removed:
             array.detach_pair(units[pair.volume], pair)
         try:
@@ -230,7 +230,15 @@ async def _change_pairs(
                 unit.unit_attentions.establish(AscAscq.INQUIRY_DATA_HAS_CHANGED)
             unit.tasks.open()
         if peer is not None and (retired or attached):
-            peer.advertise(changed.keys())
+            peer.advertise(changed.keys(), {pair.group for pair in (*pairs.removed, *pairs.added)})
+
+
+async def _retire(controls: Sequence[PairControl]) -> None:
+    """Shut down the pairs that a reload detaches, and each consistency group that has no other pair."""
+    for group in dict.fromkeys(control.group for control in controls):
+        if sum(control.group is group for control in controls) == len(group.pairs):
+            await group.stop()
+    await gather_all(control.retire() for control in controls)
 
 
 async def _drain(array: Array, unit: LogicalUnit, source: str) -> None:

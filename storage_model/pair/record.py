@@ -86,6 +86,11 @@ class PairEpoch:
     """
     should_rebuild: bool = False
     """True if the resync to the array ``empty_at`` starts automatically."""
+    is_joining: bool = False
+    """True if this stretched pair was added to an existing consistency group, and has yet to become a member.
+
+    Until then, the group fails over without the pair, and a fault of the pair does not suspend the group.
+    """
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -136,6 +141,7 @@ class PairEpoch:
                 **({"is_repair": True} if self.is_repair else {}),
                 **({"empty_at": self.empty_at} if self.empty_at else {}),
                 **({"should_rebuild": True} if self.should_rebuild else {}),
+                **({"is_joining": True} if self.is_joining else {}),
             }
         )
 
@@ -166,6 +172,7 @@ class PairEpoch:
                 is_repair=bool(fields.get("is_repair")),
                 empty_at=str(fields.get("empty_at", "")),
                 should_rebuild=bool(fields.get("should_rebuild")),
+                is_joining=bool(fields.get("is_joining")),
             )
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
             raise ValueError(f"not a pair epoch: {text[:80]!r}: {error!r}") from None

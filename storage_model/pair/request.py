@@ -100,11 +100,13 @@ def next_epoch(
     quorum: bool,
     p_vol_written: bool,
     volume_ids: Mapping[str, str] = MappingProxyType({}),
+    joins_group: bool = False,
 ) -> PairEpoch:
     """Return the pair's next epoch: the state, roles and quorum owner that result from ``request``.
 
     ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
-    the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number. Raises PairRefused.
+    the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number.
+    ``joins_group`` is True if a CREATE would add a stretched pair to a group that has other pairs. Raises PairRefused.
     """
     committed = record.committed
     if request.expected_epoch and request.expected_epoch != committed.epoch:
@@ -135,13 +137,14 @@ def next_epoch(
         arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
     if request.verb is PairVerb.SELECT_ARBITER:
-        return base
+        # Joining takes two epochs. If the first is in doubt at a failover, the group may move without the pair.
+        return replace(base, is_joining=committed.is_joining and not committed.arbiter)
     if request.verb is PairVerb.HAND_OVER:
         if not record.can_hand_over(request.serial):
             raise PairRefused(Refusal.SUSPENDED_BY_ERROR, "the peer may lack acknowledged writes")
         return replace(base, p_serial=other_serial, source=Side.P_VOL)
     if request.verb is PairVerb.CREATE:
-        return _create_epoch(base, committed, request, other_serial, volume_ids)
+        return _create_epoch(replace(base, is_joining=joins_group), committed, request, other_serial, volume_ids)
     if request.verb is PairVerb.DELETE:
         if committed.owner is not None and not request.force:
             raise PairRefused(Refusal.OWNED, str(committed.owner))  # any host could write the unpaired volume
@@ -314,7 +317,7 @@ def proposed_epochs(
             if _is_skipped(record, request):
                 continue
             pair_request = replace(request, claim=None, expected_epoch=0)
-        if request.group or name != addressed:
+        if request.group or name != addressed or record.committed.is_joining:
             needs_split = record.state is PairState.PAIR and not record.committed.arbiter  # see is_swap_in_pair
             if request.verb in SWAP_VERBS and pair_request.claim is None and needs_split:
                 record = replace(record, state=PairState.PSUS)  # one epoch both splits and swaps

@@ -46,6 +46,9 @@ GENERATION_INTERVAL_SECONDS: Final = 0.25
 undetected if it rolls the array back by less than this."""
 
 assert 2 * PING_INTERVAL_SECONDS < PEER_TIMEOUT_SECONDS, "one late keepalive must not close the link"
+assert PING_INTERVAL_SECONDS < STRETCHED_PEER_TIMEOUT_SECONDS, (
+    "one array gets its first stretched pair before the other"
+)
 assert 2 * STRETCHED_PING_INTERVAL_SECONDS < STRETCHED_PEER_TIMEOUT_SECONDS, "one late keepalive must not fail over"
 
 # Pair state changes

@@ -33,7 +33,7 @@ class AdvertisedPair:
     """The description of one configured pair that an array sends to its peer in a HELLO or PAIRS frame.
 
     ``ldev`` is the sender's number for its volume, and ``volume_id`` is that volume's own identity, outside the pair.
-    The other fields are the pair's settings. ``group`` is the consistency group, or "" for none. ``fence`` is the fence
+    The other fields are the pair's settings. ``group`` is the consistency group's name. ``fence`` is the fence
     level for a newly created pair. ``stretched`` means active/active: hosts write at both arrays. ``leased`` means that
     reads are served under a lease, without confirmation from the peer. ``physical`` is the physical block length in
     bytes, or 0 if it equals ``block_length``.

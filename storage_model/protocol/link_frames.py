@@ -82,7 +82,8 @@ class FrameType(IntEnum):
     """
     PAIR_STATUS = 22
     """The sender's view of a pair, sent by both arrays when the link comes up. Payload: the committed epoch, the dirty
-    bitmap and the reservation state. ``flags``: :class:`PeerStatusFlag`.
+    bitmap and the reservation state. ``flags``: :class:`PeerStatusFlag`. The statuses of a consistency group are sent
+    as one batch; ``statuses_left`` counts down to 0.
     """
     READY = 23
     """Check whether the receiver's volume can join a new pair. ``flags``: :class:`ReadyFlag`.
@@ -270,6 +271,11 @@ class Frame:
     def pair_state(self) -> int:
         """STATE, PAIR_STATUS: the sender's ``PairState`` value, not yet validated."""
         return self.length_bytes
+
+    @property
+    def statuses_left(self) -> int:
+        """PAIR_STATUS: the number of frames that follow in this batch."""
+        return self.offset_bytes
 
     @property
     def regions_left(self) -> int:
@@ -575,9 +581,11 @@ def state_frame(pair: int, epoch: int, pair_state: int, regions_left: int = 0) -
     return Frame(FrameType.STATE, pair, epoch=epoch, offset_bytes=regions_left, length_bytes=pair_state)
 
 
-def pair_status_frame(pair: int, pair_state: int, flags: PeerStatusFlag, payload: bytes) -> Frame:
+def pair_status_frame(
+    pair: int, pair_state: int, flags: PeerStatusFlag, payload: bytes, statuses_left: int = 0
+) -> Frame:
     """Build a PAIR_STATUS frame; :attr:`FrameType.PAIR_STATUS` describes the payload."""
-    return Frame(FrameType.PAIR_STATUS, pair, length_bytes=pair_state, flags=flags, payload=payload)
+    return Frame(FrameType.PAIR_STATUS, pair, 0, 0, statuses_left, pair_state, flags, payload)
 
 
 def heartbeat_frame(sequence: int, heartbeat_ack: int, witness_generation: int, flags: HeartbeatFlag) -> Frame:

@@ -1,7 +1,7 @@
 """Parsing of ``[[pairs]]``, which lists the volumes that are replicated to the peer."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -76,8 +76,3 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
         if members[group] > MAX_GROUP_PAIRS:
             raise UserError(f"{table.key_location('group')} = {group!r} has more than {MAX_GROUP_PAIRS} pairs")
     return tuple(pairs.values())
-
-
-def consistency_groups(pairs: Iterable[PairConfig]) -> frozenset[str]:
-    """Return the names of the groups with more than one pair. The pairs of such a group change state atomically."""
-    return frozenset(group for group, count in Counter(pair.group for pair in pairs).items() if count > 1)

@@ -67,8 +67,8 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
 class PairChanges:
     """The pairs that a reload attaches (``added``) and detaches (``removed``).
 
-    A pair whose settings have changed is in both ``added`` and ``removed``. So are the other pairs of its consistency
-    group, because a group changes atomically.
+    A pair whose settings have changed is in both ``added`` and ``removed``. The other pairs of its consistency group
+    keep running.
     """
 
     added: tuple[PairConfig, ...]
@@ -81,10 +81,11 @@ def pair_changes(old: ArrayConfig, new: ArrayConfig, growing: Collection[str]) -
     """Compare the pairs of two configurations, ignoring copy rates. ``growing`` names the volumes that will grow."""
     before, after = ({pair.name: replace(pair, copy_rate=None) for pair in config.pairs} for config in (old, new))
     pairs = {*before.values(), *after.values()}
-    changed_groups = {pair.group for pair in pairs if before.get(pair.name) != after.get(pair.name)}
-    groups = changed_groups | {pair.group for pair in pairs if pair.volume in growing}
-    added, removed = (tuple(pair for pair in config.pairs if pair.group in groups) for config in (new, old))
-    return PairChanges(added, removed, frozenset(pair.name for pair in removed if pair.group not in changed_groups))
+    changed = {pair.name for pair in pairs if before.get(pair.name) != after.get(pair.name)}
+    groups = {pair.group for pair in pairs if pair.volume in growing}
+    names = changed | {pair.name for pair in pairs if pair.group in groups}
+    added, removed = (tuple(pair for pair in config.pairs if pair.name in names) for config in (new, old))
+    return PairChanges(added, removed, frozenset(names - changed))
 
 
 def changed_copy_rates(old: ArrayConfig, new: ArrayConfig) -> dict[str, int | None]:

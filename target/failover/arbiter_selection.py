@@ -3,6 +3,9 @@
 The arbiter is either a fresh register at the witness or the P-VOL's array. It is part of the pair's epoch, so it
 changes only by two-phase commit while the pairs are in PAIR. An array never chooses the arbiter on its own during a
 partition.
+
+A pair that is added to an existing group (``PairEpoch.is_joining``) adopts the group's arbiter once it is in PAIR. The
+commits for that involve only the new pair, so the members' I/O does not pause.
 """
 
 import logging
@@ -17,6 +20,7 @@ from storage_model.pair.tiebreak import is_p_vol_arbiter, p_vol_arbiter
 from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS, ARBITER_POLL_SECONDS
 from storage_model.volume import VolumeError
 from target.pairs.requests import Requests
+from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ReplicaGroup
 
 log = logging.getLogger("pairvol.pair")
@@ -71,17 +75,50 @@ class ArbiterSelection:
 
     def select_first_arbiter(self) -> None:
         """Select the witness without waiting for the next poll, if the pairs have just reached PAIR."""
-        is_due = all(each.state is PairState.PAIR and not each.is_failover_ready for each in self._replicas.values())
-        if is_due and self._witness.is_usable and self._witness.is_usable_by_peer:
+        voters = self._find_voters()
+        is_due = bool(voters) and all(each.state is PairState.PAIR and not each.is_failover_ready for each in voters)
+        is_due = is_due and self._witness.is_usable and self._witness.is_usable_by_peer
+        if not self._is_selecting and (is_due or (self._find_joining() and self._find_shared_arbiter())):
             self._requests.tasks.add(create_task(self._select()))
 
     async def _select(self) -> None:
-        if not self._is_selecting and (arbiter := self._choose_arbiter()):
-            self._is_selecting = True
-            try:
-                await self._set_arbiter(arbiter)
-            finally:
-                self._is_selecting = False
+        if self._is_selecting:
+            return
+        self._is_selecting = True
+        try:
+            if arbiter := self._choose_arbiter():
+                voters = self._find_voters()
+                await self._request(voters[0], PairVerb.SELECT_ARBITER, arbiter, is_for_group=len(self._replicas) > 1)
+            for replica in self._find_joining():
+                while replica in self._find_joining() and await self._advance_join(replica):
+                    pass
+        finally:
+            self._is_selecting = False
+
+    def _find_voters(self) -> list[Replica]:
+        """Return the members of the group or, if all have been deleted, the first of the pairs that were joining."""
+        return self._replicas.members or [each for each in self._replicas.values() if each.is_joining][:1]
+
+    def _find_joining(self) -> list[Replica]:
+        """Return the new pairs that are ready to become members."""
+        joining = (each for each in self._replicas.values() if each.record.committed.is_joining)
+        return [each for each in joining if each.state is PairState.PAIR and each.is_connected]
+
+    def _find_shared_arbiter(self) -> str:
+        """Return the arbiter of all members if this array has their P-VOLs and none is changing; otherwise ""."""
+        members = self._replicas.members
+        arbiters = {each.record.committed.arbiter for each in members}
+        is_settled = all(each.is_leader and each.is_failover_ready and each.has_nothing_prepared for each in members)
+        return arbiters.pop() if is_settled and len(arbiters) == 1 and not self._replicas.is_partitioned else ""
+
+    async def _advance_join(self, replica: Replica) -> bool:
+        """Move the P-VOL of a joining pair to the members' array, or else give it their arbiter. True if committed."""
+        arbiter = self._find_shared_arbiter()
+        if arbiter and not replica.is_leader:
+            return await self._request(replica, PairVerb.SWAP_RESYNC)
+        return bool(arbiter) and await self._request(
+            replica, PairVerb.SELECT_ARBITER, arbiter, precondition=lambda: self._find_shared_arbiter() == arbiter
+        )
 
     def _choose_arbiter(self) -> str:
         """Return the new arbiter for the group's tiebreaks, or "" if no change is due.
@@ -89,9 +126,9 @@ class ArbiterSelection:
         The witness is chosen if both arrays can use it, and is kept until neither can. Otherwise the P-VOL's array is
         chosen.
         """
-        replicas = list(self._replicas.values())
+        replicas = self._find_voters()
         ready = (replica.is_leader and replica.state is PairState.PAIR and replica.is_connected for replica in replicas)
-        if self._replicas.is_partitioned or not all(ready):
+        if self._replicas.is_partitioned or not (replicas and all(ready)):
             return ""
         current = replicas[0].record.committed.arbiter
         is_uniform = all(replica.record.committed.arbiter == current for replica in replicas)
@@ -111,12 +148,19 @@ class ArbiterSelection:
         register = self._witness.new_register()
         return register if usable_here and usable_by_peer else p_vol_arbiter(register)
 
-    async def _set_arbiter(self, arbiter: str) -> None:
-        replica = next(iter(self._replicas.values()))
-        request = PairRequest(
-            PairVerb.SELECT_ARBITER, replica.identity.serial, arbiter=arbiter, group=len(self._replicas) > 1
-        )
+    async def _request(
+        self,
+        replica: Replica,
+        verb: PairVerb,
+        arbiter: str = "",
+        *,
+        is_for_group: bool = False,
+        precondition: Callable[[], bool] | None = None,
+    ) -> bool:
+        request = PairRequest(verb, replica.identity.serial, arbiter=arbiter, group=is_for_group)
         try:
-            await self._requests.request(replica.identity.name, request)
+            await self._requests.request(replica.identity.name, request, precondition)
         except (PairRefused, VolumeError) as error:
-            log.debug("pair %s: arbiter selection failed: %s; retrying", replica.identity.name, error)
+            log.debug("pair %s: %s failed: %s; retrying", replica.identity.name, verb.value, error)
+            return False
+        return True

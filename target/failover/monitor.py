@@ -37,7 +37,7 @@ heartbeat loop                 array      sends heartbeats; ticks the disk watch
 ``flush_when_idle``            group      records idle replicas as clean, so that they survive a power loss
 =============================  =========  ==================================================================
 
-A group's tasks end with ``PairGroup.stop``, because a reload can replace a group while the array runs.
+A group's tasks end with ``PairGroup.stop``, because a reload can remove its last pair while the array runs.
 """
 
 from asyncio import Task, create_task, gather
@@ -60,6 +60,7 @@ from target.link.heartbeat import Heartbeat
 from target.link.interface import ReplicationLink
 from target.pairs.control import PairControl
 from target.pairs.group import PairGroup
+from target.pairs.pair import Pair
 from target.remote_copy.replica import Replica
 from target.runtime.background_tasks import BackgroundTasks
 from target.witness.registers import WitnessRegisters
@@ -215,21 +216,24 @@ def enable_failover(
     controls: Mapping[str, PairControl] = MappingProxyType({}),
     claims: Witness | None = None,
 ) -> ArbiterSelection:
-    """Give a stretched group its tiebreak and start its polling loops. Call after all its pairs have been added.
+    """Give a stretched group its tiebreak and start its polling loops.
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
     ``controls`` is the live mapping of the array's pairs. A group without a quorum owner follows those of the others.
     ``claims``, if given, is the tiebreak's access to the witness.
     """
-    for pair in group.pairs.values():
+
+    def prepare_pair(pair: Pair) -> None:
         pair.replica.peer.use_heartbeat(heartbeat)
+        pair.replica.saving.clean.enable()
         if pair.replica.identity.is_quorum and pair.reserve_holder is not None:
             pair.reserve_holder.allow_defence(sleep)
-    uses_leases = any(replica.identity.uses_leases for replica in group.replicas.values())
+
+    group.for_each_pair(prepare_pair)
 
     def must_wait() -> bool:
         return (
-            (uses_leases and heartbeat.has_granted_lease)
+            (heartbeat.has_granted_lease and any(each.identity.uses_leases for each in group.replicas.values()))
             or not can_save()
             or any(pair.s_vol.is_stalled for pair in group.pairs.values())
         )

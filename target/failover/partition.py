@@ -66,7 +66,7 @@ class PartitionClaims:
         """Return ``register`` and, if this array claims it for itself, the registers to claim together with it."""
         by_role: dict[bool, list[str]] = {True: [], False: []}
         for group in dict.fromkeys(control.group for control in self._controls.values()):
-            replicas = group.replicas.values()
+            replicas = group.replicas.members
             if all(replica.identity.serial == value for replica in replicas):
                 by_role[any(replica.role is PairRole.S_VOL for replica in replicas)] += _claimable_registers(group)
         return next((registers for registers in by_role.values() if register in registers), [register])

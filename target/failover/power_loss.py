@@ -29,8 +29,6 @@ async def fence_unless_clean(replicas: ReplicaGroup, peer_serial: str) -> None:
 
 async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Awaitable[None]]) -> None:
     """Until cancelled, flush each failover-ready replica whose writes have stopped, which records it as clean."""
-    for replica in replicas.values():
-        replica.saving.clean.enable()
     while True:
         await sleep(IDLE_FLUSH_SECONDS)
         for replica in [each for each in replicas.values() if each.saving.clean.poll_idle()]:

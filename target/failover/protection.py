@@ -12,12 +12,12 @@ def assess_protection(group: PairGroup, *, has_witness: bool, has_peer_witness: 
     The keyword arguments state whether each array's latest poll found the witness usable. An array that is isolated
     because of its state directory has dropped the link, so its peer reports DISCONNECTED too.
     """
-    replicas = group.replicas.values()
+    replicas = [replica for replica in group.replicas.members if not replica.record.committed.is_joining]
     if group.replicas.is_isolated or group.replicas.is_partitioned or not all(each.is_connected for each in replicas):
         return Protection.DISCONNECTED
     if any(each.state is not PairState.PAIR or each.record.rolled_back for each in replicas):
         return Protection.NOT_IN_SYNC
-    if group.replicas.has_disk_fault or any(map(_has_bad_disk, group.pairs.values())):
+    if group.replicas.has_disk_fault or any(_has_bad_disk(group.pairs[each.identity.name]) for each in replicas):
         return Protection.DISK_FAULT
     if not has_witness:
         return Protection.WITNESS_UNUSABLE

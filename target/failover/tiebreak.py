@@ -99,10 +99,9 @@ class Tiebreak:
         if self._replicas.is_partitioned:
             return "host I/O is held until the witness decides the tiebreak or the peer reconnects"
         is_obsolete = any(
-            replica.is_connected or replica.record.committed.is_forced or replica.role is PairRole.SMPL
-            for replica in self._replicas.values()
+            replica.is_connected or replica.record.committed.is_forced for replica in self._replicas.members
         )
-        return "" if is_obsolete else self._result_text
+        return "" if is_obsolete or not self._replicas.members else self._result_text
 
     @property
     def claimable_registers(self) -> Sequence[str]:
@@ -154,7 +153,7 @@ class Tiebreak:
         array does not wait, and raises a path failure.
         """
         task = self._task
-        in_handshake = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.values())
+        in_handshake = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.members)
         if task is not None and not (inside and in_handshake) and not self._replicas.is_isolated:
             waiting = create_task((self._resolved if inside else self._released).wait())
             try:
@@ -257,7 +256,9 @@ class Tiebreak:
         It does not if a replica was rolled back, has lost writes or is being handed over. Nor may it take over an S-VOL
         if only part of the group is failover-ready. It must then concede, because winning would only block the peer.
         """
-        is_complete = len(ready) == len(self._replicas) or all(replica.role is PairRole.P_VOL for replica in ready)
+        is_complete = len(ready) == len(self._replicas.members) or all(
+            replica.role is PairRole.P_VOL for replica in ready
+        )
         return is_complete and not any(
             replica.is_rolled_back or replica.identity.serial in replica.record.disk_failed or _is_handing_over(replica)
             for replica in ready
@@ -283,7 +284,7 @@ class Tiebreak:
 
     async def _can_peer_take_over(self) -> bool:
         """Return True if this array has the P-VOLs of the whole group, and the peer confirms that all are in PAIR."""
-        for replica in list(self._replicas.values()):
+        for replica in self._replicas.members:
             is_eligible = replica.is_mirror_source and replica.record.can_hand_over(replica.identity.serial)
             if not (is_eligible and await replica.confirm_epoch()):
                 return False

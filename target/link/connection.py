@@ -380,6 +380,10 @@ class LinkConnection(asyncio.BufferedProtocol):
         """
         return next(self._request_ids)
 
+    def set_stretched(self, has_stretched_pairs: bool) -> None:
+        """Select the timeouts for a link with or without stretched pairs, after a reload has changed the pairs."""
+        self._link.has_stretched_pairs = has_stretched_pairs
+
     def send(self, frame: Frame) -> None:
         self._link.send(frame)
         if frame.payload:

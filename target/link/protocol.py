@@ -84,6 +84,8 @@ class LinkProtocol:
         assert (KEY_FEATURE in hello.required) == bool(hello.nonce) == (key is not None)
         self.channel_binding = b""
         self.version = 0
+        self.has_stretched_pairs = STRETCHED_FEATURE in hello.required
+        """Selects the shorter timeouts. A reload can change it."""
         self._hello = hello = replace(hello, peer_identity=peer_identity)
         self._key = key
         self._keys: ConnectionKeys | None = None
@@ -102,11 +104,11 @@ class LinkProtocol:
 
     @property
     def _ping_interval(self) -> float:
-        return STRETCHED_PING_INTERVAL_SECONDS if STRETCHED_FEATURE in self._hello.required else PING_INTERVAL_SECONDS
+        return STRETCHED_PING_INTERVAL_SECONDS if self.has_stretched_pairs else PING_INTERVAL_SECONDS
 
     @property
     def _peer_timeout(self) -> float:
-        return STRETCHED_PEER_TIMEOUT_SECONDS if STRETCHED_FEATURE in self._hello.required else PEER_TIMEOUT_SECONDS
+        return STRETCHED_PEER_TIMEOUT_SECONDS if self.has_stretched_pairs else PEER_TIMEOUT_SECONDS
 
     @property
     def _is_dialer(self) -> bool:

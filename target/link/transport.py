@@ -177,7 +177,9 @@ class LinkTransport:
     def advertise_pairs(self, changed: Iterable[str]) -> None:
         """Send the current pair list, and the names of the added, removed or modified pairs, if the link is up."""
         if self._connection is not None:
-            self._connection.send(pairs_frame(self._get_pairs(), changed))
+            pairs = self._get_pairs()
+            self._connection.set_stretched(any(pair.stretched for pair in pairs))
+            self._connection.send(pairs_frame(pairs, changed))
 
     async def start(self, listen: tuple[str, int], peer: tuple[str, int]) -> None:
         """Start listening on ``listen`` or connecting to ``peer``. Raises UserError if listening fails."""

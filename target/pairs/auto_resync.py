@@ -82,10 +82,16 @@ class AutoResync:
                 return
             # Resync a group in one commit, so that its S-VOLs stay mutually consistent until the copy starts.
             replicas = [pair.replica for pair in self._pairs.values()]
-            as_group = all(replica.is_leader and replica.state is not PairState.PSUS for replica in replicas)
+            as_group = any(self._pairs[name].replica.is_member for name in suspended) and all(
+                replica.is_leader and replica.state is not PairState.PSUS
+                for replica in replicas
+                if replica.is_member or (replica.is_joining and replica.is_leader)
+            )
             eligible = [name for name in suspended if _can_auto_resync(self._pairs[name], to_bad_disk)]
             due = ([] if len(eligible) < len(suspended) else eligible[:1]) if as_group else eligible
-            refused = [each for name in due if (each := await self._resync(name, group=as_group))]
+            refused = [
+                each for name in due if name in self._pairs and (each := await self._resync(name, group=as_group))
+            ]
             if not refused:
                 return
             if not all(error.refusal in _TRANSIENT_REFUSALS for error in refused):

@@ -368,11 +368,12 @@ class PairControl:
     async def retire(self) -> None:
         """Shut the pair down so that a reload can replace it. The caller must hold off host commands.
 
+        Unless the pair is SMPL, the caller must also have stopped its group.
+
         On return this object writes neither to the volume nor to the state directory. Its successor loads the pair
         record, the dirty bitmap and the reservations from there.
         """
         replica = self.replica
-        await self.group.stop()
         await self.stop()
         async with self.group.replicas.lock([replica.identity.name]):
             await replica.suspend("a reload is growing the volume")

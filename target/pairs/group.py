@@ -3,7 +3,7 @@
 An ungrouped pair is treated as a group of one.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
@@ -48,8 +48,8 @@ class GroupTiebreak(Tiebreaker, Protocol):
 class PairGroup:
     """The control plane of one consistency group: requests, two-phase commit, reconnection and automatic resync.
 
-    ``name`` is empty for an ungrouped pair. Each ``Replica`` joins ``replicas`` when it is constructed; its ``Pair`` is
-    then passed to :meth:`add`. ``now`` returns Unix time in seconds.
+    Each ``Replica`` joins ``replicas`` when it is constructed; its ``Pair`` is then passed to :meth:`add`. Unpaired
+    (SMPL) pairs can be added and removed while the others run. ``now`` returns Unix time in seconds.
     """
 
     def __init__(
@@ -64,6 +64,7 @@ class PairGroup:
         self._reconnection = Reconnection(name, self.pairs, self.replicas, self.votes)
         self.tiebreak: GroupTiebreak | None = None
         self.auto_resync: AutoResync | None = None
+        self._prepare_pair: Callable[[Pair], None] = lambda pair: None
 
     def enable_auto_resync(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Resync automatically after a fault whenever that discards no data."""
@@ -93,29 +94,43 @@ class PairGroup:
         """Add a pair to this consistency group. Call before the pair is advertised to the peer."""
         self.pairs[pair.replica.identity.name] = pair
         self.requests.tasks.label = ", ".join(self.pairs)
+        self._prepare_pair(pair)
+
+    def remove(self, name: str) -> None:
+        """Remove a pair that has been retired (``PairControl.retire``) or never started."""
+        del self.pairs[name], self.replicas[name]
+
+    def for_each_pair(self, prepare: Callable[[Pair], None]) -> None:
+        """Call ``prepare`` for each pair of the group, and for each one that is added later."""
+        self._prepare_pair = prepare
+        for pair in self.pairs.values():
+            prepare(pair)
 
     def on_disk_recovered(self) -> None:
         """Notify the peer that a stalled disk has recovered, and start a resync: either array may be waiting for it."""
         self.send_status()
         self.start_auto_resync()
 
-    def on_link_up(self, advertised: Mapping[str, AdvertisedPair]) -> None:
+    def on_link_up(self, advertised: Mapping[str, AdvertisedPair], names: Collection[str] | None = None) -> None:
         """Start the handshake with the peer for each pair of this group, after the replication link has connected.
 
         ``advertised`` holds all pairs that the peer has announced, including those of other groups, keyed by pair name.
+        After a reload at either array, ``names`` limits the handshake to the pairs that have changed.
         """
-        self.replicas.wake_waiters()  # the handshake must drain the write gates
-        if self.auto_resync is not None:
-            self.auto_resync.backoff.on_link_up()
-        self._reconnection.on_link_up(advertised)
+        restarted = [name for name in self.pairs if names is None or name in names]
+        if names is None or any(self.replicas[name].is_member for name in restarted):
+            self.replicas.wake_waiters()  # the handshake must drain the write gates
+            if self.auto_resync is not None:
+                self.auto_resync.backoff.on_link_up()
+        self._reconnection.on_link_up(advertised, restarted)
 
     def send_status(self) -> None:
         """Send PAIR_STATUS for every pair of the group that the peer has advertised."""
-        self._reconnection.send_status()
+        self._reconnection.send_status(self.pairs)
 
     async def handle_status(self, name: str, frame: Frame) -> None:
         """Process the peer's PAIR_STATUS for pair ``name``. Raises RemoteProtocolError."""
-        await self._reconnection.handle_status(name, PeerStatus.decode(frame))
+        await self._reconnection.handle_status(name, PeerStatus.decode(frame), is_last=not frame.statuses_left)
 
     async def receive(self, name: str, frame: Frame) -> Frame:
         """Handle the peer's proposed pair change (PROPOSE) or forwarded pair-control command (REQUEST).
@@ -142,7 +157,7 @@ class PairGroup:
         One two-phase commit both moves the P-VOLs and ends mirroring, so the peer stays failover-ready until it has
         taken over. Returns False if no pair is in PAIR or the commit fails.
         """
-        replica = next((each for each in self.replicas.values() if each.is_active_active), None)
+        replica = next((each for each in self.replicas.members if each.is_active_active), None)
         if replica is None or not replica.is_connected:
             return False
         request = PairRequest(PairVerb.HAND_OVER, replica.identity.serial, group=True)

@@ -51,10 +51,10 @@ class Handshake:
         self._peer_epoch = PairEpoch()  # from the peer's last PAIR_STATUS
 
     def on_link_up(self, advertised: AdvertisedPair | None) -> None:
-        """Begin the handshake: check that the peer's volume matches the local one, and send the local pair status.
+        """Begin the handshake: check that the peer's volume matches the local one.
 
-        ``advertised`` describes the peer's volume. No status is sent if it is None, because the peer lacks the pair, or
-        if the volumes of an existing pair no longer match.
+        ``advertised`` describes the peer's volume. The pair cannot connect if it is None, because the peer lacks the
+        pair, or if the volumes of an existing pair no longer match.
         """
         replica = self._replica
         self.peer_pair, self.reject_reason = advertised, ""
@@ -64,8 +64,6 @@ class Handshake:
             log.warning("pair %s: %s", replica.identity.name, self.problem)
             if replica.state is not PairState.SMPL:  # the volumes matched when the pair was created
                 self.peer_pair, self.reject_reason = None, difference
-                return
-        self.send_status()
 
     def on_link_down(self) -> None:
         """Mark the pair as disconnected."""
@@ -121,11 +119,11 @@ class Handshake:
         fix = "they cannot be mirrored until both arrays are configured with the same value"
         return difference and f"local and peer volumes do not match: {difference}; {fix}"
 
-    def send_status(self) -> None:
+    def send_status(self, statuses_left: int) -> None:
         """Send PAIR_STATUS: the committed epoch, state, flags, dirty bitmap and reservation state.
 
-        Does nothing unless the peer has advertised the pair. The peer acts only once it has the status of every pair of
-        the group.
+        Does nothing unless the peer has advertised the pair. The peer acts only once it has the whole batch, of which
+        ``statuses_left`` frames are yet to be sent.
         """
         replica, advertised = self._replica, self.peer_pair
         if advertised is None:
@@ -138,7 +136,7 @@ class Handshake:
         flags = (PeerStatusFlag.WRITTEN if replica.has_unmirrored_writes else PeerStatusFlag.NONE) | health_flags
         flags |= PeerStatusFlag.NOTHING_PREPARED if nothing_prepared else PeerStatusFlag.NONE
         payload = encode_parts(committed.encode().encode(), self._resync.compress_bitmap(), reservation_state)
-        replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload))
+        replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload, statuses_left))
 
     def _health_flags(self) -> PeerStatusFlag:
         """Return the flags that report rolled-back replicas and failed or recovered disks."""

@@ -4,7 +4,7 @@ This is the recovery phase of the two-phase commit in ``target.pairs.votes``.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 
 from storage_model.pair.agreement import epoch_to_adopt, in_doubt_proposals, plan_catch_up
 from storage_model.pair.record import PairRefused
@@ -18,7 +18,7 @@ log = logging.getLogger("pairvol.pair")
 
 
 class Reconnection:
-    """The handshake of all pairs of one group. ``group`` is its name, or empty for an ungrouped pair."""
+    """The handshake of all pairs of one group. ``group`` is its name."""
 
     def __init__(self, group: str, pairs: Mapping[str, Pair], replicas: ReplicaGroup, votes: Votes) -> None:
         self._group_name = group
@@ -32,110 +32,118 @@ class Reconnection:
         It runs after the attempt to resolve in-doubt pair changes.
         """
 
-    def on_link_up(self, advertised: Mapping[str, AdvertisedPair]) -> None:
-        """Start the handshakes, given all pairs that the peer advertises.
+    def on_link_up(self, advertised: Mapping[str, AdvertisedPair], names: Collection[str]) -> None:
+        """Start the handshakes of the pairs ``names``, given all pairs that the peer advertises.
 
-        No pair connects unless the group has the same members at both arrays.
+        None of them connects if the peer lacks a member of the group. A pair that is not a member, such as an unpaired
+        one, may be configured at one array only.
         """
-        self._peer_statuses.clear()
-        peer_members = {
-            name: pair_info for name, pair_info in advertised.items() if pair_info.group == self._group_name
-        }
-        if not self._group_name:
-            peer_members = {name: pair_info for name, pair_info in peer_members.items() if name in self._pairs}
-        if members_match := peer_members.keys() == self._pairs.keys():
-            pass
-        elif self._group_name:
-            here, others = ", ".join(self._pairs), ", ".join(sorted(peer_members)) or "none"
-            log.warning(
-                "group %s: members differ: %s here, %s at the peer; its pairs stay disconnected until they match. If"
-                " both arrays configure the same members, run pairctl status at the peer to find the offline volume",
-                self._group_name,
-                here,
-                others,
-            )
-        else:
-            log.warning(
-                "pair %s: not configured at the peer, offline there, or in a consistency group only there; it stays"
+        for name in names:
+            self._peer_statuses.pop(name, None)
+            peer_pair = advertised.get(name)
+            is_in_group = peer_pair is not None and peer_pair.group == self._group_name
+            self._pairs[name].handshake.on_link_up(peer_pair if is_in_group else None)
+        unmatched = [name for name in names if self._pairs[name].handshake.peer_pair is None]
+        is_blocked = any(self._replicas[name].is_member for name in unmatched)
+        if missing := [name for name in unmatched if not self._pairs[name].handshake.reject_reason]:
+            log.log(
+                logging.WARNING if is_blocked or not advertised.keys().isdisjoint(missing) else logging.INFO,
+                "pair %s: not configured at the peer, offline there, or in another consistency group there; %s"
                 " disconnected until both arrays serve the pair with the same name and group",
-                ", ".join(self._pairs),
+                ", ".join(missing),
+                f"all pairs of group {self._group_name} stay" if is_blocked and len(names) > 1 else "it stays",
             )
-        for name, pair in self._pairs.items():
-            pair.handshake.on_link_up(advertised[name] if members_match else None)
+        if is_blocked:
+            for name in names:
+                self._pairs[name].handshake.peer_pair = None
+        self.send_status(names)
 
-    def send_status(self) -> None:
-        """Send PAIR_STATUS for every pair of the group that the peer has advertised."""
-        for pair in self._pairs.values():
-            pair.handshake.send_status()
+    def send_status(self, names: Collection[str]) -> None:
+        """Send one batch of PAIR_STATUS frames, for those of the pairs ``names`` that the peer has advertised."""
+        pairs = [pair for name, pair in self._pairs.items() if name in names and pair.handshake.peer_pair is not None]
+        pairs.sort(key=lambda pair: pair.replica.is_member)  # the peer may just have removed any other pair
+        for number, pair in enumerate(pairs, 1):
+            pair.handshake.send_status(len(pairs) - number)
 
-    async def handle_status(self, name: str, status: PeerStatus) -> None:
-        """Store the peer's status of pair ``name``, and reconcile the group once every pair's status has arrived."""
+    async def handle_status(self, name: str, status: PeerStatus, *, is_last: bool) -> None:
+        """Store the peer's status of pair ``name``, and reconcile the pairs of a batch once its last one arrives."""
         self._peer_statuses[name] = status
-        if len(self._peer_statuses) == len(self._pairs):
-            statuses, self._peer_statuses = self._peer_statuses, {}
-            agreed = await self._reconcile(statuses)
-            await self._resolve_in_doubt()
-            for pair in self._pairs.values():
-                pair.release_if_withdrawn()
-                if pair.reserve_holder is not None:
-                    pair.reserve_holder.release_if_orphaned()
-            # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.
-            if agreed:
-                self.on_connected()
+        if not is_last:
+            return
+        statuses, self._peer_statuses = self._peer_statuses, {}
+        pairs = {name: pair for name, pair in self._pairs.items() if name in statuses}
+        pairs = {name: pair for name, pair in pairs.items() if pair.handshake.peer_pair is not None}
+        async with self._replicas.lock_and_quiesce(pairs):
+            pairs = self._without_removed(pairs)
+            agreed = bool(pairs) and await self._reconcile(pairs, {name: statuses[name] for name in pairs})
+        await self._resolve_in_doubt(pairs)
+        for pair in self._without_removed(pairs).values():
+            pair.release_if_withdrawn()
+            if pair.reserve_holder is not None:
+                pair.reserve_holder.release_if_orphaned()
+        # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.
+        if agreed:
+            self.on_connected()
 
-    async def _reconcile(self, statuses: Mapping[str, PeerStatus]) -> bool:
+    def _without_removed(self, pairs: Mapping[str, Pair]) -> dict[str, Pair]:
+        """Return ``pairs`` without those that a reload has removed from the group in the meantime."""
+        return {name: pair for name, pair in pairs.items() if self._pairs.get(name) is pair}
+
+    async def _reconcile(self, pairs: Mapping[str, Pair], statuses: Mapping[str, PeerStatus]) -> bool:
         """Bring the local pair records up to date from the peer's ``statuses``, and mark the pairs as connected.
 
         Epochs that this array missed are committed in one transaction. The faults, rollbacks and reservations that the
         peer reports are merged afterwards. Return True if both arrays now have the same committed epochs.
+        The caller has locked and quiesced ``pairs``.
         """
-        async with self._replicas.lock_and_quiesce(self._pairs):
-            agreed = {name: pair for name, pair in self._pairs.items() if pair.handshake.try_reconcile(statuses[name])}
-            stays = {name: pair.handshake.stays_rolled_back(statuses[name]) for name, pair in agreed.items()}
-            for name, pair in agreed.items():
-                # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
-                if (
-                    statuses[name].committed.superseded == pair.replica.identity.serial
-                    and pair.replica.has_unmirrored_writes
-                ):
-                    await pair.replica.save_ahead(pair.replica.identity.serial)
-            records, identity = self._replicas.records(agreed), next(iter(self._replicas.values())).identity
-            serials = identity.serial, identity.peer_serial
-            catch_up = plan_catch_up(
-                records, {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}
-            )
-            await self._votes.apply(
-                catch_up.epochs, {name: each.dirty_bitmap for name, each in statuses.items()}, catch_up.aborted
-            )
-            for name, pair in agreed.items():
-                await pair.handshake.merge_faults(statuses[name])
-            swap_resolved = [
-                name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(statuses[name])
-            ]
-            await self._replicas.clear_swap_doubt(swap_resolved)
-            for name, pair in agreed.items():
-                await pair.handshake.merge_rollback_flags(statuses[name], stays=stays[name])
-                await pair.handshake.adopt_reservations(statuses[name])
-            for name, pair in agreed.items():
-                pair.handshake.on_connected(statuses[name])
-            if any(pair.handshake.needs_resend for pair in self._pairs.values()):
-                self.send_status()
-            # Compare while the locks are held; the peer takes part in every later commit.
-            return all(each.committed == self._replicas[name].record.committed for name, each in statuses.items())
+        agreed = {name: pair for name, pair in pairs.items() if pair.handshake.try_reconcile(statuses[name])}
+        stays = {name: pair.handshake.stays_rolled_back(statuses[name]) for name, pair in agreed.items()}
+        for name, pair in agreed.items():
+            # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
+            if (
+                statuses[name].committed.superseded == pair.replica.identity.serial
+                and pair.replica.has_unmirrored_writes
+            ):
+                await pair.replica.save_ahead(pair.replica.identity.serial)
+        records, identity = self._replicas.records(agreed), next(iter(self._replicas.values())).identity
+        serials = identity.serial, identity.peer_serial
+        catch_up = plan_catch_up(
+            records, {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}
+        )
+        await self._votes.apply(
+            catch_up.epochs, {name: each.dirty_bitmap for name, each in statuses.items()}, catch_up.aborted
+        )
+        for name, pair in agreed.items():
+            await pair.handshake.merge_faults(statuses[name])
+        swap_resolved = [name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(statuses[name])]
+        await self._replicas.clear_swap_doubt(swap_resolved)
+        for name, pair in agreed.items():
+            await pair.handshake.merge_rollback_flags(statuses[name], stays=stays[name])
+            await pair.handshake.adopt_reservations(statuses[name])
+        for name, pair in agreed.items():
+            pair.handshake.on_connected(statuses[name])
+        if any(pair.handshake.needs_resend for pair in pairs.values()):
+            self.send_status(pairs)
+        # Compare while the locks are held; the peer takes part in every later commit.
+        return all(each.committed == self._replicas[name].record.committed for name, each in statuses.items())
 
-    async def _resolve_in_doubt(self) -> None:
+    async def _resolve_in_doubt(self, pairs: Mapping[str, Pair]) -> None:
         """After a reconnection, send the pair changes and reservation updates that are in doubt to the peer again.
 
         To avoid a distributed deadlock, this waits for the peer only while holding locks of pairs that this array
         leads.
         """
         for proposal in in_doubt_proposals(self._replicas.records(self._pairs)):
+            if proposal.keys().isdisjoint(pairs) or not proposal.keys() <= self._pairs.keys():
+                continue
             async with self._replicas.lock_and_quiesce(proposal):
-                replicas = [self._replicas[name] for name in proposal]
+                replicas = [replica for name, replica in self._replicas.items() if name in proposal]
                 is_still_in_doubt = proposal in in_doubt_proposals(self._replicas.records(proposal))
                 if is_still_in_doubt and all(replica.is_connected and replica.is_leader for replica in replicas):
                     await self._try_resolve(self._votes.retry_proposal(proposal), proposal)
-        for name, pair in self._pairs.items():
+        for name, pair in pairs.items():
+            if self._pairs.get(name) is not pair:
+                continue
             async with self._replicas.lock_and_quiesce([name]):
                 await self._try_resolve(pair.resolve_reservations(), [name])
 

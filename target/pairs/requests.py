@@ -45,20 +45,36 @@ log = logging.getLogger("pairvol.pair")
 class _Change:
     """A pair-control request, together with the pairs that it may affect.
 
-    ``replica`` belongs to the pair to which the command was sent, and ``names`` lists all affected pairs.
+    ``replica`` belongs to the pair to which the command was sent, and ``scope`` holds it alone or its whole group.
     ``written_s_vols`` are the pairs whose S-VOL was written since the split. ``precondition`` must return True just
     before the change is prepared, or the request is refused.
     """
 
     replica: Replica
     request: PairRequest
-    names: Collection[str]
+    scope: Mapping[str, Replica]
     written_s_vols: Collection[str] = ()
     precondition: Callable[[], bool] | None = None
 
     @property
     def pair_name(self) -> str:
         return self.replica.identity.name
+
+    @property
+    def names(self) -> list[str]:
+        """The affected pairs. They can change while the request waits, because pairs join and leave the group."""
+        return [name for name, replica in self.scope.items() if replica is self.replica or self._affects(replica)]
+
+    def _affects(self, other: Replica) -> bool:
+        """Return True if the request applies to another pair of the group. A failover leaves a joining pair behind."""
+        verb = self.request.verb
+        if other.is_member or verb is PairVerb.CREATE:
+            return True
+        if not other.is_joining or verb in (PairVerb.SELECT_ARBITER, PairVerb.HAND_OVER):
+            return False
+        if verb is PairVerb.TAKEOVER or verb in SWAP_VERBS:
+            return self.request.force
+        return verb is PairVerb.DELETE or other.role is self.replica.role
 
 
 class Requests:
@@ -120,8 +136,8 @@ class Requests:
         follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
         follow = follow or is_swap_in_pair(replica.record, request)
         follow = follow or (request.verb is PairVerb.TAKEOVER and replica.identity.is_stretched)
-        names = list(self._replicas) if request.group or follow else [replica.identity.name]
-        return _Change(replica, request, names, written)
+        scope = self._replicas if request.group or follow else {replica.identity.name: replica}
+        return _Change(replica, request, scope, written)
 
     def _find_leader(self, names: Collection[str]) -> str:
         identity = next(iter(self._replicas.values())).identity
@@ -135,7 +151,7 @@ class Requests:
         if change.request.verb is PairVerb.TAKEOVER:
             return True
         ends = change.request.verb is PairVerb.DELETE and change.request.force
-        return ends and not any(self._replicas[name].is_connected for name in change.names)
+        return ends and not any(change.scope[name].is_connected for name in change.names)
 
     def _effective_records(self, change: _Change) -> dict[str, PairRecord]:
         """Return the pair records against which ``change`` is validated, by pair name.
@@ -206,7 +222,7 @@ class Requests:
             return Frame(FrameType.ANSWER, epoch=await self._lead(change))
         except PairRefused as error:
             return encode_refusal(
-                error, vote_is_free=all(self._replicas[name].has_nothing_prepared for name in change.names)
+                error, vote_is_free=all(change.scope[name].has_nothing_prepared for name in change.names)
             )
 
     # Requests that this array leads
@@ -227,12 +243,15 @@ class Requests:
             self._replicas.wake_waiters()
             async with self._replicas.lock_and_quiesce(change.names):
                 return await self._commit_forced(change)
-        led = [name for name in change.names if self._replicas[name].is_leader]
+        wanted = {*change.names, *(name for name, each in change.scope.items() if each.is_joining)}
+        led = [name for name, each in change.scope.items() if name in wanted and each.is_leader]
         # In-doubt proposals are resolved first, which needs the locks of all their pairs.
         led += [name for proposal in self._in_doubt_proposals(led) for name in proposal if name not in led]
+        locked = {name: self._replicas.get(name) for name in led}
         async with self._replicas.lock(led):
-            if not replica.is_leader:
-                raise PairRefused(Refusal.BUSY)  # the P-VOL moved while the request waited
+            led = [name for name, each in locked.items() if each is not None and self._replicas.get(name) is each]
+            if not replica.is_leader or self._replicas.get(change.pair_name) is not replica:
+                raise PairRefused(Refusal.BUSY)  # the P-VOL moved, or a reload removed the pair, while this waited
             _check_not_superseded(replica, request)
             if replica.is_in_doubt and _is_owner_renewal(replica, request):
                 return replica.record.committed.epoch
@@ -280,6 +299,7 @@ class Requests:
                 quorum=identity.is_won_by_claim,
                 p_vol_written=replica.has_unsynced_data,
                 volume_ids=replica.volume_ids,
+                joins_group=identity.is_stretched and any(each.is_member for each in self._replicas.values()),
             )
 
         return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)
@@ -300,7 +320,7 @@ class Requests:
 
     def _in_doubt_proposals(self, names: Collection[str]) -> list[dict[str, PairEpoch]]:
         """Return the in-doubt proposals that include any of the pairs ``names``."""
-        if not any(self._replicas[name].is_in_doubt for name in names):
+        if not any(replica.is_in_doubt for name, replica in self._replicas.items() if name in names):
             return []
         proposals = in_doubt_proposals(self._replicas.records(self._replicas))
         return [proposal for proposal in proposals if not proposal.keys().isdisjoint(names)]

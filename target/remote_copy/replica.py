@@ -165,6 +165,10 @@ class Replica:
         self.can_read_by_lease = now.read is ReadMode.LEASE
         self.is_active_active = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
         self.is_failover_ready = now.arbiter is not Arbiter.NONE
+        self.is_joining = self.record.committed.is_joining and not self.is_failover_ready
+        """True for a new stretched pair that does not fail over with its consistency group yet."""
+        self.is_member = now.role is not PairRole.SMPL and not self.is_joining
+        """True if the pair suspends and fails over together with its consistency group."""
         self.is_mirror_source = now.write is WriteMode.MIRROR
         self.forwards_writes = now.write is WriteMode.FORWARD and self.is_failover_ready
         """True for a failover-ready S-VOL, which sends host writes to the peer in batches, not as SCSI commands."""
@@ -271,6 +275,18 @@ class Replica:
     def has_nothing_prepared(self) -> bool:
         """True if no pair change is in doubt, and none is being saved as prepared or committed."""
         return self.saving.pending_epoch is None and not self.is_in_doubt
+
+    @property
+    def protection(self) -> Protection:
+        """Whether a failover of this pair would succeed now, or else the reason why not."""
+        if not self.record.committed.is_joining:
+            return Protection.NONE if self.role is PairRole.SMPL else self.group.get_protection()
+        if not self.is_connected:
+            return Protection.DISCONNECTED
+        if self.state is not PairState.PAIR:
+            return Protection.NOT_IN_SYNC
+        of_group = self.group.get_protection()
+        return Protection.ARBITER_PENDING if of_group is Protection.PROTECTED else of_group
 
     @property
     def is_split_brain(self) -> bool:

@@ -104,6 +104,11 @@ class ReplicaGroup(dict[str, Replica]):
         self.clear()
         self.update((pair, replicas[pair]) for pair in lock_order(replicas))
 
+    @property
+    def members(self) -> list[Replica]:
+        """The replicas that fail over together: all except those that are unpaired (SMPL) or still joining."""
+        return [replica for replica in self.values() if replica.is_member]
+
     def records(self, pairs: Collection[str]) -> dict[str, PairRecord]:
         """Return the current records of ``pairs``, in lock order."""
         return {pair: replica.record for pair, replica in self.items() if pair in pairs}
@@ -138,35 +143,35 @@ class ReplicaGroup(dict[str, Replica]):
         log for each.
         """
         async with AsyncExitStack() as stack:
-            before = self.records(pairs)
-            for pair in before:
-                await stack.enter_async_context(self[pair].saving.lock)
-            before = self.records(pairs)
+            replicas = {pair: replica for pair, replica in self.items() if pair in pairs}
+            for replica in replicas.values():
+                await stack.enter_async_context(replica.saving.lock)
+            before = {pair: replica.record for pair, replica in replicas.items()}
             records = {}
             for pair, record in change(before).items():
-                replica = self[pair]
+                replica = replicas[pair]
                 record = replace(record, withdrawn=tuple(replica.saving.withdrawn_claims))
                 if not record == before[pair] == replica.saving.last_record:
                     records[pair] = record
             if records:
-                await self._save(before, records, must_be_durable, faults or {})
+                await self._save(replicas, records, must_be_durable, faults or {})
             return records
 
     async def _save(
-        self, before: RecordsByPair, records: RecordsByPair, must_be_durable: bool, faults: Mapping[str, str]
+        self, replicas: Mapping[str, Replica], records: RecordsByPair, must_be_durable: bool, faults: Mapping[str, str]
     ) -> None:
         for pair, record in records.items():
-            self[pair].saving.on_save_started(record)
+            replicas[pair].saving.on_save_started(record)
         try:
-            if any(self[pair].saving.is_retired for pair in records):
+            if any(replicas[pair].saving.is_retired for pair in records):
                 raise MediumFailure("pair state not saved: a configuration reload has replaced the pair")
             await self._store.save_pairs(records)
         except VolumeError as error:
             for pair in records:
-                self[pair].saving.on_save_failed()
+                replicas[pair].saving.on_save_failed()
             if must_be_durable:
                 raise
-            has_changed = any(record != before[pair] for pair, record in records.items())
+            has_changed = any(record != replicas[pair].record for pair, record in records.items())
             log.log(
                 logging.ERROR if has_changed else logging.DEBUG,
                 "pair %s: cannot save the pair record: %s; the change applies in memory only",
@@ -174,7 +179,7 @@ class ReplicaGroup(dict[str, Replica]):
                 error,
             )
         for pair, record in records.items():  # no await, so that no task sees a partial update
-            self[pair].apply_record(record, faults.get(pair, ""))
+            replicas[pair].apply_record(record, faults.get(pair, ""))
         if self.on_saved is not None:
             self.on_saved()
 
@@ -217,7 +222,7 @@ class ReplicaGroup(dict[str, Replica]):
     @property
     def has_disk_fault(self) -> bool:
         """True if the disk of any P-VOL in the group failed while active/active and has not recovered."""
-        return any(replica.disk_health.has_fault for replica in self.values())
+        return any(replica.disk_health.has_fault and replica.is_member for replica in self.values())
 
     @property
     def is_yielding(self) -> bool:
@@ -226,7 +231,7 @@ class ReplicaGroup(dict[str, Replica]):
         The whole group yields, so that its P-VOLs stay at one array. Until the swap, they must not serve reads or
         acknowledge unmirrored writes.
         """
-        return self.has_disk_fault and all(map(_can_yield, self.values()))
+        return self.has_disk_fault and all(map(_can_yield, self.members))
 
     async def handle_link_loss(self, replica: Replica, reason: str) -> None:
         """Start a tiebreak if ``replica`` is failover-ready; otherwise stop mirroring."""
@@ -288,8 +293,12 @@ class ReplicaGroup(dict[str, Replica]):
 
         If ``faulty`` is not failover-ready but other pairs of the group are, those pairs start a tiebreak instead of
         being suspended. No unmirrored write is acknowledged until it is decided.
+
+        A pair that is still joining the group is suspended alone.
         """
-        others_need_tiebreak = not faulty.is_failover_ready and any(
+        if faulty.role is PairRole.SMPL:
+            return
+        others_need_tiebreak = not (faulty.is_failover_ready or faulty.is_joining) and any(
             replica.is_failover_ready and replica.is_mirror_source for replica in self.values()
         )
         if self.tiebreak is not None and faulty.is_mirror_source and others_need_tiebreak:
@@ -300,7 +309,7 @@ class ReplicaGroup(dict[str, Replica]):
             own = records[name]
             if own.committed.epoch != epoch or own.state not in MIRRORED_STATES:
                 return {}
-            alone, now = faulty.role is not PairRole.P_VOL, self._now()
+            alone, now = faulty.role is not PairRole.P_VOL or faulty.is_joining, self._now()
             return {
                 pair: suspend_record(record, now)
                 for pair, record in records.items()
@@ -314,7 +323,8 @@ class ReplicaGroup(dict[str, Replica]):
     async def _save_suspension(
         self, change: Callable[[RecordsByPair], RecordsByPair], faults: Mapping[str, str], *, must_be_durable: bool
     ) -> None:
-        for pair in await self.save(change, self, must_be_durable=must_be_durable, faults=faults):
+        paired = [pair for pair, replica in self.items() if replica.role is not PairRole.SMPL]
+        for pair in await self.save(change, paired, must_be_durable=must_be_durable, faults=faults):
             self[pair].peer.on_local_suspend(is_connected=self[pair].is_connected)
 
 

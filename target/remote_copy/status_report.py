@@ -4,7 +4,6 @@ from typing import TypedDict
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import count_bytes
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState, Side
 from storage_model.protocol.copy_report import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
@@ -74,7 +73,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
         suspended_at=replica.record.suspended_at,
         copy_rate=replica.copy.throttle.bytes_per_second,
         arbiter=replica.current.arbiter if committed.arbiter else Arbiter.NONE,  # not one that is only prepared
-        protection=Protection.NONE if replica.role is PairRole.SMPL else replica.group.get_protection(),
+        protection=replica.protection,
         is_stretched=identity.is_stretched,
         host_service=get_host_service(replica),
         is_isolated=replica.group.is_isolated,

@@ -353,7 +353,7 @@ class ArrayMachine:
                 BLOCK,
                 BLOCK,
                 member.replica.identity.is_quorum,
-                GROUP if len(member.control.group.replicas) > 1 else "",
+                member.control.group.name,
                 member.replica.identity.fence,
                 stretched=member.replica.identity.is_stretched,
                 leased=member.replica.identity.uses_leases,

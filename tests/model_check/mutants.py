@@ -69,9 +69,9 @@ def _saved_behind(is_meant: Callable[[PairRecord], bool]) -> Patches:
     """Return patches that apply the records selected by ``is_meant`` before they are durable."""
     original = ReplicaGroup._save
 
-    async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, *rest: Any) -> None:
+    async def save(self: ReplicaGroup, replicas: Any, records: RecordsByPair, *rest: Any) -> None:
         if not any(is_meant(record) for record in records.values()):
-            return await original(self, before, records, *rest)
+            return await original(self, replicas, records, *rest)
         for name, record in records.items():
             self[name].apply_record(record)
         self._kept = create_task(self._store.save_pairs(records))  # type: ignore[attr-defined]
@@ -192,9 +192,9 @@ def _doubt_grants_writes() -> Patches:
 def _suspension_is_not_told() -> Patches:
     original = Handshake.send_status
 
-    def report(self: Handshake) -> None:
+    def report(self: Handshake, statuses_left: int) -> None:
         if self._replica.peer.pair is None:  # only once, when the link comes up
-            original(self)
+            original(self, statuses_left)
 
     return [(Handshake, "send_status", report)]
 
@@ -220,9 +220,9 @@ def _swap_doubt_is_not_durable() -> Patches:
 def _decided_by_halves() -> Patches:
     original = ReplicaGroup._save
 
-    async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, *rest: Any) -> None:
+    async def save(self: ReplicaGroup, replicas: Any, records: RecordsByPair, *rest: Any) -> None:
         if any(record.prepared for record in records.values()):
-            await original(self, before, records, *rest)
+            await original(self, replicas, records, *rest)
             return
         for name, record in records.items():
             await self._store.save_pairs({name: record})

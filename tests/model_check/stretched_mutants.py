@@ -319,7 +319,7 @@ def _force_changes_one_pair() -> Patches:
 
     def make_change(self: requests.Requests, replica: Replica, request: PairRequest, *others: Any) -> Any:
         change = original(self, replica, request, *others)
-        return replace(change, names=[replica.identity.name]) if request.verb is PairVerb.TAKEOVER else change
+        return replace(change, scope={replica.identity.name: replica}) if request.verb is PairVerb.TAKEOVER else change
 
     return [(requests.Requests, "_make_change", make_change)]
 

@@ -195,7 +195,7 @@ class Group:
                 member.disk.fails = None
         await self.quiet()
         await self.wire.stop()
-        for pair in self.a.members:  # I1: one committed value per epoch in all records ever persisted
+        for pair in self.a.members.keys() & self.b.members.keys():  # I1: one value per epoch in all saved records
             values: dict[int, Any] = {}
             for site in (self.a, self.b):
                 for record in site.members[pair].disk.records:

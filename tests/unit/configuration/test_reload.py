@@ -57,7 +57,7 @@ def test_copy_rates_may_change() -> None:
     assert changed_copy_rates(new, new) == {}
 
 
-def test_changing_a_pair_reloads_its_whole_group() -> None:
+def test_changing_a_pair_leaves_the_rest_of_its_group_attached() -> None:
     p, q, r = (PairConfig(name, group, name, FenceLevel.NEVER) for name, group in (("p", "g"), ("q", "g"), ("r", "r")))
     old = replace(OLD, pairs=(p, r))
 
@@ -71,11 +71,11 @@ def test_changing_a_pair_reloads_its_whole_group() -> None:
 
     assert changes(r, p) == changes(replace(p, copy_rate=1 << 20), r) == ("", "", "")
     assert changes(p) == ("r", "", "")
-    assert changes(p, q, r) == ("p", "pq", ""), "a consistency group is reloaded as a whole"
+    assert changes(p, q, r) == ("", "q", "")
     assert changes(p, replace(r, fence=FenceLevel.DATA)) == ("r", "r", "")
-    assert changes(p, replace(r, group="g")) == ("pr", "pr", "")
+    assert changes(p, replace(r, group="g")) == ("r", "r", "")
     assert changes(p, r, growing="p") == ("p", "p", "p")
-    assert changes(p, q, r, growing="p") == ("p", "pq", "")
+    assert changes(p, q, r, growing="p") == ("p", "pq", "p")
 
 
 def test_lun_can_be_reassigned_to_another_volume() -> None:

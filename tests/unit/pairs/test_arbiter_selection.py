@@ -34,7 +34,7 @@ class Group:
     def __post_init__(self) -> None:
         self.record = SimpleNamespace(committed=SimpleNamespace(arbiter=self.arbiter))
         replica = SimpleNamespace(is_leader=True, state=PairState.PAIR, is_connected=True, record=self.record)
-        replicas = SimpleNamespace(values=lambda: [replica], is_partitioned=None)
+        replicas = SimpleNamespace(members=[replica], is_partitioned=None)
         self.selection = ArbiterSelection(cast(Any, replicas), cast(Any, None), self.witness, cast(Any, None))
 
     def poll(self) -> str:

@@ -70,7 +70,7 @@ async def group() -> AsyncIterator[StretchedGroup]:
     StretchedSite.registers = Registers()
     group = StretchedGroup()
     await group.start()
-    await group.mirror()
+    await group.a.do(PairVerb.CREATE)
     await group.armed()
     await group.write("old")
     yield group
