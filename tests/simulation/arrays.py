@@ -32,6 +32,7 @@ from target.configuration.portals import PortalGroupConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
+from target.health.monitor import HealthMonitor
 from target.iscsi.transport import PortalConnection
 from target.pairs.control import PairControl
 from target.remote_copy import copy_task, dirty_regions
@@ -92,6 +93,7 @@ def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
         (target.peer, "read_boot_id", _boot_id),
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
+        (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
         (GroupCommit, "enqueue", _without_merging),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
         (secrets, "token_bytes", random.randbytes),
