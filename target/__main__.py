@@ -16,13 +16,10 @@ from typing import NoReturn
 
 from storage_model import __version__
 from storage_model.errors import UserError
-from storage_model.options.address import is_loopback
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
-from storage_model.options.secret import Secret
 from storage_model.options.suggestion import did_you_mean
 from storage_model.process.accepting import log_accept_failures
 from storage_model.process.locations import default_state_dir
-from storage_model.process.secret_files import read_secret
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.volume import VolumeError
@@ -38,7 +35,7 @@ from target.configuration.config import (
     parse_document,
     parse_toml,
 )
-from target.configuration.credentials import load_access_rules, load_link_security, load_witness
+from target.configuration.credentials import load_access_rules, load_link_security, load_web_token, load_witness
 from target.configuration.document import volume_table
 from target.configuration.drop_ins import Document, merge_drop_ins
 from target.configuration.portals import parse_portal_option, replace_portals
@@ -348,20 +345,8 @@ def _check_config(config: ArrayConfig) -> None:
         if config.witness is not None:
             load_witness(config.witness, config.remote_copy.peer.host)
     if config.web is not None:
-        _load_web_token(config.web)
+        load_web_token(config.web)
     read_fault_files(config)
-
-
-def _load_web_token(config: WebConfig) -> Secret | None:
-    """Read the web UI's password. Raises UserError if there is none and the listen address is not loopback."""
-    if config.token is not None:
-        return read_secret(config.token, "token")
-    if not is_loopback(config.address.host):
-        raise UserError(
-            f"web UI at {config.address}: other hosts can reach it; set a password with http.token_file or"
-            " --http-token-file"
-        )
-    return None
 
 
 async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str | None) -> None:
@@ -412,7 +397,8 @@ async def _serve_web_ui(array: Array, config: WebConfig | None) -> AsyncIterator
         raise UserError(
             f"the web UI ([http], --http) needs {error.name}: run pip install '.[web]' in the checkout"
         ) from None
-    server = WebServer(array, _load_web_token(config), config.peer_url)
+    server = WebServer(array, load_web_token(config), config.peer_url)
+    array.on_web_token = server.set_token
     try:
         log.info("web UI: listening at %s", await server.start(config.address))
         yield

@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -14,6 +15,7 @@ from storage_model.errors import UserError
 from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
+from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.array_report import ArrayReport
@@ -30,7 +32,7 @@ from target.backends import (
 )
 from target.configuration.array_identity import default_iqn, generate_serial, serial_from_portals
 from target.configuration.config import ArrayConfig, serial_from_iqn
-from target.configuration.credentials import load_access_rules, load_link_security, load_witness
+from target.configuration.credentials import LinkSecurity, load_access_rules, load_link_security, load_witness
 from target.configuration.pair_parameters import (
     check_backing_store,
     check_sizes,
@@ -42,13 +44,17 @@ from target.configuration.reload import (
     access_state_changes,
     changed_copy_rates,
 )
+from target.configuration.remote_copy import RemoteCopyConfig
+from target.configuration.secret_digests import digest_secrets
 from target.configuration.volume_files import base_directory, check_no_misplaced_files
 from target.configuration.volumes import VolumeConfig
+from target.configuration.witness import WitnessConfig
 from target.health.monitor import HealthMonitor
 from target.history.recorder import EventHistory
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
+from target.link.certificates import list_expiry_dates
 from target.link.rpc import RpcHandler, reject_call
 from target.offline_volumes import OfflineSet, OfflineVolumes
 from target.pair_factory import PairFactory
@@ -73,7 +79,8 @@ from target.state.state_directory import StateDirectory
 from target.state.wwid_store import check_unique_wwids, retain_wwid
 from target.volumes.file_volume import FileVolume
 from target.volumes.shutdown import close_volumes, flush_all
-from target.witness.registers import NoWitness, WitnessClient
+from target.witness.registers import WitnessClient
+from target.witness.replaceable import ReplaceableWitness
 
 if TYPE_CHECKING:
     from target.event_bus import EventBus
@@ -123,8 +130,13 @@ class Array:
         self._store: MetadataStore | None = None
         self._lun_identity_store: LunIdentityStore | None = None
         self.peer: Peer | None = None
-        self.witness: WitnessClient = NoWitness()
-        self._events: EventBus | None = None
+        self.witness = ReplaceableWitness()
+        self._exempt_from_hold = frozenset[str]()  # volumes that were served before the array had a peer
+        self.secret_digests = digest_secrets(config)
+        """The digests of the secret and certificate files in effect. ``changed_secrets`` compares two values."""
+        self.on_web_token: Callable[[Secret | None], None] = lambda token: None
+        """Receives the web UI's password after each reload."""
+        self.events: EventBus | None = None
         self._server = DeviceServer(self.units)
         groups = all_portal_groups(config.portals, config.portal_groups)
         self._server.port_groups.replace({group.tag: group.access_state for group in groups})
@@ -163,16 +175,12 @@ class Array:
             if config.broker is not None:
                 from target.event_bus import EventBus  # imported lazily: aiomqtt is a sixth of the startup time
 
-                self._events = EventBus(config.broker, config.serial)
-                self._events.start()
+                self.events = EventBus(config.broker, config.serial)
+                self.events.start()
             if config.remote_copy is not None and security is not None:
-                ports = self._server.port_groups, self._server.peer_port_groups
+                self._create_peer(config.remote_copy, security)
                 if config.witness is not None:
-                    self.witness = load_witness(config.witness, config.remote_copy.peer.host)
-                self.peer = Peer(
-                    config.serial, config.remote_copy, self._store, security, *ports, self.witness, self._rpc_handler
-                )
-                self.peer.first_contact.on_change = self._apply_hold
+                    self.set_witness(load_witness(config.witness, config.remote_copy.peer.host), config.witness)
             self._offline_changes = OfflineChangeDetector(self._store)
             self._pair_factory = PairFactory(
                 self._store,
@@ -184,6 +192,7 @@ class Array:
             await self._start_volumes()
             await self.flush_after_crash(self._volumes.keys())
             if self.peer is not None:
+                await self.peer.prepare()
                 await self.peer.start()
             for unit in self.units.values():
                 self._sanitize_store.resume(unit)
@@ -193,6 +202,40 @@ class Array:
             await self.history.close(error)
             await self.stop()
             raise
+
+    def _create_peer(self, config: RemoteCopyConfig, security: LinkSecurity) -> Peer:
+        assert self._store is not None
+        ports = self._server.port_groups, self._server.peer_port_groups
+        self.peer = Peer(self._config.serial, config, self._store, security, *ports, self.witness, self._rpc_handler)
+        self.peer.first_contact.on_change = self._apply_hold
+        return self.peer
+
+    @asynccontextmanager
+    async def adding_peer(self, config: RemoteCopyConfig, security: LinkSecurity) -> AsyncIterator[None]:
+        """Give a running array a peer, and start the link after the body unless that raises. Raises UserError."""
+        self._exempt_from_hold = frozenset(self._volumes)
+        peer = self._create_peer(config, security)
+        peer.offline_pairs = self._offline.current.pairs.keys()
+        try:
+            await peer.prepare()
+            yield
+        except BaseException:
+            self.peer = None
+            await peer.stop()
+            raise
+        await peer.start()
+
+    def set_witness(self, client: WitnessClient, config: WitnessConfig | None) -> None:
+        """Send all further witness requests to ``client``, which was loaded from ``config``."""
+        assert self.peer is not None
+        before, endpoints = self.witness.endpoints, frozenset(() if config is None else config.urls)
+        self.witness.replace(client, endpoints)
+        if endpoints != before:
+            self.peer.set_witness_endpoints(endpoints)
+
+    def list_certificates(self) -> list[tuple[str, datetime]]:
+        """Return the label and the expiry date (UTC) of each certificate that the link or the witness depends on."""
+        return list_expiry_dates({**(self.peer.certificates if self.peer else {}), **self.witness.certificates})
 
     def _open_state(self) -> None:
         """Lock the state directory, open the metadata store, and determine the array's serial number and IQN."""
@@ -298,6 +341,8 @@ class Array:
             Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
             Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
         }.get(contact.hold)
+        if replica.identity.volume_name in self._exempt_from_hold and contact.hold is Hold.STARTING:
+            return None
         return hold if replica.record.is_blank and not replica.is_rolled_back else None
 
     def _add_unit(self, config: VolumeConfig, pair: PairConfig | None) -> None:
@@ -363,8 +408,8 @@ class Array:
         unit.set_offline(None)
         unit.pair, unit.volume = None, self._backends.wrap_volume(pair.volume, volume)
         self._pair_factory.close_bitmap(pair.name)
-        if self._events is not None:
-            self._events.remove_pair(pair.name)
+        if self.events is not None:
+            self.events.remove_pair(pair.name)
 
     async def start_pairs(self, pairs: Iterable[PairConfig]) -> None:
         if self.peer is not None:
@@ -562,8 +607,8 @@ class Array:
             if stopping.done():  # otherwise it is blocked on stalled disk I/O
                 stopping.result()
         await self.witness.close()
-        if self._events is not None:
-            await self._events.stop()
+        if self.events is not None:
+            await self.events.stop()
         closed = await close_volumes(self._volumes)
         if self._store is not None and closed == self._volumes.keys():
             self._store.record_clean_shutdown()
@@ -605,5 +650,5 @@ class Array:
         self._publish(replica)
 
     def _publish(self, replica: Replica) -> None:
-        if self._events is not None:
-            self._events.publish(build_pair_status(replica))
+        if self.events is not None:
+            self.events.publish(build_pair_status(replica))

@@ -38,7 +38,7 @@ class EventBus:
     """
 
     def __init__(self, broker: Broker, serial: str) -> None:
-        self._connection = MqttConnection(broker, log)
+        self.connection = MqttConnection(broker, log)
         self._serial = serial
         self._presence_topic = f"pairvol/{serial}/presence"
         self._latest: dict[str, str] = {}
@@ -50,9 +50,7 @@ class EventBus:
         """Start a background task that connects to the broker and reconnects after failures."""
         # Reusing the client ID closes the old connection, so its last will precedes the new connection's messages.
         identifier = f"pairvol-array-{self._serial}"
-        running = self._connection.run(
-            self._last_will, self._serve, keepalive=_KEEPALIVE_SECONDS, identifier=identifier
-        )
+        running = self.connection.run(self._last_will, self._serve, keepalive=_KEEPALIVE_SECONDS, identifier=identifier)
         self._task = asyncio.create_task(running)
 
     async def stop(self) -> None:

@@ -4,10 +4,11 @@ import asyncio
 import logging
 import time
 import uuid
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
+from storage_model.errors import UserError
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
@@ -80,6 +81,7 @@ class Peer:
             get_generation=lambda: self._generations.generation,
             get_pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
             key=security.key,
+            second_key=security.second_key,
             tls=security.tls,
         )
         self.link.add_history = self._add_history
@@ -173,12 +175,24 @@ class Peer:
                 instead or "; if it is configured there, run pairctl status at that array to see why it is offline"
             )
             yield f"array {peer} has no pair {', '.join(missing)}{instead}"
-        yield from filter(None, [self.first_contact.problem])
+        yield from filter(None, [self.link.probe.problem, self.first_contact.problem])
         yield from self.replacement.list_problems()
         problems = ((name, control.pair.handshake.problem) for name, control in self.controls.items())
         yield from (f"{name}: {problem}" for name, problem in problems if problem)
         yield from (f"{', '.join(group.replicas)}: {group.problem}" for group in self.groups if group.problem)
         yield from self._failover.list_problems(peer)
+
+    @property
+    def certificates(self) -> Mapping[str, Sequence[bytes]]:
+        """The certificates on which the next connection depends, in DER format, by label."""
+        if (tls := self.link.tls) is None:
+            return {}
+        presented = [self.link.peer_certificate] if self.link.peer_certificate else []
+        return {
+            "link certificate of this array": [tls.certificate],
+            "link certificate of the peer": presented,
+            "link CA certificate": [each for each in tls.trusted if each not in presented],
+        }
 
     def find_group(self, name: str) -> PairGroup | None:
         """Return the consistency group ``name``, or None if it has no pairs yet."""
@@ -221,12 +235,36 @@ class Peer:
         """
         await self._failover.watch(self.groups, self._config.peer_serial)
 
-    async def start(self) -> None:
-        """Start the replication link, by listening or by connecting in the background. Raises UserError."""
+    async def prepare(self) -> None:
+        """Start the hold before the first contact, and bind the link's address. Raises UserError."""
         self._failover.start()
         is_stretched = any(replica.identity.is_stretched for replica in self.replicas)
         self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=is_stretched)
+        await self.link.bind(self._config.listen)
+
+    async def start(self) -> None:
+        """Start the replication link after :meth:`prepare`, by listening or by connecting in the background."""
         await self.link.start(self._config.listen, self._config.peer)
+
+    @asynccontextmanager
+    async def reconfiguring(self, config: RemoteCopyConfig, security: LinkSecurity) -> AsyncIterator[None]:
+        """Apply new link settings to all further connections, unless the body raises. Raises UserError."""
+        try:
+            await self.link.listen(config.listen)
+            yield
+        except BaseException:
+            try:
+                await self.link.listen(self._config.listen)
+            except UserError as error:
+                log.error("%s; the peer cannot reconnect until a reload sets a usable address", error)
+            raise
+        self._config = config
+        self.link.reconfigure(config.peer, security.key, security.second_key, security.tls)
+
+    def set_witness_endpoints(self, endpoints: frozenset[str]) -> None:
+        """Record the URLs to which the witness client now sends its requests."""
+        self._registers.set_endpoints(endpoints)
+        self.first_contact.on_witness_changed()
 
     async def stop(self) -> None:
         """Stop the tasks that need the link, then the link, and then the pairs' operations in flight."""

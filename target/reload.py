@@ -27,10 +27,12 @@ from target.configuration.document import describe_changes
 from target.configuration.drop_ins import Document
 from target.configuration.pairs import PairConfig
 from target.configuration.reload import PairChanges, check_new_size, pair_changes, volume_changes
+from target.configuration.secret_digests import changed_secrets
 from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
 from target.fault_files import FaultFileWatcher, read_fault_files
 from target.pairs.control import PairControl
+from target.reload_connections import changing_connections
 from target.runtime.background_tasks import gather_all
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.state.drop_in_store import DropInChanges, DropInStore
@@ -114,7 +116,7 @@ class Reloader:
         fails, they are restored. Raises UserError.
         """
         async with self._lock:
-            before = self.config
+            before, digests = self.config, self._array.secret_digests
             try:
                 await self._apply(changes)
             except (UserError, VolumeError, OSError) as error:
@@ -125,7 +127,10 @@ class Reloader:
                 failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
                 raise UserError(failure) from None
             log.info("configuration reloaded")
-            return await self._threads.run(partial(describe_changes, before, self.config))
+            reread = [
+                f"{key}: the contents have changed" for key in changed_secrets(digests, self._array.secret_digests)
+            ]
+            return await self._threads.run(partial(describe_changes, before, self.config)) + reread
 
     async def _apply(self, changes: DropInChanges) -> None:
         drop_ins = self.drop_ins if changes else self._drop_ins
@@ -150,7 +155,7 @@ class Reloader:
 
 
 async def reload_array(array: Array, config: ArrayConfig) -> None:
-    """Apply the reloadable parts of ``config``: volumes, pairs, access rules, copy rates and portal group settings.
+    """Apply the reloadable parts of ``config``: volumes, pairs, access rules, the link, the witness and others.
 
     Raises UserError if any other setting has changed, and UserError or VolumeError if a change cannot be applied.
     """
@@ -165,7 +170,7 @@ async def reload_array(array: Array, config: ArrayConfig) -> None:
     sizes = {volume.name: _new_size_bytes(array, volume, config.source) for volume in volumes.retained}
     growing = [volume for volume in volumes.retained if sizes[volume.name] != array.volumes[volume.name].size_bytes]
     pairs = pair_changes(old, config, {volume.name for volume in growing})
-    async with array.stage_volumes(config, volumes.added, sizes) as staged:
+    async with changing_connections(array, config), array.stage_volumes(config, volumes.added, sizes) as staged:
         units = {volume.config.name: volume.unit for volume in staged}
         units |= {volume.name: array.units[volume.lun] for volume in old.volumes}
         await _change_pairs(array, config, pairs, units, {volume: sizes[volume.name] for volume in growing})

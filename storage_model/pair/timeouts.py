@@ -39,6 +39,8 @@ REPLACEMENT_WAIT_SECONDS: Final = 6.0
 """Time that such a resync waits for a running tiebreak to end and for the accepted peer to connect."""
 LINK_STABLE_SECONDS: Final = 1.0
 """Lifetime below which a connection counts as a failed attempt, if the previous one was as short."""
+LINK_PROBE_RETRY_SECONDS: Final = 10.0
+"""Interval at which an array retries a test connection to its peer that failed after the link's settings changed."""
 LINK_REQUEST_TIMEOUT_SECONDS: Final = 12.0
 """Time after which an unanswered request closes the replication link, even if the peer still sends keepalives."""
 GENERATION_INTERVAL_SECONDS: Final = 0.25
@@ -102,6 +104,10 @@ WITNESS_ENDPOINT_CHECK_SECONDS: Final = 2.0
 """Interval at which an array with several witness endpoints checks that each responds and that all are one cluster."""
 WITNESS_POLL_INTERVAL_SECONDS: Final = 1.0
 """Interval at which an array checks that the witness is reachable and has not been restored from a backup."""
+WITNESS_FAST_POLL_INTERVAL_SECONDS: Final = 0.1
+"""Interval of the first polls of a new witness, in which the arrays verify that both use it."""
+WITNESS_FAST_POLLS: Final = 25
+"""Number of polls at that shorter interval."""
 WITNESS_MAX_FAILED_POLLS: Final = 2
 """Number of consecutive failed polls after which an array treats the witness as lost."""
 WITNESS_POLLS_PER_GENERATION: Final = 10

@@ -2,7 +2,8 @@
 
 import asyncio
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from logging import INFO, WARNING, Logger
 
 import aiomqtt
@@ -35,6 +36,13 @@ class MqttConnection:
         is_local = broker.host == "localhost" or is_loopback(broker.host)
         if self._password is not None and not broker.tls and not is_local:
             log.warning("MQTT broker %s: the password is sent unencrypted; use mqtts://", broker)
+
+    @contextmanager
+    def reloading_credentials(self) -> Iterator[None]:
+        """Read the password and certificates again, for the next connection, unless the body raises."""
+        loaded = _read_password(self._broker), _make_tls_context(self._broker) if self._broker.tls else None
+        yield
+        self._password, self._tls = loaded
 
     async def run(
         self,

@@ -23,9 +23,11 @@ KEY_FEATURE = "key"
 """Required feature: both arrays must authenticate with the shared key."""
 STRETCHED_FEATURE = "stretched"
 """Required feature: support for the frames of stretched pairs."""
+PROBE_FEATURE = "probe"
+"""Required feature: the connection only tests the settings. It is closed after the handshake, and replaces no other."""
 ANY_BLANK_ARRAY = ""
 """The expected identity of a peer that is being replaced: any array that has no pair records is accepted."""
-FEATURES = frozenset({KEY_FEATURE, STRETCHED_FEATURE})
+FEATURES = frozenset({KEY_FEATURE, STRETCHED_FEATURE, PROBE_FEATURE})
 
 
 @dataclass(frozen=True, slots=True)

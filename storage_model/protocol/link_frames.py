@@ -63,6 +63,10 @@ class FrameType(IntEnum):
     """A request, without an ID, for the time at which this frame arrives (``target.link.send_window``)."""
     DELAY_REPLY = 6
     """The reply to the oldest unanswered DELAY_PROBE, with ``arrival_microseconds``."""
+    PROBE_REQUEST = 7
+    """Notification that the listening array's link settings have changed, so the receiver should open a probe."""
+    PROBE_RESULT = 8
+    """Notification of the result of a probe (``target.link.probe``). The payload is the error, or empty."""
     WRITE = 16
     READ = 17
     """Read a byte range. With :attr:`WriteFlag.ZEROS`, an unmapped range may be answered without a payload."""

@@ -18,11 +18,12 @@ from storage_model.process.secret_files import check_private_key, read_secret
 from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig
 from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
+from target.configuration.web import WebConfig
 from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
 from target.link.authentication import MIN_KEY_BYTES
-from target.link.tls import LinkTls
+from target.link.tls import LinkTls, read_certificates
 from target.runtime.machine_identity import is_this_machine
 from target.scsi.unit.lun_mask import LunMask, Role
 from target.witness.registers import NoWitness, WitnessClient
@@ -95,12 +96,15 @@ class LinkSecurity:
 
     key: Secret | None = None
     tls: LinkTls | None = None
+    second_key: Secret | None = None
 
 
 def load_link_security(config: RemoteCopyConfig) -> LinkSecurity:
     """Read the shared key and the TLS files of the replication link. Raises UserError."""
-    key = None if config.key is None else read_secret(config.key, "link key", MIN_KEY_BYTES)
-    return LinkSecurity(key, None if config.tls is None else _load_tls(config.tls))
+    key, second_key = (
+        read_secret(each, "link key", MIN_KEY_BYTES) if each else None for each in (config.key, config.second_key)
+    )
+    return LinkSecurity(key, None if config.tls is None else _load_tls(config.tls), second_key)
 
 
 def _load_tls(config: LinkTlsConfig) -> LinkTls:
@@ -141,7 +145,11 @@ def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
     from target.witness.etcd import Etcd  # imported lazily, because aiohttp is slow to import
     from target.witness.member import Credentials
 
-    return Etcd(config.endpoints, Credentials(tls, config.user, password))
+    certificates = {
+        "witness client certificate": read_certificates(config.certificate_file)[:1] if config.certificate_file else (),
+        "witness CA certificate": read_certificates(config.ca_file) if config.ca_file else (),
+    }
+    return Etcd(config.endpoints, Credentials(tls, config.user, password, certificates))
 
 
 def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
@@ -155,3 +163,15 @@ def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
         raise UserError(f"{config.where}ca_file, certificate_file, private_key_file: {reason}") from None
     return context
+
+
+def load_web_token(config: WebConfig) -> Secret | None:
+    """Read the web UI's password. Raises UserError if there is none and the listen address is not loopback."""
+    if config.token is not None:
+        return read_secret(config.token, "token")
+    if not is_loopback(config.address.host):
+        raise UserError(
+            f"web UI at {config.address}: other hosts can reach it; set a password with http.token_file or"
+            " --http-token-file"
+        )
+    return None

@@ -19,14 +19,14 @@ _RELOADABLE_ARRAY_FIELDS = (
     "access",
     "discovery",
     "copy_rate",
+    "remote_copy",
+    "witness",
     "source",
     "site",
 )
 _RELOADABLE_VOLUME_FIELDS = ("size_bytes",)
 # The configuration keys to name in errors. Any other field is reported as array.FIELD.
 _CONFIG_KEY_BY_FIELD = {
-    "remote_copy": "[remote_copy]",
-    "witness": "[witness]",
     "broker": "events.broker",
     "web": "[http]",
 }
@@ -101,6 +101,11 @@ def _check_array_unchanged(old: ArrayConfig, new: ArrayConfig) -> None:
     for field in fields(ArrayConfig):
         if field.name not in _RELOADABLE_ARRAY_FIELDS and getattr(old, field.name) != getattr(new, field.name):
             raise _not_reloadable_error(new.source, _CONFIG_KEY_BY_FIELD.get(field.name, f"array.{field.name}"))
+    if old.remote_copy is not None:
+        if new.remote_copy is None:
+            raise UserError(f"{new.source}: [remote_copy] cannot be removed while the array runs; restart the array")
+        if new.remote_copy.peer_serial != old.remote_copy.peer_serial:
+            raise _not_reloadable_error(new.source, "remote_copy.peer_serial")
     before, after = ({group.tag: group.portals for group in _portal_groups(config)} for config in (old, new))
     for tag in sorted(before.keys() | after.keys()):
         if before.get(tag) != after.get(tag):

@@ -36,6 +36,8 @@ class RemoteCopyConfig:
     tls: LinkTlsConfig | None = None
     peer_site: str = ""
     """The name of the peer's site, or "" if it has none."""
+    second_key: SecretSource | None = None
+    """The location of another key that the listening array accepts, so that the key can be rotated site by site."""
 
 
 def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> RemoteCopyConfig:
@@ -48,7 +50,9 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
     peer = parse_address(table.take("peer", str, required=True), table.key_location("peer"))
     peer_serial = table.take("peer_serial", str, required=True)
     peer_site = table.take("peer_site", str)
-    key = table.take_secret("key")
+    key, second_key = table.take_secret("key"), table.take_secret("second_key")
+    if second_key is not None and key is None:
+        raise UserError(f"{second_key.key_label} requires key_file or key_env")
     tls = _parse_tls(table)
     table.reject_unknown_keys()
     if not SERIAL_PATTERN.fullmatch(peer_serial) or peer_serial == serial:
@@ -63,6 +67,7 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
         key,
         tls,
         "" if peer_site is None else check_name(peer_site, table.key_location("peer_site")),
+        second_key,
     )
 
 

@@ -1,6 +1,6 @@
 """Parsing of ``[witness]``: the etcd cluster that decides which array takes over a stretched pair."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -23,7 +23,11 @@ class WitnessConfig:
     private_key_file: str | None = None
     user: str = ""
     password: SecretSource | None = None
-    where: str = ""
+    where: str = field(default="", compare=False)
+
+    @property
+    def urls(self) -> list[str]:
+        return [endpoint.url for endpoint in self.endpoints]
 
 
 def parse_witness(source: str, values: dict[str, Any]) -> WitnessConfig:

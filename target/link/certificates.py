@@ -1,4 +1,4 @@
-"""Generation of self-signed certificates for the replication link. [IO]
+"""Generation of self-signed certificates for the replication link, and the expiry dates of certificates. [IO]
 
 Each site has its own key and certificate, and lists the peer's certificate in ``remote_copy.ca_file``. There is no CA
 key to protect or lose, a private key never leaves its site, and removing a certificate from that file revokes it.
@@ -6,7 +6,9 @@ key to protect or lose, a private key never leaves its site, and removing a cert
 
 import datetime
 import secrets
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 from target.link.tls import ARRAY_URI_PREFIX
 
@@ -53,3 +55,19 @@ def generate_certificate(serial: str, lifetime: datetime.timedelta = LIFETIME) -
         certificate.public_bytes(Encoding.PEM).decode(),
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode(),
     )
+
+
+def list_expiry_dates(certificates: Mapping[str, Sequence[bytes]]) -> list[tuple[str, datetime.datetime]]:
+    """Return the expiry date (UTC) for each label. Of several DER certificates, the one that expires last counts."""
+    dates = {label: list(filter(None, map(_read_expiry, each))) for label, each in certificates.items()}
+    return [(label, max(each)) for label, each in dates.items() if each]
+
+
+@lru_cache(maxsize=512)
+def _read_expiry(certificate: bytes) -> datetime.datetime | None:
+    from cryptography import x509
+
+    try:
+        return x509.load_der_x509_certificate(certificate).not_valid_after_utc
+    except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some encodings that this parser rejects
+        return None

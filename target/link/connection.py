@@ -17,6 +17,7 @@ from storage_model.protocol.link_frames import HEADER_LENGTH, TAG_LENGTH, Frame,
 from storage_model.volume import Buffer
 from target.link.backpressure import AnswerBacklog
 from target.link.interface import LinkDown
+from target.link.probe import LinkProbe
 from target.link.protocol import LinkEvent, LinkOpened, LinkProtocol, RequestsDone
 from target.link.scheduler import LinkScheduler
 from target.link.send_window import SendWindow
@@ -37,6 +38,7 @@ _LARGE_PAYLOAD_BYTES = 64 << 10
 # Module-level aliases, because an enum attribute lookup costs more than the rest of the line that uses it.
 _ANSWER = FrameType.ANSWER
 _PROGRESS_FRAMES = (FrameType.PING, FrameType.DELAY_PROBE, FrameType.DELAY_REPLY)
+_PROBE_FRAMES = (FrameType.PROBE_REQUEST, FrameType.PROBE_RESULT)
 _WRITE_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED)
 _HOST_COMMAND_FRAMES = (FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM)
 """Requests that carry host commands and have no link timeout: a slow command does not mean that the peer failed."""
@@ -53,9 +55,11 @@ class ConnectionOwner(Protocol):
 
     hello: Hello
     key: Secret | None
+    second_key: Secret | None
     tls: LinkTls | None
     receive_buffer: memoryview
     scheduler: LinkScheduler
+    probe: LinkProbe
     connections: "dict[LinkConnection, str]"
     tasks: dict[asyncio.Task[None], int]
     handler_bytes: int
@@ -66,7 +70,7 @@ class ConnectionOwner(Protocol):
 
     @property
     def is_dialer(self) -> bool: ...
-    def make_hello(self) -> Hello: ...
+    def make_hello(self, *, is_probe: bool) -> Hello: ...
     def admit(self, connection: "LinkConnection", address: str) -> None: ...
     def on_established(self, connection: "LinkConnection", hello: Hello) -> None: ...
     def on_handshake_failed(self, reason: str) -> None: ...
@@ -80,10 +84,14 @@ class ConnectionOwner(Protocol):
 
 
 class LinkConnection(asyncio.BufferedProtocol):
-    """The asyncio protocol for one replication link connection, with or without TLS."""
+    """The asyncio protocol for one replication link connection, with or without TLS.
 
-    def __init__(self, owner: ConnectionOwner) -> None:
+    With ``is_probe``, the connection only tests the link's settings (``target.link.probe``).
+    """
+
+    def __init__(self, owner: ConnectionOwner, *, is_probe: bool = False) -> None:
         self._owner = owner
+        self._is_probe = is_probe
         self._loop = asyncio.get_running_loop()  # cached because each lookup costs a system call
         self._transport: asyncio.Transport | None = None
         self._socket: TransportSocket | None = None  # None with TLS, which must go through the transport
@@ -94,8 +102,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._housekeeping_at = 0.0
         self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
         self._expects_large = False  # the last payload was large, so the next one probably is too
-        self.hello = owner.make_hello()
-        self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.key)
+        self.hello = owner.make_hello(is_probe=is_probe)
+        self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.key, owner.second_key)
         self._tls = owner.tls
         self._tls_task: asyncio.Task[None] | None = None
         self._early_data = bytearray()  # decrypted in the loop iteration that completed the TLS handshake
@@ -114,10 +122,17 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._request_progress = self._answer_progress = (0, 0)
         self._close_reason = "the peer closed the connection"
         self.is_established = False
+        self.peer_certificate = b""
+        """The certificate that the peer has presented, in DER format; empty without TLS."""
         self.is_congested = False
         """Whether data is queued because the socket's send buffer is full."""
         self.closed: asyncio.Future[bool] = self._loop.create_future()
         """Resolved when the connection closes, with whether the handshake had succeeded."""
+
+    @property
+    def close_reason(self) -> str:
+        """The reason why the connection was closed."""
+        return self._close_reason
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -161,6 +176,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         if mismatch is not None:
             self.reject(mismatch)
             return
+        self.peer_certificate = peer.getpeercert(binary_form=True)
         self._link.channel_binding = tls.channel_binding(peer, is_dialer=is_dialer)
         early, self._early_data = self._early_data, bytearray()
         self._has_received = self._has_received or bool(early)
@@ -298,6 +314,9 @@ class LinkConnection(asyncio.BufferedProtocol):
                 return
         if frame.type in _PROGRESS_FRAMES:
             self._on_progress_frame(frame)
+            return
+        if frame.type in _PROBE_FRAMES:
+            self._owner.probe.receive(frame)
             return
         self._current_write = None  # from here on the owner tracks the request
         if frame.request:
@@ -514,7 +533,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         waiting, self._in_flight = self._in_flight, {}
         for on_reply, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
             self._loop.call_soon(on_reply, LinkDown(self._close_reason))
-        if not self.is_established:
+        if not (self.is_established or self._is_probe):
             self._owner.on_handshake_failed(self._close_reason)
         self._owner.on_closed(self, self._close_reason)
 

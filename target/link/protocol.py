@@ -77,10 +77,17 @@ class LinkProtocol:
 
     ``peer_identity`` is the identity that the peer must present, or None if no pairs are shared yet. With a ``key``,
     ``hello`` needs a nonce and the peer must have the same key. With TLS, set ``channel_binding`` before the first byte
-    is received; frames then need no MAC tags.
+    is received; frames then need no MAC tags. The listening array also accepts a peer that has ``second_key``.
     """
 
-    def __init__(self, hello: Hello, now: float, peer_identity: str | None = None, key: Secret | None = None) -> None:
+    def __init__(
+        self,
+        hello: Hello,
+        now: float,
+        peer_identity: str | None = None,
+        key: Secret | None = None,
+        second_key: Secret | None = None,
+    ) -> None:
         assert (KEY_FEATURE in hello.required) == bool(hello.nonce) == (key is not None)
         self.channel_binding = b""
         self.version = 0
@@ -88,7 +95,8 @@ class LinkProtocol:
         """Selects the shorter timeouts. A reload can change it."""
         self._hello = hello = replace(hello, peer_identity=peer_identity)
         self._key = key
-        self._keys: ConnectionKeys | None = None
+        self._second_key = None if self._is_dialer else second_key
+        self._candidates: list[ConnectionKeys] = []  # one for each shared key
         self._peer: Hello | None = None
         self._stream = FrameStream(MAX_HELLO_LENGTH, can_preallocate=False)
         self._send_mac: FrameMac | None = None
@@ -148,7 +156,7 @@ class LinkProtocol:
         if frame.type is FrameType.REFUSED:
             self._has_failed = True
             reason = bytes(frame.payload[: 4 * _MAX_REASON_LENGTH]).decode(errors="replace")
-            return [LinkFailed(_PEER_REFUSES + _sanitize_reason(reason))]
+            return [LinkFailed(_PEER_REFUSES + sanitize_reason(reason))]
         if self._peer is None:
             return self._receive_hello(frame)
         if not self._is_established:
@@ -170,11 +178,14 @@ class LinkProtocol:
             self.send(Frame(FrameType.AUTHENTICATE))
             return []
         payloads = self._hello_payload, bytes(frame.payload)
-        self._keys = derive_connection_keys(
-            self._key, *payloads, is_dialer=self._is_dialer, version=self.version, binding=self.channel_binding
-        )
+        self._candidates = [
+            derive_connection_keys(
+                key, *payloads, is_dialer=self._is_dialer, version=self.version, binding=self.channel_binding
+            )
+            for key in filter(None, (self._key, self._second_key))
+        ]
         if self._is_dialer:  # the dialer goes first, so the listener reveals no proof to unauthenticated clients
-            self._send_authenticate(self._keys)
+            self._send_authenticate(self._candidates[0])
         return []
 
     def _check_identity(self, peer: Hello) -> None:
@@ -207,16 +218,18 @@ class LinkProtocol:
     def _receive_authenticate(self, frame: Frame, peer: Hello) -> list[LinkEvent]:
         if frame.type is not FrameType.AUTHENTICATE:
             raise RemoteProtocolError(f"{frame.type.name} before AUTHENTICATE", 0)
-        if self._keys is None:
+        if not self._candidates:
             return [self._open(peer)]
-        if not hmac.compare_digest(self._keys.expected_proof, bytes(frame.payload)):
+        proof = bytes(frame.payload)
+        keys = next((keys for keys in self._candidates if hmac.compare_digest(keys.expected_proof, proof)), None)
+        if keys is None:
             raise RemoteProtocolError(
                 f"array {peer.serial} does not prove that it has the key of array {self._hello.serial}", 0
             )
         if not self.channel_binding:
-            self._stream.mac = FrameMac(self._keys.receive_key)
+            self._stream.mac = FrameMac(keys.receive_key)
         if not self._is_dialer:
-            self._send_authenticate(self._keys)
+            self._send_authenticate(keys)
         return [self._open(peer)]
 
     def _send_authenticate(self, keys: ConnectionKeys) -> None:
@@ -265,7 +278,7 @@ class LinkProtocol:
         """
         if not self._has_sent_hello:
             self._outgoing.clear()
-        self.send(Frame(FrameType.REFUSED, payload=_sanitize_reason(reason).encode()))
+        self.send(Frame(FrameType.REFUSED, payload=sanitize_reason(reason).encode()))
 
     def data_to_send(self, now: float) -> list[Buffer]:
         """Remove and return all queued buffers, in order."""
@@ -310,7 +323,7 @@ class LinkProtocol:
     def _fail(self, reason: str) -> LinkFailed:
         self._has_failed = True
         self.reject(reason)
-        return LinkFailed(_sanitize_reason(reason))
+        return LinkFailed(sanitize_reason(reason))
 
 
 def _describe_refusal(refusing: Hello, refused: Hello) -> str:
@@ -326,6 +339,6 @@ def _describe_refusal(refusing: Hello, refused: Hello) -> str:
     )
 
 
-def _sanitize_reason(reason: str) -> str:
+def sanitize_reason(reason: str) -> str:
     """Truncate ``reason`` and replace unprintable characters, because it may contain text from the peer."""
     return "".join(char if char.isprintable() else "?" for char in reason[:_MAX_REASON_LENGTH])

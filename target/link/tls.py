@@ -4,6 +4,8 @@ A certificate identifies an array by the subjectAltName URI ``urn:pairvol:array:
 because the peer is configured by serial number and its address may change.
 """
 
+import base64
+import re
 import ssl
 from dataclasses import dataclass
 from hashlib import sha256
@@ -15,11 +17,12 @@ ARRAY_URI_PREFIX = "urn:pairvol:array:"
 
 @dataclass(frozen=True, slots=True)
 class LinkTls:
-    """The client and server TLS contexts of an array, and its own ``certificate`` in DER format."""
+    """The TLS contexts of an array, its own ``certificate``, and those in its CA file (``trusted``), in DER format."""
 
     client_context: ssl.SSLContext
     server_context: ssl.SSLContext
     certificate: bytes
+    trusted: tuple[bytes, ...]
 
     @classmethod
     def from_files(cls, certificate_file: str, private_key_file: str, ca_file: str) -> "LinkTls":
@@ -35,11 +38,8 @@ class LinkTls:
             context.load_verify_locations(ca_file)
             contexts.append(context)
         contexts[1].num_tickets = 0  # no session resumption: every connection is fully authenticated
-        begin, end = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
-        first = (
-            Path(certificate_file).read_text(encoding="ascii", errors="replace").partition(begin)[2].partition(end)[0]
-        )
-        return cls(contexts[0], contexts[1], ssl.PEM_cert_to_DER_cert(begin + first + end))
+        own, *_ = read_certificates(certificate_file)
+        return cls(contexts[0], contexts[1], own, read_certificates(ca_file))
 
     def context(self, *, is_dialer: bool) -> ssl.SSLContext:
         """Return the client context for the connecting array, or the server context for the listening one."""
@@ -60,3 +60,9 @@ def certificate_mismatch(peer: ssl.SSLObject, serial: str) -> str | None:
         return None
     found = ", ".join(map(str, names)) or "no array"
     return f"the certificate at the other end is for {found}, not for {ARRAY_URI_PREFIX}{serial}"
+
+
+def read_certificates(file: str) -> tuple[bytes, ...]:
+    """Return the certificates of a PEM file in DER format. Raises OSError or ValueError."""
+    found = re.findall(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END CERTIFICATE-----", Path(file).read_bytes())
+    return tuple(map(base64.b64decode, found))

@@ -30,13 +30,21 @@ from storage_model.pair.timeouts import (
 )
 from storage_model.process.accepting import ACCEPT_BATCH_SIZE, start_accepting
 from storage_model.process.loopback_tcp import disable_loopback_pacing, disable_tcp_pacing
-from storage_model.protocol.hello_frames import KEY_FEATURE, STRETCHED_FEATURE, AdvertisedPair, Hello, pairs_frame
+from storage_model.protocol.hello_frames import (
+    KEY_FEATURE,
+    PROBE_FEATURE,
+    STRETCHED_FEATURE,
+    AdvertisedPair,
+    Hello,
+    pairs_frame,
+)
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.volume import VolumeError
 from target.link.backpressure import MAX_INFLIGHT_READS
 from target.link.connection import RECEIVE_BUFFER_BYTES, LinkConnection
 from target.link.inflight_limit import InflightLimit
 from target.link.interface import LinkDown
+from target.link.probe import LinkProbe
 from target.link.scheduler import LinkScheduler
 from target.link.tls import LinkTls
 from target.runtime import eager
@@ -108,11 +116,19 @@ class LinkTransport:
         get_generation: Callable[[], Generation] = Generation,
         get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
         key: Secret | None = None,
+        second_key: Secret | None = None,
         tls: LinkTls | None = None,
     ) -> None:
         self.hello = hello
         self.key = key
+        self.second_key = second_key
         self.tls = tls
+        self.peer_certificate = b""
+        """The certificate that the peer presented in the latest handshake, in DER format; empty without TLS."""
+        self.probe = LinkProbe(self._open_probe if self.is_dialer else None, self.send)
+        self._peer_address = ("", 0)
+        self._bound_address: tuple[str, int] | None = None
+        self._outdated: set[LinkConnection] = set()  # opened before the settings last changed
         self.on_connected = on_connected
         self.on_disconnected = on_disconnected
         self.on_frame = on_frame
@@ -163,6 +179,11 @@ class LinkTransport:
         return self._connection is not None
 
     @property
+    def is_encrypted(self) -> bool:
+        """Whether the established connection uses TLS. That can differ from the settings for the next connection."""
+        return self._connection is not None and bool(self._connection.peer_certificate)
+
+    @property
     def is_dialer(self) -> bool:
         """Whether this array initiates the connection, which it does if it has the lower serial number."""
         return self.hello.serial < self.hello.peer_serial
@@ -183,32 +204,63 @@ class LinkTransport:
 
     async def start(self, listen: tuple[str, int], peer: tuple[str, int]) -> None:
         """Start listening on ``listen`` or connecting to ``peer``. Raises UserError if listening fails."""
-        host = peer[0] if self.is_dialer else listen[0]
-        if self.key is None and self.tls is None and host != "localhost" and not is_loopback(host):
-            log.warning(
-                "replication link: not authenticated: any client that can reach %s can impersonate the peer; set"
-                " remote_copy.key_file or remote_copy.certificate_file on both arrays",
-                host,
-            )
-        if self.is_dialer:
+        await self.bind(listen)
+        self._peer_address = peer
+        self._warn_if_unauthenticated()
+        if self._server is not None:
+            await start_accepting(self._server)
+        else:
             log.info(
                 "connecting to array %s at %s:%d (the lower serial number connects)", self.hello.peer_serial, *peer
             )
-            self._dialer = asyncio.create_task(self._dial(peer))
+            self._dialer = asyncio.create_task(self._dial())
+
+    async def bind(self, listen: tuple[str, int]) -> None:
+        """Bind the listening array to ``listen``, instead of any previous address. Raises UserError.
+
+        The socket does not accept connections yet.
+        """
+        if self.is_dialer or listen == self._bound_address:
             return
-        loop = asyncio.get_running_loop()
+        if self._server is not None:
+            self._server.close()  # first, because the addresses may overlap; accepted connections stay open
+        self._server = self._bound_address = None
         try:
-            self._server = await loop.create_server(
+            self._server = await asyncio.get_running_loop().create_server(
                 lambda: LinkConnection(self),
                 *listen,
                 reuse_address=True,
                 backlog=ACCEPT_BATCH_SIZE,
                 start_serving=False,
             )
-            disable_loopback_pacing(self._server)
-            await start_accepting(self._server)
         except OSError as error:
             raise UserError(f"remote_copy.listen {listen[0]}:{listen[1]}: {error.strerror}") from None
+        self._bound_address = listen
+        disable_loopback_pacing(self._server)
+
+    async def listen(self, address: tuple[str, int]) -> None:
+        """Move the listener of a started link to ``address``. Raises UserError, and then does not listen at all."""
+        await self.bind(address)
+        if self._server is not None:
+            await start_accepting(self._server)
+
+    def reconfigure(
+        self, peer: tuple[str, int], key: Secret | None, second_key: Secret | None, tls: LinkTls | None
+    ) -> None:
+        """Use these settings for all further connections, and test them. The established connection stays up."""
+        self._peer_address, self.key, self.second_key, self.tls = peer, key, second_key, tls
+        self._outdated = set(self.connections)
+        self._warn_if_unauthenticated()
+        self.probe.request()
+
+    def _warn_if_unauthenticated(self) -> None:
+        host, _ = self._bound_address or self._peer_address
+        if self.key is None and self.tls is None and host != "localhost" and not is_loopback(host):
+            log.warning(
+                "replication link: not authenticated: any client that can reach %s can impersonate the peer; set"
+                " remote_copy.key_file or remote_copy.certificate_file on both arrays",
+                host,
+            )
 
     def set_offline(self, reason: str) -> None:
         """Close all connections and keep the link down for ``reason``. An empty reason enables the link again."""
@@ -222,6 +274,7 @@ class LinkTransport:
 
     async def stop(self) -> None:
         """Close all connections, stop listening and reconnecting, and wait for the running handlers."""
+        await self.probe.stop()
         if self._dialer is not None:
             self._dialer.cancel()
             await asyncio.gather(self._dialer, return_exceptions=True)
@@ -331,9 +384,10 @@ class LinkTransport:
                 self.on_disk_stall(pending.pair)
                 connection.send(Frame(FrameType.ANSWER, request=pending.request, flags=Answer.DISK_STALLED))
 
-    async def _dial(self, peer: tuple[str, int]) -> None:
+    async def _dial(self) -> None:
         attempt = short_lived = 0
         while True:
+            peer = self._peer_address
             try:
                 # Not wait_for, which may swallow the cancellation by stop().
                 async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
@@ -343,7 +397,7 @@ class LinkTransport:
                     short_lived = short_lived + 1 if time.monotonic() - connected_at < LINK_STABLE_SECONDS else 0
                     attempt = max(0, short_lived - 1)
             except (OSError, TimeoutError) as error:
-                self.down_reason = f"{format_address(peer)} cannot be reached: {str(error) or 'timeout'}"
+                self.down_reason = _describe_unreachable(peer, error)
                 if not attempt:
                     log.warning(
                         "replication link: peer array %s at %s; retrying", self.hello.peer_serial, self.down_reason
@@ -356,10 +410,22 @@ class LinkTransport:
             await self._enabled.wait()
             attempt += 1
 
-    async def _connect(self, peer: tuple[str, int]) -> tuple[asyncio.Transport, LinkConnection]:
-        loop = asyncio.get_running_loop()
+    async def _open_probe(self) -> str:
+        """Open a connection that ends after its handshake. Return why it failed, or ""."""
+        peer = self._peer_address
+        try:
+            async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
+                _, connection = await self._connect(peer, is_probe=True)
+        except (OSError, TimeoutError) as error:
+            return _describe_unreachable(peer, error)
+        return "" if await asyncio.shield(connection.closed) else connection.close_reason
+
+    async def _connect(
+        self, peer: tuple[str, int], *, is_probe: bool = False
+    ) -> tuple[asyncio.Transport, LinkConnection]:
+        loop, factory = asyncio.get_running_loop(), partial(LinkConnection, self, is_probe=is_probe)
         if not is_loopback(peer[0]):
-            return await loop.create_connection(lambda: LinkConnection(self), *peer)
+            return await loop.create_connection(factory, *peer)
         family = socket.AF_INET6 if ":" in peer[0] else socket.AF_INET
         # Asyncio needs the explicit protocol to treat the socket as TCP.
         sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
@@ -367,7 +433,7 @@ class LinkTransport:
             sock.setblocking(False)
             disable_tcp_pacing(sock)
             await loop.sock_connect(sock, peer)
-            return await loop.create_connection(lambda: LinkConnection(self), sock=sock)
+            return await loop.create_connection(factory, sock=sock)
         except BaseException:
             sock.close()
             raise
@@ -382,12 +448,14 @@ class LinkTransport:
             (busiest, _), *_ = Counter(waiting.values()).most_common(1)
             next(other for other, host in waiting.items() if host == busiest).reject("too many connections")
 
-    def make_hello(self) -> Hello:
+    def make_hello(self, *, is_probe: bool = False) -> Hello:
         """Build a connection's HELLO with the current generation numbers and pairs, and a new nonce if a key is set."""
         hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
         hello = self.add_history(hello)
         if any(pair.stretched for pair in hello.pairs):
             hello = replace(hello, required=(STRETCHED_FEATURE,))
+        if is_probe:
+            hello = replace(hello, required=(PROBE_FEATURE, *hello.required))
         if self.key is None:
             return hello
         return replace(hello, nonce=os.urandom(32).hex(), required=(KEY_FEATURE, *hello.required))
@@ -401,6 +469,13 @@ class LinkTransport:
 
     def on_established(self, connection: LinkConnection, hello: Hello) -> None:
         """Make a connection the active one after its handshake, replacing any previous connection."""
+        self.peer_certificate = connection.peer_certificate
+        if PROBE_FEATURE in (*hello.required, *connection.hello.required):
+            connection.disconnect("the probe has succeeded")
+            return
+        if connection in self._outdated:
+            connection.reject("the link settings changed during the handshake; retry")
+            return
         if not replace(self.add_history(self.hello), peer_identity=self.get_peer_identity()).accepts(hello):
             connection.reject("the expected peer has changed during the handshake; retry")
             return
@@ -414,6 +489,7 @@ class LinkTransport:
         self.scheduler.set_window(connection.window)
         self.down_reason = ""
         self._logged_rejections.clear()
+        self.probe.on_link_changed(is_up=True)
         log.info("link to array %s is up", hello.serial)
         if changed := {*connection.hello.pairs} ^ {*self._get_pairs()}:  # pairs changed during the handshake
             self.advertise_pairs({pair.name for pair in changed})
@@ -429,6 +505,7 @@ class LinkTransport:
         }
         if self._connection is connection:
             self._connection, self.down_reason = None, reason
+            self.probe.on_link_changed(is_up=False)
             log.warning("link to array %s is down: %s", self.hello.peer_serial, reason)
             self._disconnect_task = self._start_handler(self.on_disconnected(reason), connection)
             self.scheduler.set_window(None)  # last, so that the pairs learn of the loss before waiting writes resume
@@ -493,6 +570,10 @@ class LinkTransport:
                 "frame from array %s could not be handled: internal error; dropping the link", self.hello.peer_serial
             )
             connection.reject("internal error while handling a frame; see the log of the failing array")
+
+
+def _describe_unreachable(peer: tuple[str, int], error: Exception) -> str:
+    return f"{format_address(peer)} cannot be reached: {str(error) or 'timeout'}"
 
 
 def _link_down_error() -> LinkDown:

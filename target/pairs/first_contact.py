@@ -6,7 +6,7 @@ briefly, so that a first installation works without its peer, or indefinitely if
 """
 
 import logging
-from asyncio import Event, create_task
+from asyncio import Event, Task, create_task
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from enum import Enum, auto
@@ -41,7 +41,8 @@ class FirstContact:
         self._key = f"pairvol/serial/{'/'.join(serials)}"
         self._identity = identity
         self._sleep = sleep
-        self._has_contact = self._uses_witness = False
+        self._has_contact = False
+        self._consulting: Task[None] | None = None
         self._tasks = BackgroundTasks("first contact")
         self.hold = Hold.NONE
         self.started = Event()
@@ -69,9 +70,16 @@ class FirstContact:
 
     def use_witness(self) -> None:
         """Start consulting the witness, because the array has a stretched pair. Further calls do nothing."""
-        if not self._uses_witness:
-            self._uses_witness = True
-            self._tasks.add(create_task(self._consult_witness()))
+        if self._consulting is None:
+            self._consulting = create_task(self._consult_witness())
+            self._tasks.add(self._consulting)
+
+    def on_witness_changed(self) -> None:
+        """Start afresh at a new witness, so that a successor finds this array's identity there too."""
+        if self._consulting is not None:
+            self._consulting.cancel()
+            self._consulting = None
+            self.use_witness()
 
     def on_contact(self) -> None:
         """End the hold. The caller has applied the peer's list of pairs."""

@@ -31,6 +31,10 @@ class BackgroundTasks:
         """The pair names to show in log lines."""
         self._tasks: dict[Task[Any], None] = {}  # ordered, so that simulated runs are repeatable
 
+    def __bool__(self) -> bool:
+        """Return True while any task is running."""
+        return not all(task.done() for task in self._tasks)
+
     def add(self, task: Task[Any]) -> None:
         """Keep the task until it ends, and log its exception. PairRefused is not logged: the requester receives it."""
         self._tasks[task] = None

@@ -58,6 +58,8 @@ CREATE TABLE IF NOT EXISTS peer (
 CREATE TABLE IF NOT EXISTS retired_peer (identity TEXT NOT NULL) STRICT;
 -- The highest generation number that this array may have written to the witness; detects a restored witness.
 CREATE TABLE IF NOT EXISTS witness_generation (generation INTEGER NOT NULL) STRICT;
+-- The URLs of the witness that the peer is known to use too, separated by spaces; empty while it is being replaced.
+CREATE TABLE IF NOT EXISTS witness_endpoints (urls TEXT NOT NULL) STRICT;
 -- The kernel's boot ID while an array with stretched pairs runs. A clean shutdown deletes it.
 CREATE TABLE IF NOT EXISTS running (boot TEXT NOT NULL) STRICT;
 -- An unfinished SANITIZE or FORMAT UNIT, as JSON.
@@ -296,6 +298,19 @@ class MetadataStore:
             ("INSERT INTO witness_generation VALUES (?)", (generation,)),
         )
         await self._execute_all("the witness generation", statements)
+
+    def load_witness_endpoints(self) -> frozenset[str] | None:
+        """Return the URLs of the verified witness, or None if this array has never written to a witness."""
+        rows = self._fetch_all("SELECT urls FROM witness_endpoints")
+        return frozenset(rows[0][0].split()) if rows else None
+
+    async def save_witness_endpoints(self, endpoints: frozenset[str]) -> None:
+        """Durably store the URLs of the verified witness. Raises MediumFailure."""
+        statements: tuple[_Statement, ...] = (
+            ("DELETE FROM witness_endpoints", ()),
+            ("INSERT INTO witness_endpoints VALUES (?)", (" ".join(sorted(endpoints)),)),
+        )
+        await self._execute_all("the witness endpoints", statements)
 
     def load_operations(self) -> dict[str, MediumOperation]:
         """Return the unfinished SANITIZE and FORMAT UNIT operations by volume ID. Raises UserError."""

@@ -74,6 +74,10 @@ class WebServer:
         self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
         return f"http://{Address(host, port)}/"
 
+    def set_token(self, token: Secret | None) -> None:
+        """Replace the password."""
+        self._token = token
+
     async def stop(self) -> None:
         if self._runner is not None:
             await self._runner.cleanup()

@@ -6,7 +6,7 @@ with the number of pairs. A repeated request is harmless, because every write is
 
 import asyncio
 import base64
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple, Self
 
@@ -37,7 +37,8 @@ class Etcd:
     """A ``KeyValueStore`` on an etcd cluster. It connects on first use; ``async with`` closes it."""
 
     def __init__(self, endpoints: Sequence[Endpoint], credentials: Credentials | None = None) -> None:
-        members = [Member(endpoint, credentials or Credentials()) for endpoint in dict.fromkeys(endpoints)]
+        self._credentials = credentials or Credentials()
+        members = [Member(endpoint, self._credentials) for endpoint in dict.fromkeys(endpoints)]
         self._cluster = Cluster(members, _read_at_member)
         self._reads = Batcher(self._read_all, _MAX_READS)
         self._creates = Batcher(self._create_all, _MAX_CREATES)
@@ -68,6 +69,13 @@ class Etcd:
     def endpoint_errors(self) -> dict[str, str | None]:
         """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
         return {member.endpoint.url: member.error for member in self._cluster.members}
+
+    @property
+    def certificates(self) -> Mapping[str, Sequence[bytes]]:
+        """The certificates on which the connections depend, in DER format, by label."""
+        members = (member for member in self._cluster.members if member.certificate)
+        presented = {f"certificate of witness {member.endpoint.url}": [member.certificate] for member in members}
+        return {**self._credentials.certificates, **presented}
 
     async def request(self, path: str, request: Document) -> Document:
         """Send a JSON gateway request such as ``kv/range``. Raises StoreUnreachable."""

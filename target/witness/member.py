@@ -8,8 +8,9 @@ import asyncio
 import json
 import os
 import ssl
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any, TypeAlias
 
@@ -44,6 +45,8 @@ class Credentials:
     tls: ssl.SSLContext | None = None
     user: str = ""
     password: Secret | None = None
+    certificates: Mapping[str, Sequence[bytes]] = field(default_factory=dict)
+    """The certificates in the TLS context, in DER format, by label."""
 
 
 class _Rejected(Exception):
@@ -52,6 +55,18 @@ class _Rejected(Exception):
     def __init__(self, message: str, *, needs_login: bool = False) -> None:
         super().__init__(message)
         self.needs_login = needs_login
+
+
+class _Connector(aiohttp.TCPConnector):
+    """A connector that keeps the server's latest certificate, in DER format."""
+
+    certificate = b""
+
+    async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*arguments, **options)
+        if connection.transport is not None and (tls := connection.transport.get_extra_info("ssl_object")):
+            self.certificate = tls.getpeercert(binary_form=True)
+        return connection
 
 
 class Member:
@@ -68,6 +83,12 @@ class Member:
         self._token = ""
         self._timeouts = 0  # all, whether or not they were consecutive
         self._unanswered = 0  # consecutive response timeouts with the current token
+
+    @property
+    def certificate(self) -> bytes:
+        """The certificate that the member presented last, in DER format; empty if there is none."""
+        connector = self._session and self._session.connector
+        return connector.certificate if isinstance(connector, _Connector) else b""
 
     async def request(self, path: str, request: Document) -> Document:
         """Send a request such as ``kv/txn``, which may be executed twice. Raises StoreUnreachable.
@@ -144,7 +165,7 @@ class Member:
         if self._session is None:
             tls = self._credentials.tls or True
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(ssl=tls, resolver=self._resolver, use_dns_cache=False),
+                connector=_Connector(ssl=tls, resolver=self._resolver, use_dns_cache=False),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 headers={"Content-Type": "application/json", "Accept-Encoding": "identity"},
                 auto_decompress=False,

@@ -6,7 +6,8 @@ back; a higher one means that the array was. In both cases the witness is not us
 not taken over any of the mirroring pairs, and the array has written a new generation.
 
 The arrays exchange their generations in heartbeats. An array uses a witness only if it finds the peer's generation
-there too, because the peer could otherwise win the same tiebreak at another witness.
+there too, because the peer could otherwise win the same tiebreak at another witness. A change of the
+configured endpoints needs a stronger check, which ``target.witness.binding`` describes.
 
 An array that has replaced its peer overwrites the generation of the retired one, which then cannot write any register.
 
@@ -14,16 +15,19 @@ Keys contain the arrays' random identities, not their serial numbers, so that in
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple, Protocol
 
 from storage_model.pair.timeouts import (
+    WITNESS_FAST_POLL_INTERVAL_SECONDS,
+    WITNESS_FAST_POLLS,
     WITNESS_MAX_FAILED_POLLS,
     WITNESS_POLL_INTERVAL_SECONDS,
     WITNESS_POLLS_PER_GENERATION,
 )
 from storage_model.volume import VolumeError
+from target.witness.binding import BindingStore, WitnessBinding
 
 log = logging.getLogger("pairvol.witness")
 
@@ -31,6 +35,9 @@ _KEY_IDENTITY_DIGITS = 12
 """The length of each identity in a register's key. A tiebreak of many pairs sends each key three times."""
 _UNTRUSTED_MESSAGE = "witness: %s; it is not used until all stretched pairs are connected"
 _MISMATCH_MESSAGE = "witness: the peer uses a different witness; configure the same endpoints on both arrays"
+_UNVERIFIED_MESSAGE = (
+    "witness: the endpoints have changed; the witness is not used until the peer is connected and uses it too"
+)
 
 
 class StoreUnreachable(Exception):
@@ -80,6 +87,11 @@ class WitnessClient(KeyValueStore, Protocol):
         """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
         ...
 
+    @property
+    def certificates(self) -> Mapping[str, Sequence[bytes]]:
+        """The certificates on which the connections depend, in DER format, by label."""
+        ...
+
     def list_problems(self) -> list[str]:
         """Return a message for each endpoint that fails while others work."""
         ...
@@ -96,6 +108,7 @@ class NoWitness:
         self._reason = reason
         self.endpoint_states: dict[str, bool] = {}
         self.endpoint_errors: dict[str, str | None] = {}
+        self.certificates: Mapping[str, Sequence[bytes]] = {}
 
     def list_problems(self) -> list[str]:
         return []
@@ -116,7 +129,7 @@ class NoWitness:
         return GuardedResult(None, await self.read(key))
 
 
-class WitnessGenerationStore(Protocol):
+class WitnessGenerationStore(BindingStore, Protocol):
     """Local persistent storage for the array's witness generation."""
 
     def load_witness_generation(self) -> int: ...
@@ -180,6 +193,8 @@ class WitnessRegisters:
         self._random_name = random_name
         self._sleep = sleep
         self._confirm_mirroring = confirm_mirroring
+        self._binding = WitnessBinding(generation_store)
+        self._fast_polls = 0  # remaining
         self._max_generation = generation_store.load_witness_generation()
         """The highest generation that this array has tried to write to the witness. That write may not have arrived."""
         self._min_generation = max(1, self._max_generation - 1)
@@ -220,9 +235,19 @@ class WitnessRegisters:
         """The reason why the witness is unusable, for operators; "" if it is usable or has not been polled yet."""
         if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
             return f"the witness cannot be used: {self._last_error}"
+        if not self._binding.is_verified:
+            return _UNVERIFIED_MESSAGE
         if self._trust in (WitnessTrust.WITNESS_ROLLED_BACK, WitnessTrust.ARRAY_ROLLED_BACK):
             return _UNTRUSTED_MESSAGE % str(self._trust.value)
         return _MISMATCH_MESSAGE if self._has_logged_mismatch else ""
+
+    def set_endpoints(self, endpoints: frozenset[str]) -> None:
+        """Record the URLs that the store now uses. A witness with a new URL is unusable until it is verified."""
+        self._binding.configure(endpoints)
+        if not self._binding.is_verified:
+            log.info("%s", _UNVERIFIED_MESSAGE)
+            self._trust, self._failed_polls, self._fast_polls = WitnessTrust.UNKNOWN, 0, WITNESS_FAST_POLLS
+            self._is_healthy, self._has_logged_distrust = False, True  # a new witness is expected to be empty
 
     def on_peer_heartbeat(self, generation: int, *, there: bool) -> None:
         """Record the witness state from the peer's heartbeat: its generation, and whether it can use the witness."""
@@ -235,6 +260,7 @@ class WitnessRegisters:
         """Record the identity of a new peer. No pair has an arbiter at this point, so no register is in use."""
         self._peer_identity, self._peer_generation, self._min_peer_generation = identity, 0, 1
         self._is_peer_enrolled = self.is_usable_by_peer = False
+        self._binding.restart()
 
     def new_register(self) -> str:
         """Return a random name for a new register."""
@@ -268,7 +294,11 @@ class WitnessRegisters:
 
     @property
     def _can_use_registers(self) -> bool:
-        return self._trust is WitnessTrust.TRUSTED and self._is_same_witness and self._is_peer_enrolled
+        return self._is_valid and self._is_peer_enrolled
+
+    @property
+    def _is_valid(self) -> bool:
+        return self._trust is WitnessTrust.TRUSTED and self._is_same_witness and self._binding.is_verified
 
     async def poll_forever(self) -> None:
         """Check periodically that the witness is reachable and has not been restored from a backup, until cancelled.
@@ -277,11 +307,18 @@ class WitnessRegisters:
         """
         polls = 0
         while True:
-            await self._poll(
-                advance=polls % WITNESS_POLLS_PER_GENERATION == 0 or self._failed_polls > 0
-            )  # after a failure, test a write: a full etcd still serves reads
-            polls += 1
-            await self._sleep(WITNESS_POLL_INTERVAL_SECONDS)
+            # After a failure, test a write, because a full etcd still serves reads.
+            is_due = polls % WITNESS_POLLS_PER_GENERATION == 0 or self._failed_polls > 0
+            is_peer_verifying = self._fast_polls > 0 or (self._peer_generation > 0 and not self.is_usable_by_peer)
+            await self._poll(advance=is_due or is_peer_verifying)
+            polls, self._fast_polls = polls + 1, max(0, self._fast_polls - 1)
+            await self._sleep(WITNESS_FAST_POLL_INTERVAL_SECONDS if self._fast_polls else WITNESS_POLL_INTERVAL_SECONDS)
+
+    async def _confirm_with_peer(self) -> bool:
+        is_confirmed = await self._confirm_mirroring()
+        if not is_confirmed:
+            self._fast_polls = 0  # a pair is fenced if it blocks a number of attempts, which must not pass faster
+        return is_confirmed
 
     async def _poll(self, *, advance: bool) -> None:
         try:
@@ -292,7 +329,7 @@ class WitnessRegisters:
                 return
             self._update_trust(found)
             await self._publish_retirements(is_full=advance)
-            enroll = self._trust is not WitnessTrust.TRUSTED and await self._confirm_mirroring()
+            enroll = self._trust is not WitnessTrust.TRUSTED and await self._confirm_with_peer()
             if enroll or (advance and self._trust is WitnessTrust.TRUSTED):
                 await self._advance_generation(enroll=enroll)
             await self._check_same_witness()
@@ -306,7 +343,7 @@ class WitnessRegisters:
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 log.info("witness: reachable again")
             self._failed_polls = 0  # the poll after a failure has tested a write
-        self._is_healthy = self._trust is WitnessTrust.TRUSTED and self._is_same_witness
+        self._is_healthy = self._is_valid
 
     async def _publish_retirements(self, *, is_full: bool) -> None:
         """Overwrite the generation of the last retired peer or, with ``is_full``, those of all retired peers.
@@ -325,9 +362,12 @@ class WitnessRegisters:
         found = await self._store.read(_generation_key(self._peer_identity))
         self._is_peer_enrolled = _parse_generation(found) >= expected
         self._is_same_witness = self._is_peer_enrolled or not is_reported
-        if not self._is_same_witness and not self._has_logged_mismatch:
+        is_mismatch = not self._is_same_witness and not self._fast_polls  # the peer may be about to follow
+        if is_mismatch and not self._has_logged_mismatch:
             log.error(_MISMATCH_MESSAGE)
-        self._has_logged_mismatch = not self._is_same_witness
+        self._has_logged_mismatch = is_mismatch
+        if self._trust is WitnessTrust.TRUSTED and not self._binding.is_verified:
+            await self._binding.verify(_parse_generation(found), self._confirm_with_peer)
 
     async def _advance_generation(self, *, enroll: bool) -> None:
         """Increment this array's counter (generation) at the witness, after saving the new value locally.
@@ -343,10 +383,11 @@ class WitnessRegisters:
             generation
         )  # persist first: the array may crash after the witness has applied the write
         self._max_generation, self._is_enrolling = generation, enroll
+        await self._binding.prepare_write()
         self._update_trust(
             await self._store.compare_and_swap(self._generation_key, self._last_read or None, str(generation))
         )
-        if enroll and self._trust is WitnessTrust.TRUSTED:
+        if enroll and self._trust is WitnessTrust.TRUSTED and self._binding.is_verified:
             log.info("witness: enrolled; it can now decide tiebreaks")
 
     def _update_trust(self, found: str | None) -> None:

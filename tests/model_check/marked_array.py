@@ -96,6 +96,12 @@ class MarkedArray(StretchedArray):
             raise StoreUnreachable("no answer in time")
         return answer
 
+    def load_witness_endpoints(self) -> None:
+        return None
+
+    async def save_witness_endpoints(self, endpoints: frozenset[str]) -> None:
+        raise AssertionError("the model has one witness, without endpoints")
+
     def load_witness_generation(self) -> int:
         return self.saved_mark
 

@@ -103,11 +103,3 @@ async def test_stretched_setting_changes_only_while_the_pair_is_deleted(arrays: 
             await (until_failover_ready(arrays) if sections else a.until(7, PairState.PAIR))
             assert (await b.status(7)).arbiter is arbiter
     assert "Traceback" not in a.log + b.log
-
-
-async def test_changing_the_witness_is_rejected_by_reload(arrays: PairOfArrays) -> None:
-    config = arrays.a.config
-    config.write_text(
-        config.read_text().replace('endpoints = ["http://', 'endpoints = ["http://127.0.0.1:1", "http://')
-    )
-    assert "[witness] cannot change while the array runs" in await reload(arrays.a)

@@ -96,7 +96,8 @@ OTHER_KEYS = {
         array.site remote_copy.peer_site
         array.iqn array.portals array.background_rate array.copy_rate array.allow_faults pairs.copy_rate
         volumes.lun volumes.ldev volumes.faults volumes.ceph_conf volumes.ceph_user
-        remote_copy.listen remote_copy.peer remote_copy.key_file remote_copy.key_env remote_copy.certificate_file
+        remote_copy.listen remote_copy.peer remote_copy.key_file
+        remote_copy.second_key_env remote_copy.second_key_file remote_copy.key_env remote_copy.certificate_file
         remote_copy.private_key_file remote_copy.ca_file
     """,
     "the arrays verify at run time that they use the same witness": """

@@ -90,7 +90,7 @@ def test_lun_can_be_reassigned_to_another_volume() -> None:
         ({"serial": "30099"}, "array.serial cannot change"),
         ({"state_dir": "elsewhere"}, "array.state_dir cannot change"),
         ({"broker": Broker("h", 1883)}, "events.broker cannot change"),
-        ({"remote_copy": None}, "[remote_copy] cannot change"),
+        ({"remote_copy": None}, "[remote_copy] cannot be removed"),
         ({"portals": (Address("127.0.0.1", 3261),)}, "the portals of group 1 cannot change"),
         ({"portal_groups": ()}, "the portals of group 2 cannot change"),
         ({"portal_groups": (*OLD.portal_groups, PortalGroupConfig(3, (Address("h", 1),)))}, "of group 3 cannot change"),

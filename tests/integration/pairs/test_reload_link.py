@@ -1,0 +1,54 @@
+"""A reload that adds the replication link, or changes its address and its key."""
+
+import re
+import socket
+from pathlib import Path
+
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
+from tests.support.pair_of_arrays import BLOCK, PairOfArrays
+from tests.support.pair_reload import reload
+
+MISMATCH = "could not reconnect after an interruption"
+
+
+async def test_reload_adds_the_link_and_then_replaces_the_contents_of_its_key(tmp_path: Path) -> None:
+    arrays = PairOfArrays(tmp_path, (PairSpec("data"),))
+    a, b, key = arrays.a, arrays.b, tmp_path / "link.key"
+    key.touch(mode=0o600)
+    key.write_text("the first key of the link")
+    complete = {
+        array: array.config.read_text().replace("[remote_copy]\n", f'[remote_copy]\nkey_file = "{key}"\n')
+        for array in (a, b)
+    }
+    try:
+        await arrays.cable.listen(arrays._cable_port or 0)
+        for array, text in complete.items():
+            array.config.write_text(re.sub(r"(?ms)^(\[remote_copy]|\[\[pairs]]).*?(?=^\[|\Z)", "", text))
+            await array.start()
+            array.config.write_text(text)
+        assert arrays.cable.target is not None
+        with socket.create_server(arrays.cable.target):
+            assert "not reloaded (the old one remains in effect): remote_copy.listen" in await reload(b)
+        assert "configuration reloaded" in await reload(a)
+        assert (await a.write(0, 1, b"a" * BLOCK)).status == 0, "a served volume does not wait for the first contact"
+        assert "configuration reloaded" in await reload(b)
+        await arrays.linked()
+        await a.control(0, PairOut.CREATE)
+        await arrays.mirroring()
+
+        key.write_text("the second key of the link")
+        assert "not reloaded" in await reload(b, '[[volumes]]\nname = "bad"\nfile = "/missing/bad"\nsize = "1MiB"\n')
+        assert "configuration reloaded" in await reload(a)
+        await wait_until(lambda: MISMATCH in a.log and MISMATCH in b.log, what="the mismatch in both logs")
+        assert "configuration reloaded" in await reload(b)
+        await wait_until(lambda: all("match again" in array.log for array in (a, b)), what="the end of the mismatch")
+        assert (await a.status(0)).state is PairState.PAIR and "is down" not in a.log + b.log
+        await b.kill()
+        await b.start()
+        await arrays.linked()
+        assert "Traceback" not in a.log + b.log
+    finally:
+        await arrays.stop()

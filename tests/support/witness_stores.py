@@ -1,0 +1,57 @@
+"""In-memory fakes of the witness's store, and of an array's records about the witness."""
+
+from target.witness.registers import GuardedResult, NoWitness, StoreUnreachable
+
+
+class Store(NoWitness):
+    """An in-memory ``WitnessClient``. With ``drops_responses``, requests take effect but still raise an error."""
+
+    def __init__(self, *enrolled: str) -> None:
+        super().__init__()
+        self.data = {f"pairvol/mark/{identity}": "1" for identity in enrolled}
+        self.drops_requests = self.drops_responses = False
+
+    def _answer(self) -> None:
+        if self.drops_responses:
+            raise StoreUnreachable("the response was lost")
+
+    def _arrive(self) -> None:
+        if self.drops_requests:
+            raise StoreUnreachable("the request was lost")
+
+    async def read(self, key: str) -> str | None:
+        self._arrive()
+        self._answer()
+        return self.data.get(key)
+
+    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
+        self._arrive()
+        if self.data.get(key) == old:
+            self.data[key] = new
+        self._answer()
+        return self.data.get(key)
+
+    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
+        self._arrive()
+        if self.data.get(guard) == expected:
+            self.data.setdefault(key, value)
+        self._answer()
+        return GuardedResult(self.data.get(guard), self.data.get(key))
+
+
+class GenerationStore:
+    def __init__(self) -> None:
+        self.generation = 0
+        self.endpoints: frozenset[str] | None = None
+
+    def load_witness_endpoints(self) -> frozenset[str] | None:
+        return self.endpoints
+
+    async def save_witness_endpoints(self, endpoints: frozenset[str]) -> None:
+        self.endpoints = endpoints
+
+    def load_witness_generation(self) -> int:
+        return self.generation
+
+    async def save_witness_generation(self, generation: int) -> None:
+        self.generation = generation
