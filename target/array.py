@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -30,6 +31,7 @@ from target.backends import (
     persistent_volume_id,
     set_paired,
 )
+from target.command_log import CommandLog
 from target.configuration.array_identity import default_iqn, generate_serial, serial_from_portals
 from target.configuration.config import ArrayConfig, serial_from_iqn
 from target.configuration.credentials import LinkSecurity, load_access_rules, load_link_security, load_witness
@@ -149,6 +151,7 @@ class Array:
         self._health = HealthMonitor(self, lambda: self._offline.current)
         self.urls: list[str] = []
         self.history = EventHistory()
+        self.command_log = CommandLog()
 
     def set_management(self, execute_task: Callable[[ScsiTask], TaskResult], execute_call: RpcHandler) -> None:
         """Set the handlers of management commands and of the peer's calls. Call before :meth:`start`."""
@@ -446,6 +449,7 @@ class Array:
         self.portal = IscsiPortal(target, self._server, access=self._access, trace=config.trace)
         self._started_at, self._server.build_report = time.time(), self.report
         self._server.transports.append(self.portal)
+        self._server.audit_pair_control = partial(self.command_log.begin_pair_control, self.portal)
         groups = all_portal_groups(config.portals, config.portal_groups)
         for group in groups:
             self.portal.redirect(group.tag, group.redirect)
@@ -484,7 +488,7 @@ class Array:
 
     def set_config(self, config: ArrayConfig) -> None:
         """Replace the configuration that :attr:`config` returns. The caller applies the changes to the array."""
-        self._config = config
+        self._config, self.history.site = config, config.site_name
 
     @asynccontextmanager
     async def stage_volumes(

@@ -67,12 +67,13 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, Refusal
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.array_report import ArrayReport
-from storage_model.protocol.management import ManagementRequest
+from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairControlOut, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
 
 _POLL_SECONDS = 0.2
+_FOLLOW_SECONDS = 1.0
 _MIN_INTERVAL_SECONDS = 0.05
 
 
@@ -490,9 +491,19 @@ async def _run_management(command: CliCommand, args: argparse.Namespace) -> int:
     request = ManagementRequest(command.name, command.build_request(args))
     async with _open_session(args.array, "--array", args) as session:
         result = await run_command(session, request, args.timeout_seconds, lambda line: print(line, file=sys.stderr))
-    if text := json.dumps(result, indent=2) if args.json else command.format_result(result):
-        print(text)
+        _print_result(command, args, result)
+        while command.name == "events" and args.follow:
+            await asyncio.sleep(_FOLLOW_SECONDS)
+            request = replace(request, arguments=request.arguments | {"after": result["cursor"]})
+            result = await run_command(session, request, args.timeout_seconds)
+            if result["events"]:
+                _print_result(command, args, result)
     return command.exit_status(result)
+
+
+def _print_result(command: CliCommand, args: argparse.Namespace, result: JsonObject) -> None:
+    if text := json.dumps(result, indent=2) if args.json else command.format_result(result):
+        print(text, flush=True)
 
 
 async def _run(args: argparse.Namespace) -> int:

@@ -13,7 +13,7 @@ import os
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 
 from target.history.event import Event, thin_out
@@ -37,8 +37,10 @@ class EventLog:
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path
-        self._changed = threading.Condition()  # never held during I/O
+        self._changed = threading.Condition()  # reentrant, and never held during I/O
         self._events = {} if path is None else {event.id: event for event in _read_events(path)}
+        self.cursor = next(reversed(self._events), "")
+        """The ID of the event that was last passed to :meth:`add`, even if the log already had it."""
         self._unwritten = 0  # the number of latest events that the file lacks
         self._needs_rewrite = False
         self._is_closed = False
@@ -49,14 +51,19 @@ class EventLog:
         with self._changed:
             return list(self._events.values())
 
-    @property
-    def latest(self) -> Event | None:
+    def list_latest(self, count: int) -> list[Event]:
         with self._changed:
-            return next(reversed(self._events.values()), None)
+            return list(islice(reversed(self._events.values()), count))[::-1]
+
+    def list_after(self, event_id: str) -> list[Event]:
+        """Return the events after the one with this ID, or all events if the log does not have that one."""
+        with self._changed:
+            return list(takewhile(lambda event: event.id != event_id, reversed(self._events.values())))[::-1]
 
     def add(self, event: Event) -> None:
         """Append an event, unless the log already has it or is closed."""
         with self._changed:
+            self.cursor = event.id
             if self._is_closed or event.id in self._events:
                 return
             self._events[event.id] = event
@@ -91,7 +98,7 @@ class EventLog:
                     self._changed.wait_for(lambda: self._is_closed, RETRY_SECONDS)
                 self._changed.wait_for(lambda: self._is_closed or self._unwritten or self._needs_rewrite)
                 is_last, is_rewrite, count = self._is_closed, self._needs_rewrite, self._unwritten
-                events = list(self._events.values()) if is_rewrite else self._copy_latest(count)
+                events = self.events if is_rewrite else self.list_latest(count)
                 self._needs_rewrite, self._unwritten = False, 0
             try:
                 if events:
@@ -104,9 +111,6 @@ class EventLog:
                 if not (has_failed or is_last):
                     log.warning("%s: cannot write: %s; new events are kept in memory; retrying", path, error.strerror)
                 has_failed = True
-
-    def _copy_latest(self, count: int) -> list[Event]:
-        return list(islice(reversed(self._events.values()), count))[::-1]
 
 
 def _open_private(path: str, flags: int) -> int:

@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from storage_model import __version__
-from target.history.event import Event, make_printable
+from target.history.event import Event, make_printable, select_events
 from target.history.event_log import EventLog
 
 RECORDED_LOGGERS = tuple(
@@ -45,8 +45,7 @@ class EventHistory:
         if state_dir is not None:
             self.local = EventLog(state_dir / "events.jsonl")
             self.peer_copy = EventLog(state_dir / "peer-events.jsonl")
-        last = self.local.latest
-        if last is None or last.text.startswith((_STOPPED, _START_FAILED)):
+        if all(last.text.startswith((_STOPPED, _START_FAILED)) for last in self.local.list_latest(1)):
             self._record_lifecycle(logging.INFO, "array starting", f"version {__version__}")
         else:
             cause = f"the previous run ended in a crash, a kill or a power loss; version {__version__}"
@@ -72,10 +71,9 @@ class EventHistory:
         while (self.local.is_writing or self.peer_copy.is_writing) and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_CLOSE_POLL_SECONDS)
 
-    @property
-    def events(self) -> list[Event]:
-        """The events of both sites, unsorted."""
-        return self.local.events + self.peer_copy.events
+    def list_latest(self, count: int) -> list[Event]:
+        """Return the latest ``count`` events of both sites, oldest first."""
+        return select_events(self.local.list_latest(count) + self.peer_copy.list_latest(count))[-count:]
 
     def record(self, level: int, category: str, template: str, text: str) -> None:
         """Add an event. ``template`` is the part of ``text`` that is the same for all events of its kind."""

@@ -259,24 +259,24 @@ class IscsiPortal:
 
         Used when the reservation of ``nexus`` blocks a newer session of the same host.
         """
-        if (connection := self._find_session(nexus)) is not None:
+        if (connection := self.find_session(nexus)) is not None:
             connection.request_probe()
 
     async def ping_nexus(self, nexus: ITNexus) -> bool:
         """Return True if ``nexus`` has a session, and its initiator replies to a NOP-In."""
-        connection = self._find_session(nexus)
+        connection = self.find_session(nexus)
         return connection is not None and await connection.confirm_alive()
 
     def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:
         """Return True if ``other`` is logged in from the address of ``nexus``, or has no session but could open one."""
-        connection, others = self._find_session(nexus), self._find_session(other)
+        connection, others = self.find_session(nexus), self.find_session(other)
         if connection is None:
             return False
         if others is None:
             return self.access.find_rule(other.initiator_name, connection.host) is not None
         return others.host == connection.host
 
-    def _find_session(self, nexus: ITNexus) -> PortalConnection | None:
+    def find_session(self, nexus: ITNexus) -> PortalConnection | None:
         return self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
 
     def drop_all(self, reason: str) -> None:

@@ -23,10 +23,12 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import VolumeError
 from target.array import Array
+from target.command_log import describe_command
 from target.iscsi.session import SessionKey
 from target.iscsi.transport import PortalConnection
 from target.link.rpc import RpcConnection
 from target.management.context import LOCK, UNLOCK, Arguments, Command, Context
+from target.management.monitoring import keep_peer_events
 from target.management.table import COMMANDS, PEER_STEPS
 from target.reload import Reloader
 from target.scsi.check_condition import build_check_condition
@@ -81,6 +83,8 @@ class ManagementService:
     def start(self) -> None:
         """Run the commands and steps that have arrived while the array was starting, and all later ones."""
         self._is_started.set()
+        if self._array.peer is not None:
+            _ = self._spawn(keep_peer_events(self.new_context("the event history")))
 
     async def stop(self) -> None:
         """Cancel all commands and steps. Repeating a command after the next start completes it."""
@@ -136,9 +140,11 @@ class ManagementService:
 
     async def _run_job(self, job: _Job, request: ManagementRequest, connection: PortalConnection) -> None:
         try:
-            command = self._authorize(request.command, connection)
+            command = self._authorize(request, connection)
             is_local = connection.local_user is not None
             context = self.new_context(connection.origin, is_local=is_local, progress=job.report)
+            if not command.is_read_only:
+                log.info("%s by %s: started", describe_command(request.command, request.arguments), context.origin)
             job.result = await self._run(request.command, command, context, request.arguments)
         except UserError as error:
             job.error = str(error)
@@ -148,25 +154,30 @@ class ManagementService:
         finally:
             job.has_news.set()
 
-    def _authorize(self, name: str, connection: PortalConnection) -> Command:
-        """Return the command ``name`` if the session may run it. Raises UserError."""
-        command = COMMANDS.get(name)
+    def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Command:
+        """Return the requested command if the session may run it. Otherwise log the attempt and raise UserError."""
+        name, command = request.command, COMMANDS.get(request.command)
         if command is None:
             raise UserError(f"the array has no command {name[:40]!r}; use the pairctl of the array's version")
         if connection.role is not Role.ADMIN and (connection.role is Role.HOST or not command.is_read_only):
-            raise UserError(
-                f"{name} needs an administrator; run pairctl on the array's machine, or log in with the account of an"
-                " access rule that has admin = true"
+            reason = "needs an administrator"
+            fix = (
+                "run pairctl on the array's machine, or log in with the account of an access rule that has admin = true"
             )
-        if command.local_only and connection.local_user is None:
-            raise UserError(f"{name} takes a path or prints a secret; run it on the array's machine")
-        return command
+        elif command.local_only and connection.local_user is None:
+            reason, fix = "takes a path or prints a secret", "run it on the array's machine"
+        else:
+            return command
+        self._array.command_log.log_refusal(
+            describe_command(name, request.arguments), connection.origin, f"it {reason}"
+        )
+        raise UserError(f"{name} {reason}; {fix}")
 
     async def _run(self, name: str, command: Command, context: Context, arguments: JsonObject) -> JsonObject:
         """Run a command or a step, and log its outcome unless it is read-only. Raises only UserError."""
         await self._is_started.wait()
         level = logging.DEBUG if command.is_read_only else logging.INFO
-        label = f"{name} {subject[:223]}" if isinstance(subject := arguments.get("name"), str) else name
+        label = describe_command(name, arguments)
         try:
             result = await command.handler(context, Arguments(name, arguments))
         except (PairvolError, VolumeError, OSError) as error:

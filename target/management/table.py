@@ -1,11 +1,15 @@
 """The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
 
-from target.management import configuration
+from target.management import configuration, monitoring
 from target.management.context import Command
 
 COMMANDS: dict[str, Command] = {
     "config show": Command(configuration.show_config, is_read_only=True),
+    "events": Command(monitoring.list_events, is_read_only=True),
     "reload": Command(configuration.reload),
 }
 
-PEER_STEPS: dict[str, Command] = {}
+PEER_STEPS: dict[str, Command] = {
+    "array.read": Command(monitoring.read_report, is_read_only=True),
+    "events.read": Command(monitoring.read_events, is_read_only=True),
+}

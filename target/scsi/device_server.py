@@ -41,7 +41,7 @@ from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.alua_report import announce_change, announce_changes
-from target.scsi.unit.command_context import CommandContext, ScsiTransport, unsupported_command
+from target.scsi.unit.command_context import CommandContext, PairControlAudit, ScsiTransport, unsupported_command
 from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow
 from target.scsi.unit.fast_path_unit import FastPathUnit
 from target.scsi.unit.fault_injection import CallLater, FaultInjector
@@ -95,6 +95,7 @@ class DeviceServer:
         self._nexuses: set[ITNexus] = set()
         self.lun_identities = LunIdentities()
         self.fault_timer: CallLater | None = None
+        self.audit_pair_control: PairControlAudit = lambda nexus, lu, command: lambda error: None
         self.manage: Callable[[ScsiTask], TaskResult] | None = None  # executes the commands for the management LUN
         self.build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport(
             target_iqn, "", "", 0, 0, (), ()

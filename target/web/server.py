@@ -14,7 +14,6 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address, split_address
 from storage_model.options.secret import Secret
 from target.array import Array
-from target.history.event import select_events
 from target.web.metrics import render_metrics
 from target.web.status import build_status
 
@@ -135,7 +134,7 @@ class WebServer:
         loop.
         """
         status = build_status(self._array)
-        status["events"] = [event.as_json() for event in select_events(self._array.history.events)[-MAX_EVENTS:]]
+        status["events"] = [event.as_json() for event in self._array.history.list_latest(MAX_EVENTS)]
         if "alone" not in request.query:
             status["other"] = await self._fetch_peer_status()
         return web.json_response(status)

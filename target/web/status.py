@@ -11,6 +11,11 @@ _UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
 """A nexus that no access rule applies to, so that the report includes every logical unit."""
 
 
+def report_array(array: Array) -> dict[str, Any]:
+    """Return all volumes and sessions of the array, in the form of ``pairctl array --json``."""
+    return array.report(_UNRESTRICTED_NEXUS).as_json()
+
+
 def build_status(array: Array) -> dict[str, Any]:
     """Return the status as a JSON object.
 
@@ -23,7 +28,7 @@ def build_status(array: Array) -> dict[str, Any]:
     ]
     link = None if array.peer is None else {"peer": array.peer.link.hello.peer_serial, "up": array.peer.link.is_up}
     return {
-        "array": array.report(_UNRESTRICTED_NEXUS).as_json(),
+        "array": report_array(array),
         "link": link,
         "witness": {
             "usable": array.peer is not None and array.peer.is_witness_responding,

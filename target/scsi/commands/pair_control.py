@@ -25,6 +25,7 @@ from storage_model.protocol.pair_cdb import (
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, VolumeError
 from target.scsi.commands.reserve import reservation_conflict
 from target.scsi.unit.command_context import CommandContext, invalid_field
@@ -61,6 +62,17 @@ async def pair_control_in(context: CommandContext) -> TaskOutcome:
 async def pair_control_out(context: CommandContext) -> TaskOutcome:
     """Execute PAIR CONTROL OUT. Requests with an ownership claim are steps 114 and 115 of patent Figure 5."""
     command = PairControlOut.decode(context.cdb)
+    log_outcome = context.server.audit_pair_control(context.task.nexus, context.lu, command)
+    try:
+        outcome = await _execute(context, command)
+    except BaseException as error:
+        log_outcome(error)
+        raise
+    log_outcome(None if outcome.status == ScsiStatus.GOOD else "the volume is reserved by another host")
+    return outcome
+
+
+async def _execute(context: CommandContext, command: PairControlOut) -> TaskOutcome:
     lu = context.lu
     _check_permission(context, command)
     if lu.offline is not None and lu.pair is None:

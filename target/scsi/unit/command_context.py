@@ -6,6 +6,7 @@ from typing import Protocol
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport
+from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.standards.scsi_pages import Designator
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState
@@ -17,6 +18,9 @@ from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_identity import LunIdentities
 from target.scsi.unit.lun_mask import Role
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+PairControlAudit = Callable[[ITNexus, LogicalUnit, PairControlOut], Callable[[BaseException | str | None], None]]
+"""Called at the start of a PAIR CONTROL OUT. The returned function is called at its end, with its error or None."""
 
 
 class ScsiTransport(Protocol):
@@ -75,6 +79,9 @@ class CommandServer(Protocol):
     def build_report(self) -> Callable[[ITNexus], ArrayReport]:
         """A function that builds the REPORT ARRAY data, limited to the information that a nexus may see."""
         ...
+
+    @property
+    def audit_pair_control(self) -> PairControlAudit: ...
 
     @property
     def fault_timer(self) -> CallLater | None:

@@ -56,7 +56,7 @@ async def test_log_lines_are_recorded_whatever_the_log_level_and_survive_a_resta
     await close(history.local)
     async with opened(tmp_path) as history:
         expected = ["array starting", "pair db: COPY -> PAIR", "array stopped: clean shutdown", "array starting"]
-        assert texts(history.events) == expected
+        assert texts(history.local.events) == expected
     assert (log.level, log.handlers) == (level, [])
     assert (tmp_path / "events.jsonl").stat().st_mode & 0o077 == 0
 
@@ -82,7 +82,7 @@ async def test_arrays_in_one_process_record_only_their_own_lines() -> None:
             asyncio.get_running_loop().call_soon(log.info, "at %s", site)
             await both_open.wait()
             await both_open.wait()
-            return texts(history.events)[1:]
+            return texts(history.local.events)[1:]
 
     assert list(await asyncio.gather(run("berlin"), run("paris"))) == [["at berlin"], ["at paris"]]
 
@@ -90,7 +90,7 @@ async def test_arrays_in_one_process_record_only_their_own_lines() -> None:
 async def test_control_characters_are_escaped_and_long_lines_are_cut() -> None:
     async with opened(None) as history:
         log.info("host %s", "a\nb\x1b[2J" + "c" * 5000)
-        text = history.events[-1].text
+        text = history.local.events[-1].text
     assert text.startswith(r"host a\nb\x1b[2Jc") and len(text) == MAX_TEXT_LENGTH
 
 
@@ -150,7 +150,7 @@ async def test_stalled_disk_blocks_neither_logging_nor_shutdown(
         async with opened(tmp_path) as history:
             await wait_until(stalled.is_set, what="the first write")
             log.warning("during the stall")
-        assert history.local.is_writing and "during the stall" in texts(history.events)
+        assert history.local.is_writing and "during the stall" in texts(history.local.events)
     finally:
         recovered.set()
     await close(history.local)

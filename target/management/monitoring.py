@@ -1,0 +1,89 @@
+"""The command ``events``, and the steps that give an array its peer's events and sessions. [IO]"""
+
+import asyncio
+from contextlib import suppress
+
+from storage_model.errors import UserError
+from storage_model.protocol.management import MAX_REPLY_BYTES, JsonObject
+from target.configuration.config import ArrayConfig
+from target.history.event import Event, select_events
+from target.history.event_log import MAX_EVENTS
+from target.management.context import Arguments, Context
+from target.web.status import report_array
+
+COPY_INTERVAL_SECONDS = 2.0
+"""How often an array fetches its peer's new events. If a site is lost, the copy lacks the events of this period."""
+_PAGE_EVENTS = 100  # RPC frames bypass the link's scheduler, so they must be small
+_EVENT_OVERHEAD_BYTES = 256  # the JSON of an event without its text
+
+
+async def list_events(context: Context, arguments: Arguments) -> JsonObject:
+    """Return the events of both sites, oldest first. ``after`` is the ``cursor`` of an earlier result."""
+    since, name = arguments.take("since", int, 0), arguments.take("name", str, "")
+    after = arguments.take("after", dict, {})
+    config, history, notes = context.array.config, context.array.history, []
+    if context.array.peer is not None:
+        try:
+            await copy_peer_events(context)
+        except UserError:
+            notes.append(f"{config.peer_site_name} is not connected; its events since the last contact are missing")
+    events, cursor = [], {}
+    for key, source in (("local", history.local), ("peer", history.peer_copy)):
+        found = source.list_after(str(after.get(key)))
+        cursor[key] = found[-1].id if found else after.get(key)
+        events += found
+    events = select_events(events, since, _find_related_names(config, name))
+    if omitted := _count_excess(events):
+        notes.append(f"the {omitted} oldest events are omitted; give a NAME to select fewer")
+    return {"events": [event.as_json() for event in events[omitted:]], "notes": notes, "cursor": cursor}
+
+
+def _find_related_names(config: ArrayConfig, name: str) -> set[str]:
+    """Return ``name`` and, if it is a volume, a pair or a group, the other names of its pairs."""
+    related = (names for pair in config.pairs if name in (names := (pair.name, pair.volume, pair.group)))
+    return {each for names in ((name,), *related) for each in names if each} if name else set()
+
+
+def _count_excess(events: list[Event]) -> int:
+    """Return the number of oldest events that do not fit into a reply."""
+    free_bytes = MAX_REPLY_BYTES
+    for index in reversed(range(len(events))):
+        text = events[index].text
+        free_bytes -= _EVENT_OVERHEAD_BYTES + len(text) * (2 if text.isascii() else 12)  # with JSON's escapes
+        if free_bytes < 0:
+            return index + 1
+    return 0
+
+
+async def keep_peer_events(context: Context) -> None:
+    """Keep the copy of the peer's events up to date, until cancelled."""
+    while True:
+        await asyncio.sleep(COPY_INTERVAL_SECONDS)
+        with suppress(UserError):
+            await copy_peer_events(context)
+
+
+async def copy_peer_events(context: Context) -> None:
+    """Fetch the events that the copy lacks. Raises UserError if the peer does not respond."""
+    copy = context.array.history.peer_copy
+    for _ in range(MAX_EVENTS // _PAGE_EVENTS + 1):
+        page = (await context.query_peer("events.read", after=copy.cursor)).get("events")
+        try:
+            events = [Event.from_json(each) for each in page] if isinstance(page, list) else []
+        except ValueError as error:
+            raise UserError(str(error)) from None
+        for event in events:
+            copy.add(event)
+        if len(events) < _PAGE_EVENTS:
+            return
+
+
+async def read_events(context: Context, arguments: Arguments) -> JsonObject:
+    """Return the next page of this array's events after the one with the ID ``after``."""
+    events = context.array.history.local.list_after(arguments.take("after", str, ""))
+    return {"events": [event.as_json() for event in events[:_PAGE_EVENTS]]}
+
+
+async def read_report(context: Context, arguments: Arguments) -> JsonObject:
+    """Return this array's volumes and sessions, for the peer's web UI."""
+    return {"array": report_array(context.array)}
