@@ -69,23 +69,7 @@ class Peer:
         self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
         """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
         self._handshake_task: asyncio.Task[None] | None = None
-        self.link = LinkTransport(
-            Hello(serial, config.peer_serial, (), identity=store.identity),
-            self._on_link_up,
-            self._on_link_down,
-            self._on_frame,
-            self._expected_identity,
-            write_now=self._try_apply_write,
-            on_disk_stall=self._on_write_stalled,
-            is_dispensable=self._is_dispensable,
-            get_generation=lambda: self._generations.generation,
-            get_pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
-            key=security.key,
-            second_key=security.second_key,
-            tls=security.tls,
-        )
-        self.link.add_history = self._add_history
-        self.link.on_identity_refused = self._on_identity_refused
+        self.link = self._create_link(Hello(serial, config.peer_serial, (), identity=store.identity), security)
         self.replacement = Replacement(self, store, (serial, config.peer_serial), time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
@@ -118,6 +102,26 @@ class Peer:
             lambda: store.record_startup(read_boot_id()),
             asyncio.sleep,
         )
+
+    def _create_link(self, hello: Hello, security: LinkSecurity) -> LinkTransport:
+        link = LinkTransport(
+            hello,
+            self._on_link_up,
+            self._on_link_down,
+            self._on_frame,
+            self._expected_identity,
+            write_now=self._try_apply_write,
+            on_disk_stall=self._on_write_stalled,
+            is_dispensable=self._is_dispensable,
+            get_generation=lambda: self._generations.generation,
+            get_pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
+            key=security.key,
+            second_key=security.second_key,
+            tls=security.tls,
+        )
+        link.add_history = self._add_history
+        link.on_identity_refused = self._on_identity_refused
+        return link
 
     @property
     def replicas(self) -> list[Replica]:

@@ -66,7 +66,9 @@ class ObservedArray(Protocol):
 
     units: dict[int, LogicalUnit]
     peer: Peer | None
-    witness: WitnessClient
+
+    @property
+    def witness(self) -> WitnessClient: ...
 
     @property
     def config(self) -> ArrayConfig: ...
