@@ -45,6 +45,7 @@ from target.configuration.volumes import parse_volume_option
 from target.configuration.web import WebConfig, override_web
 from target.control_socket import send_command, serving_commands
 from target.fault_files import FaultFileWatcher, read_fault_files
+from target.management.join_service import JoinService
 from target.management.service import ManagementService
 from target.reload import ConfigReader, Reloader
 from target.runtime.event_loop import new_event_loop
@@ -365,12 +366,14 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
         faults = FaultFileWatcher(array)
         reloader = Reloader(array, faults, reread)
         management = ManagementService(array, reloader)
+        joins = JoinService(management.new_context)
         await array.start()
         tune_gc()
         management.start()
         reloading = asyncio.create_task(reloader.reload_on(hang_up))
         try:
             faults.watch(config)
+            await joins.start()
             async with _serve_web_ui(array, config.web), serving_commands(control_socket, {"reload": reloader.reload}):
                 print_checked(*array.urls, "ready")
                 sd_notify("READY=1")
@@ -378,6 +381,7 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
                 sd_notify("STOPPING=1")
         finally:
             faults.stop()
+            await joins.stop()
             await management.stop()
             reloading.cancel()
             await asyncio.gather(reloading, return_exceptions=True)

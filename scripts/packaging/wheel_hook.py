@@ -50,8 +50,9 @@ def _parsers(root: Path) -> list[argparse.ArgumentParser]:
     from initiator_shim.__main__ import argument_parser as shim
     from initiator_shim.pairctl.arguments import argument_parser as pairctl
     from target.__main__ import argument_parser as array
+    from target.cli import argument_parser as setup
 
-    return [array(), shim(), pairctl()]
+    return [setup(), array(), shim(), pairctl()]
 
 
 def _linked(path: Path, seen: set[Path]) -> Iterator[Path]:

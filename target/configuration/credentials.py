@@ -140,8 +140,7 @@ def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
         if not is_this_machine(peer_host) and not any(host == "localhost" or is_loopback(host) for host in hosts):
             return NoWitness(_SAME_MACHINE_REASON)
         log.warning("witness: all endpoints are local; unless they are tunnels, %s", _SAME_MACHINE_REASON)
-    password = None if config.password is None else read_secret(config.password, "etcd password", _MIN_PASSWORD_BYTES)
-    tls = _load_tls_context(config) if any(endpoint.tls for endpoint in config.endpoints) else None
+    tls, password = load_witness_credentials(config)
     from target.witness.etcd import Etcd  # imported lazily, because aiohttp is slow to import
     from target.witness.member import Credentials
 
@@ -150,6 +149,12 @@ def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
         "witness CA certificate": read_certificates(config.ca_file) if config.ca_file else (),
     }
     return Etcd(config.endpoints, Credentials(tls, config.user, password, certificates))
+
+
+def load_witness_credentials(config: WitnessConfig) -> tuple[ssl.SSLContext | None, Secret | None]:
+    """Return the TLS context and the password for the witness, each None if not configured. Raises UserError."""
+    password = None if config.password is None else read_secret(config.password, "etcd password", _MIN_PASSWORD_BYTES)
+    return _load_tls_context(config) if any(endpoint.tls for endpoint in config.endpoints) else None, password
 
 
 def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import os
+import socket
 import ssl
 import time
 from asyncio.trsock import TransportSocket
@@ -21,7 +22,7 @@ from target.link.probe import LinkProbe
 from target.link.protocol import LinkEvent, LinkOpened, LinkProtocol, RequestsDone
 from target.link.scheduler import LinkScheduler
 from target.link.send_window import SendWindow
-from target.link.tls import LinkTls, certificate_mismatch
+from target.link.tls import LinkTls, certificate_mismatch, detach_unless_tls
 from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.socket_writing import send_now
 
@@ -65,6 +66,7 @@ class ConnectionOwner(Protocol):
     handler_bytes: int
     get_peer_identity: Callable[[], str | None]
     on_identity_refused: Callable[[Hello], None]
+    on_other_protocol: Callable[[socket.socket], None] | None
     write_now: Callable[[Frame], bool]
     on_frame: Callable[[Frame], Awaitable[None]]
 
@@ -153,6 +155,11 @@ class LinkConnection(asyncio.BufferedProtocol):
         loop = asyncio.get_running_loop()
         is_dialer = self._owner.is_dialer
         try:
+            if (accept := self._owner.on_other_protocol) and (other := await detach_unless_tls(transport)):
+                accept(other)
+                self._tls_task, self._is_probe = None, True  # not a failed handshake
+                self.disconnect("the client uses another protocol")
+                return
             secured = await loop.start_tls(
                 transport,
                 self,

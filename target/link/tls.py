@@ -4,8 +4,10 @@ A certificate identifies an array by the subjectAltName URI ``urn:pairvol:array:
 because the peer is configured by serial number and its address may change.
 """
 
+import asyncio
 import base64
 import re
+import socket
 import ssl
 from dataclasses import dataclass
 from hashlib import sha256
@@ -13,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 ARRAY_URI_PREFIX = "urn:pairvol:array:"
+_HANDSHAKE_RECORD = b"\x16"
+"""The first byte that a TLS client sends (RFC 8446 §5.1)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,3 +70,19 @@ def read_certificates(file: str) -> tuple[bytes, ...]:
     """Return the certificates of a PEM file in DER format. Raises OSError or ValueError."""
     found = re.findall(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END CERTIFICATE-----", Path(file).read_bytes())
     return tuple(map(base64.b64decode, found))
+
+
+async def detach_unless_tls(transport: asyncio.Transport) -> socket.socket | None:
+    """Wait for the client's first byte without consuming it. Return a duplicate of the socket if it is not TLS.
+
+    Call this before the transport has read anything. It stays paused. Raises OSError.
+    """
+    transport.pause_reading()
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    with transport.get_extra_info("socket").dup() as duplicate:
+        loop.add_reader(duplicate, is_readable.set)
+        try:
+            await is_readable.wait()
+        finally:
+            loop.remove_reader(duplicate)
+        return None if duplicate.recv(1, socket.MSG_PEEK) in (b"", _HANDSHAKE_RECORD) else duplicate.dup()

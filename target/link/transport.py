@@ -102,6 +102,9 @@ class LinkTransport:
     peer.
     """
 
+    on_other_protocol: Callable[[socket.socket], None] | None = None
+    """If set, receives the socket of each client of a TLS listener that does not begin with a TLS handshake."""
+
     def __init__(
         self,
         hello: Hello,

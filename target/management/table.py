@@ -1,12 +1,13 @@
 """The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
 
-from target.management import configuration, monitoring
+from target.management import configuration, monitoring, site
 from target.management.context import Command
 
 COMMANDS: dict[str, Command] = {
     "config show": Command(configuration.show_config, is_read_only=True),
     "events": Command(monitoring.list_events, is_read_only=True),
     "reload": Command(configuration.reload),
+    "site replace": Command(site.replace_site, local_only=True),
 }
 
 PEER_STEPS: dict[str, Command] = {

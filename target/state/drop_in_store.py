@@ -1,5 +1,6 @@
 """The files that management commands write in a state directory: drop-ins and generated secrets. [IO]"""
 
+import errno
 import os
 import re
 import tomllib
@@ -54,31 +55,42 @@ class DropInStore:
 
         for name, document in changes.items():
             data = None if document is None else (_HEADER + tomli_w.dumps(document)).encode()
-            _replace_file(self.directory, f"{name}.toml", data)
+            self._replace_file(self.directory, f"{name}.toml", data)
 
     def write_secret(self, name: str, data: bytes | None) -> str:
         """Write the secret file ``name``, or remove it if ``data`` is None. Return its path for use in a drop-in."""
-        _replace_file(self.state_dir / SECRETS_DIRECTORY, name, data)
+        self._replace_file(self.state_dir / SECRETS_DIRECTORY, name, data)
         return f"{SECRETS_DIRECTORY}/{name}"
 
+    def give_to_owner(self, file: Path | int) -> None:
+        """If root writes to the directory of an array that runs as another user, let that user own ``file``.
 
-def _replace_file(directory: Path, name: str, data: bytes | None) -> None:
-    if not _FILE_NAME.fullmatch(name):
-        raise UserError(f"{name!r} is not a valid name; use letters, digits, '_', '-' and '.'")
-    path, temporary = directory / name, directory / f".{name}.new"
-    try:
-        if not directory.is_dir():
-            directory.mkdir(mode=0o700)
-            sync_parent_directory(directory)
-        if data is None:
-            path.unlink(missing_ok=True)
-        else:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
-            with open(os.open(temporary, flags, 0o600), "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(path)
-        sync_parent_directory(path)
-    except OSError as error:
-        raise UserError(f"cannot write {path}: {error.strerror}") from None
+        Raises OSError, also for a symbolic link, with which that user could redirect the writes of root.
+        """
+        if os.geteuid() == 0 and (owner := self.state_dir.stat()).st_uid != 0:
+            if isinstance(file, Path) and file.is_symlink():
+                raise OSError(errno.ELOOP, f"{file} is a symbolic link")
+            os.chown(file, owner.st_uid, owner.st_gid, follow_symlinks=isinstance(file, int))
+
+    def _replace_file(self, directory: Path, name: str, data: bytes | None) -> None:
+        if not _FILE_NAME.fullmatch(name):
+            raise UserError(f"{name!r} is not a valid name; use letters, digits, '_', '-' and '.'")
+        path, temporary = directory / name, directory / f".{name}.new"
+        try:
+            if not directory.is_dir():
+                directory.mkdir(mode=0o700)
+                sync_parent_directory(directory)
+            self.give_to_owner(directory)
+            if data is None:
+                path.unlink(missing_ok=True)
+            else:
+                flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
+                with open(os.open(temporary, flags, 0o600), "wb") as file:
+                    self.give_to_owner(file.fileno())
+                    file.write(data)
+                    file.flush()
+                    os.fsync(file.fileno())
+                temporary.replace(path)
+            sync_parent_directory(path)
+        except OSError as error:
+            raise UserError(f"cannot write {path}: {error.strerror}") from None

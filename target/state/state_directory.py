@@ -10,7 +10,7 @@ from typing import NoReturn
 
 from storage_model.errors import UserError
 
-_LOCK_FILE = "lock"
+LOCK_FILE = "lock"
 """A separate lock file, because NFS cannot lock directories."""
 
 
@@ -25,7 +25,7 @@ class StateDirectory:
             with suppress(FileExistsError):
                 path.mkdir(mode=0o700)
             _check_owners(path, os.geteuid())
-            self._lock = os.open(path / _LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+            self._lock = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except OSError as error:
             reason = "not a directory" if isinstance(error, FileExistsError | NotADirectoryError) else error.strerror
             _raise_unusable(path, str(reason))
@@ -53,7 +53,7 @@ def probe_state_directory(path: Path) -> bool:
         _check_owners(path, os.geteuid() or path.stat().st_uid)
         if not os.access(path, os.W_OK):
             _raise_unusable(path, "not writable")
-        with suppress(FileNotFoundError), open(path / _LOCK_FILE, "rb") as lock:
+        with suppress(FileNotFoundError), open(path / LOCK_FILE, "rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return True

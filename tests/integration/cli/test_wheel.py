@@ -38,6 +38,7 @@ def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
     ("command", "expected"),
     [
         ("pairvol-array", "write-protected  serve the volume read-only"),
+        ("pairvol", "--witness-ca"),
         ("pairvol-shim", "--deadline"),
         ("pairctl", "--yes-i-know"),
     ],

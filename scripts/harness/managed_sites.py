@@ -1,0 +1,193 @@
+"""Two named sites that are set up with ``pairvol init`` and ``pairvol join``, and managed with ``pairctl``."""
+
+import asyncio
+import json
+import re
+import secrets
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import run_command
+from initiator_shim.pair_client import report_pair_status
+from scripts.harness.arrays import Array, Portal
+from scripts.harness.processes import ROOT, ProcessFailed, die_with_parent, free_port
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
+from storage_model.process.locations import ADMIN_SOCKET
+from storage_model.protocol.management import JsonObject, ManagementRequest
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_status import PairStatus
+from target.setup import commands
+from target.setup.bundle import Bundle
+from target.setup.token import JoinToken
+
+TIMEOUT_SECONDS = 120.0
+
+
+class Completed(NamedTuple):
+    """The exit status, standard output and standard error of a command."""
+
+    status: int
+    output: str
+    error: str
+
+    def json(self) -> Any:
+        """Return the parsed output. Raises ProcessFailed unless the exit status is 0."""
+        if self.status:
+            raise ProcessFailed(f"exit status {self.status}: {self.error}{self.output}")
+        return json.loads(self.output)
+
+
+async def run_module(module: str, *arguments: str, wrapper: Sequence[str] = ()) -> Completed:
+    """Run a program of this checkout to its end. It is killed if the caller is cancelled."""
+    process = await asyncio.create_subprocess_exec(
+        *wrapper, sys.executable, "-m", module, *arguments,
+        cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, preexec_fn=die_with_parent,
+    )  # fmt: skip
+    try:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            output, error = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.communicate()
+    assert process.returncode is not None
+    return Completed(process.returncode, output.decode(), error.decode())
+
+
+class ManagedSite(Array):
+    """The array of the site ``site``, on free loopback ports. ``machine`` names its log and its directory ``state``."""
+
+    def __init__(self, directory: Path, site: str, machine: str = "", host: str = "127.0.0.1") -> None:
+        self.site = site
+        self.state = directory / (machine or site)
+        self.options = commands.SiteOptions(site, host, free_port(), free_port())
+        self.settings: JsonObject = {}
+        """The result of :meth:`init` or :meth:`join`."""
+        self._log_start = 0  # where the log of the latest run begins
+        super().__init__(directory, "--state-dir", str(self.state), name=machine or site)
+
+    def init(self, *witness: str) -> str:
+        """Do the work of ``pairvol init`` in this process, and return the join token."""
+        bundle = Bundle()
+        if witness:
+            bundle.add_witness({"endpoints": list(witness)})
+        self.settings = commands.init(self.state, self.options, bundle)
+        return str(self.settings["token"])
+
+    async def join(self, token: str) -> JsonObject:
+        """Do the work of ``pairvol join`` in this process. Raises UserError."""
+        self.settings = await commands.join(self.state, self.options, JoinToken.decode(token), {})
+        return self.settings
+
+    async def pairvol(self, verb: str, *arguments: str) -> Completed:
+        """Run ``pairvol init`` or ``pairvol join`` with this site's name, address, ports and directory."""
+        ports = f"--iscsi-port={self.options.iscsi_port}", f"--link-port={self.options.link_port}"
+        own = self.site, f"--address={self.options.host}", *ports, f"--state-dir={self.state}"
+        return await run_module("target.cli", verb, *own, *arguments)
+
+    async def pairctl(self, *arguments: str) -> Completed:
+        """Run the ``pairctl`` program on this site's admin socket."""
+        return await run_module("initiator_shim.pairctl", "-a", str(self.state), *arguments)
+
+    async def admin_session(self) -> IscsiSession:
+        """Log in on the admin socket. The session sees every LUN, so it can also act as a host. Raises SessionError."""
+        path, isid = str(self.state / ADMIN_SOCKET), b"\x80" + secrets.token_bytes(5)
+        return await IscsiSession.connect(path, 0, None, PAIRCTL_INITIATOR_NAME, isid, TIMEOUT_SECONDS)
+
+    async def manage(self, command: str, /, **arguments: Any) -> JsonObject:
+        """Run a management command without starting a process. Raises UserError or SessionError."""
+        session = await self.admin_session()
+        try:
+            return await run_command(session, ManagementRequest(command, arguments), TIMEOUT_SECONDS)
+        finally:
+            session.close()
+
+    async def status(self, lun: int) -> PairStatus:
+        """Return the status of the pair at ``lun``. Raises SessionError."""
+        session = await self.admin_session()
+        try:
+            return await report_pair_status(session, lun, TIMEOUT_SECONDS)
+        finally:
+            session.close()
+
+    async def until_linked(self) -> None:
+        """Wait until the replication link is up. Raises WaitTimeout."""
+
+        def is_linked() -> bool:
+            events = re.findall(r"link to .* is (up|down)", self.log[self._log_start :])
+            return events[-1:] == ["up"]
+
+        await wait_until(is_linked, within=TIMEOUT_SECONDS, what=f"{self.name}: link up")
+
+    async def start(self) -> Self:
+        self._log_start = len(self.log) if self._process is not None else 0
+        return await super().start()
+
+    @property
+    def portal(self) -> Portal:
+        assert self.options.iscsi_port is not None
+        return Portal((self.options.host, self.options.iscsi_port), self.settings["iqn"])
+
+
+class ManagedSites:
+    """The sites ``berlin`` and ``paris`` on loopback, with link TLS and no volumes. ``async with`` runs them.
+
+    berlin has the lower serial number. ``witness`` is the embedded witness, which runs only if ``has_witness``.
+    """
+
+    def __init__(self, directory: Path, *, has_witness: bool = True) -> None:
+        self.directory = directory
+        self.witness = WitnessProcess(directory)
+        self.berlin, self.paris = ManagedSite(directory, "berlin"), ManagedSite(directory, "paris")
+        self._has_witness = has_witness
+        self._machines = [self.berlin, self.paris]
+
+    def __getitem__(self, site: str) -> ManagedSite:
+        return {"berlin": self.berlin, "paris": self.paris}[site]
+
+    async def __aenter__(self) -> Self:
+        try:
+            return await self.start()
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    async def start(self) -> Self:
+        """Set up and start both sites, and wait for the link. Call :meth:`stop` even if this raises."""
+        if self._has_witness:
+            await self.witness.start()
+        token = self.berlin.init(*([self.witness.direct_url] if self._has_witness else []))
+        await self.berlin.start()
+        await self.paris.join(token)
+        await self.paris.start()
+        await self.linked()
+        return self
+
+    async def linked(self) -> None:
+        """Wait until the link is up at both arrays. Raises WaitTimeout."""
+        await self.berlin.until_linked()
+        await self.paris.until_linked()
+
+    async def pairctl(self, site: str, *arguments: str) -> Completed:
+        """Run the ``pairctl`` program at ``site``."""
+        return await self[site].pairctl(*arguments)
+
+    def new_machine(self, site: str, host: str = "127.0.0.1") -> ManagedSite:
+        """Make an empty machine with new ports the site ``site``, and return it. The old one is left as it is."""
+        machine = ManagedSite(self.directory, site, f"{site}-{len(self._machines)}", host)
+        self._machines.append(machine)
+        setattr(self, site, machine)
+        return machine
+
+    async def stop(self) -> None:
+        """Shut down all arrays and the witness."""
+        for machine in self._machines:
+            await machine.stop()
+        await self.witness.stop()

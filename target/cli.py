@@ -1,0 +1,224 @@
+"""The ``pairvol`` command, which sets up the state directories of two sites. [IO]"""
+
+import argparse
+import asyncio
+import importlib.util
+import json
+import os
+import re
+import shlex
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NoReturn
+
+from storage_model import __version__
+from storage_model.errors import UserError
+from storage_model.options.address import ISCSI_PORT, is_host, is_wildcard_address
+from storage_model.process.locations import default_state_dir
+from storage_model.protocol.management import JsonObject
+from target.configuration.credentials import load_witness_credentials
+from target.configuration.table import parse_address
+from target.configuration.volumes import check_name
+from target.configuration.witness import parse_witness
+from target.setup import commands
+from target.setup.bundle import Bundle
+from target.setup.token import JoinToken
+
+_EPILOG = """\
+example:
+  a$ pairvol init berlin --address 192.0.2.1 --witness https://192.0.2.9:2379 --witness-ca ca.pem
+  b$ pairvol join paris --address 192.0.2.2 TOKEN
+  Then start pairvol-array at both sites, and add volumes and hosts with pairctl.
+
+Every command can be repeated. A token works once, and expires after 24 hours.
+
+exit status:
+  0  success; for join, also if the first site does not answer and the array will complete the join
+  2  invalid arguments, or a refused token or state directory
+"""
+_WITNESS_OPTIONS = {
+    "ca_file": ("--witness-ca", "FILE", "the CA certificate of the witness (default: the system's CAs)"),
+    "certificate_file": ("--witness-certificate", "FILE", "a client certificate for the witness"),
+    "private_key_file": ("--witness-key", "FILE", "the private key of the client certificate"),
+    "user": ("--witness-user", "NAME", "an etcd user"),
+    "password_file": ("--witness-password-file", "FILE", "the password of the etcd user"),
+}
+
+
+class _Parser(argparse.ArgumentParser):
+    """An argument parser that raises a one-line UserError instead of printing the usage text."""
+
+    def error(self, message: str) -> NoReturn:
+        raise UserError(f"{message} (see {self.prog} --help)")
+
+
+def argument_parser() -> argparse.ArgumentParser:
+    """Build the argument parser, which is also the source of the manual page and the shell completion."""
+    parser = _Parser(
+        "pairvol",
+        allow_abbrev=False,
+        description="Set up two replicating sites: configuration, identities and certificates.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
+    verbs = parser.add_subparsers(required=True, metavar="COMMAND", dest="verb")
+    helps = {
+        "init": "set up the first site, and print a join token",
+        "join": "set up the second site, or a replacement for a lost site",
+        "token": "print a new join token at the first site",
+    }
+    init, join, token = (verbs.add_parser(name, help=text, description=text) for name, text in helps.items())
+    for verb in (init, join):
+        _add_site_arguments(verb)
+    init.add_argument("--witness", action="append", metavar="URL", help="a member of an etcd cluster; repeatable")
+    for key, (option, metavar, text) in _WITNESS_OPTIONS.items():
+        init.add_argument(option, dest=key, metavar=metavar, help=text)
+    join.add_argument("token", metavar="TOKEN", help="the join token, or - to read it from standard input")
+    join.add_argument(
+        "--file",
+        action="append",
+        default=[],
+        metavar="VOLUME=PATH",
+        help="for a replacement: overwrite this file or block device with the volume; repeatable"
+        " (default: a file in the state directory)",
+    )
+    for verb in (init, join, token):
+        verb.add_argument(
+            "--state-dir", metavar="DIR", help="default: /var/lib/pairvol for root, else ~/.local/state/pairvol"
+        )
+        verb.add_argument("--json", action="store_true", help="print the result as a JSON object")
+    return parser
+
+
+def _add_site_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("site", metavar="SITE", help="the name of this site, such as berlin")
+    parser.add_argument(
+        "--address", required=True, metavar="IP", help="the address at which hosts and the other site reach this one"
+    )
+    parser.add_argument("--iscsi-port", type=_parse_port, metavar="N", help=f"default: {ISCSI_PORT}")
+    parser.add_argument(
+        "--link-port", type=_parse_port, metavar="N", help=f"for replication and joins (default: {commands.LINK_PORT})"
+    )
+    parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra")
+
+
+def _parse_port(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) <= 5 and 0 < int(text) <= 0xFFFF):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a port number (1 to 65535)")
+    return int(text)
+
+
+def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
+    host = args.address.removeprefix("[").removesuffix("]")
+    if not is_host(host) or is_wildcard_address(host) or host.count(":") == 1 or "%" in host:
+        raise UserError(
+            f"--address {args.address}: give the address that the other site connects to, without a port, such as"
+            " 192.0.2.1; ports are set with --iscsi-port and --link-port"
+        )
+    http = None if args.http is None else parse_address(args.http, "--http")
+    if http is not None and importlib.util.find_spec("prometheus_client") is None:
+        raise UserError("--http needs the package prometheus_client: run pip install '.[web]' in the checkout")
+    return commands.SiteOptions(check_name(args.site, "SITE"), host, args.iscsi_port, args.link_port, http)
+
+
+def _read_witness(args: argparse.Namespace) -> Bundle:
+    """Validate the witness options, and return the drop-in with copies of its files. Raises UserError."""
+    bundle = Bundle()
+    table = {key: value for key in _WITNESS_OPTIONS if (value := getattr(args, key)) is not None}
+    if args.witness is None:
+        if table:
+            raise UserError(f"{_WITNESS_OPTIONS[next(iter(table))][0]} requires --witness URL")
+        return bundle
+    table = {"endpoints": args.witness, **table}
+    try:
+        load_witness_credentials(parse_witness("", table))
+    except UserError as error:
+        message = str(error).removeprefix(": witness.").replace("endpoints", "--witness", 1)
+        message = message.replace(" (password_file or password_env)", " (password_file)")
+        for key, (option, _, _) in _WITNESS_OPTIONS.items():
+            message = re.sub(rf"(?<![\w/.-]){key}\b(?![/.]|s\b)", option, message)
+        raise UserError(message) from None
+    bundle.add_witness(table)
+    return bundle
+
+
+def _parse_files(texts: list[str]) -> dict[str, str]:
+    files = {}
+    for text in texts:
+        name, _, path = text.partition("=")
+        if not path:
+            raise UserError(f"--file {text}: give VOLUME=PATH, such as db=/dev/vg0/db")
+        files[name] = path = os.path.abspath(path)
+        if os.path.isdir(path) or not os.path.exists(path if path.startswith("/dev/") else os.path.dirname(path)):
+            raise UserError(f"--file {text}: give a block device, or a file in an existing directory")
+    return files
+
+
+def _run(args: argparse.Namespace) -> JsonObject:
+    state_dir = default_state_dir() if args.state_dir is None else Path(os.path.abspath(args.state_dir))
+    if args.verb == "token":
+        return commands.issue_token(state_dir)
+    if args.verb == "init":
+        return commands.init(state_dir, _site_options(args), _read_witness(args))
+    token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105
+    return asyncio.run(commands.join(state_dir, _site_options(args), token, _parse_files(args.file)))
+
+
+def _format_settings(result: JsonObject) -> Iterator[str]:
+    yield f"  state    {result['state_dir']}"
+    yield f"  iSCSI    {result['portal']}, {result['iqn']}"
+    yield f"  link     {result['link']}, TLS"
+    if result.get("status") != "pending":
+        yield f"  witness  {', '.join(result['witness']) or 'none; automatic failover needs pairctl witness set URL'}"
+    if result["http"]:
+        password = f", password in {file}" if (file := result["http_password_file"]) else ""
+        yield f"  web UI   http://{result['http']}/{password}"
+    if result.get("volumes"):
+        yield f"  volumes  {', '.join(result['volumes'])}; {result['peer_site']} copies them once this array runs"
+
+
+def _format_headline(result: JsonObject) -> str:
+    site, peer = result["site"], result["peer_site"]
+    if result.get("status") == "pending":
+        return f"Site {site} is set up, but has not joined yet: {result['reason']}."
+    if result.get("status") == "joined":
+        return f"Site {site} has joined {peer}."
+    return f"Site {site} is set up." if peer is None else f"Site {site} is already joined with {peer}."
+
+
+def _format_result(result: JsonObject) -> Iterator[str]:
+    if "site" in result:
+        yield _format_headline(result)
+        yield from _format_settings(result)
+        if not result["is_running"]:
+            is_default = Path(result["state_dir"]) == default_state_dir()
+            yield "Start the array:"
+            yield "  pairvol-array" + ("" if is_default else f" --state-dir {shlex.quote(result['state_dir'])}")
+    if result.get("status") == "pending":
+        yield f"The array completes the join as soon as {result['peer_site']} answers. Check with pairctl health."
+    if result.get("token"):
+        expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result["expires_at"]))
+        yield f"At the second site, run this with its name and address. The token works once, until {expiry}:"
+        yield f"  pairvol join SITE --address IP {result['token']}"
+
+
+def main(arguments: list[str] | None = None) -> int:
+    """Run ``pairvol`` with these arguments (None: ``sys.argv``) and return its exit status."""
+    try:
+        args = argument_parser().parse_args(arguments)
+        result = _run(args)
+        print(json.dumps(result, indent=2) if args.json else "\n".join(_format_result(result)))
+    except (UserError, OSError) as error:
+        print(f"pairvol: {error}", file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

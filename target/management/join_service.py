@@ -1,0 +1,245 @@
+"""The array's part in a join: it admits the holders of its tokens, and completes its own pending join. [IO]
+
+Every step can be repeated. The issuer first binds the token to the joining site, then retires a lost predecessor, and
+last trusts the new certificate. A trusted certificate therefore shows that the earlier steps are complete.
+"""
+
+import asyncio
+import hmac
+import logging
+import ssl
+import time
+from collections.abc import Callable
+from dataclasses import asdict, fields
+from pathlib import Path, PurePath
+
+from storage_model.errors import UserError
+from storage_model.options.address import Address, split_address
+from storage_model.options.suggestion import did_you_mean
+from storage_model.volume import VolumeError
+from target.configuration.table import parse_address
+from target.configuration.volumes import check_name
+from target.management.context import Arguments, Context
+from target.management.site import accept_replacement, check_can_rebuild
+from target.setup.bundle import build_bundle
+from target.setup.documents import CERTIFICATE, PEER_CERTIFICATE, PRIVATE_KEY, link_document, peer_serial_of
+from target.setup.exchange import IssuerUnavailable, JoinServer, Message, server_context
+from target.setup.joining import JoinRequest, record_joined, redeem
+from target.setup.site_directory import IssuedToken, SetupRecord, SiteDirectory, digest, is_certificate_for, read_file
+from target.setup.token import JoinToken, renewal_hint
+from target.state.drop_in_store import SECRETS_DIRECTORY
+
+log = logging.getLogger("pairvol.join")
+
+RETRY_SECONDS = 0.5
+
+
+class JoinService:
+    """Joins at an array that ``pairvol init`` or ``pairvol join`` has set up. At any other array it does nothing.
+
+    ``new_context`` returns the context for an origin.
+    """
+
+    def __init__(self, new_context: Callable[[str], Context]) -> None:
+        self._new_context = new_context
+        self._context = new_context("pairvol join")
+        self._directory = SiteDirectory(Path(self._context.array.config.state_dir or ""))
+        self._server = JoinServer(self._load_tls, self._handle)
+        self._record = SetupRecord()
+        self._refused: SetupRecord | None = None
+        self._tasks: set[asyncio.Task[object]] = set()
+        self._listen_problem = ""
+        self.problem = ""
+        """The reason why this array's own join has not completed, or ""."""
+
+    async def start(self) -> None:
+        """Listen for join requests, and start a pending join. Raises UserError."""
+        if self._context.array.config.state_dir is not None and self._context.drop_ins.read("site") is not None:
+            self._record = self._directory.load_record()
+            await self._follow_link()
+            self._tasks.add(asyncio.create_task(self._run()))
+
+    async def stop(self) -> None:
+        """Stop listening, and cancel the joins in progress."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._server.stop()
+
+    async def _run(self) -> None:
+        while True:
+            if self._record.pending_token:
+                await self._try_pending_join()
+            await self._follow_link()
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _follow_link(self) -> None:
+        """Receive join requests at the link's current address: through its listener, or else with one of our own."""
+        peer, link = self._context.array.peer, self._context.array.config.remote_copy
+        address: Address | None = None
+        if peer is not None and not peer.link.is_dialer:
+            peer.link.on_other_protocol = self._server.accept
+        elif link is not None:
+            address = link.listen
+        elif self._record.listen and not self._record.pending_token:
+            address = split_address(self._record.listen)
+        try:
+            await self._server.listen_on(address)
+            self._listen_problem = ""
+        except OSError as error:
+            if (problem := f"cannot listen at {address}: {error.strerror}") != self._listen_problem:
+                log.error("join: %s; no site can join until the address is available", problem)
+                self._listen_problem = problem
+
+    async def _try_pending_join(self) -> None:
+        """Try to complete this site's join. A refused token is not sent again until ``pairvol join`` replaces it."""
+        try:
+            self._record = await asyncio.to_thread(self._directory.load_record)
+            if self._record.pending_token and self._record != self._refused:
+                await self._join(JoinToken.decode(self._record.pending_token))
+            return
+        except IssuerUnavailable as error:
+            problem = f"{error}; start its array, and allow connections to that port"
+        except UserError as error:
+            problem = str(error)
+        if (problem := f"this site has not joined yet: {problem}") != self.problem:
+            log.warning("%s", problem)
+        self.problem = problem
+
+    async def _join(self, token: JoinToken) -> None:
+        context, site = self._context, self._context.array.config.site
+        own = await asyncio.to_thread(self._directory.load_link_certificate, self._link_table)
+        try:
+            bundle, certificate = await redeem(token, site, own, self._record)
+        except UserError as error:
+            self._refused = self._record
+            raise UserError(f"{error}; then repeat pairvol join here") from None
+        async with context.this_site():
+            await asyncio.to_thread(self._directory.store_secrets, bundle.list_secrets())
+            await context.apply(bundle.drop_ins)
+            await context.drop_ins.write_secret(PEER_CERTIFICATE, certificate)
+            await context.apply({})
+            self._record = await asyncio.to_thread(record_joined, self._directory, token)
+        self.problem = ""
+        log.info("site %s: joined %s", site, token.issuer)
+
+    @property
+    def _link_table(self) -> Message | None:
+        return (self._context.drop_ins.read("link") or {}).get("remote_copy")
+
+    @property
+    def _own_files(self) -> tuple[str, str]:
+        """The paths of this array's certificate and private key."""
+        link, secrets = self._context.array.config.remote_copy, self._directory.state_dir / SECRETS_DIRECTORY
+        if link is not None and link.tls is not None:
+            return link.tls.certificate_file, link.tls.private_key_file
+        return str(secrets / CERTIFICATE), str(secrets / PRIVATE_KEY)
+
+    async def _load_tls(self) -> ssl.SSLContext:
+        return await asyncio.to_thread(server_context, *self._own_files)
+
+    async def _handle(self, message: Message) -> Message:
+        """Authenticate a request, and then admit its sender in a task that outlives the connection."""
+        request = _parse_request(message)
+        await self._check_token(request)
+        task = asyncio.create_task(self._admit(request))
+        self._tasks.add(task)
+        task.add_done_callback(self._on_admit_done)
+        return await asyncio.shield(task)
+
+    def _on_admit_done(self, task: asyncio.Task[object]) -> None:
+        self._tasks.discard(task)
+        _ = task.cancelled() or task.exception()  # the connection that reports it may be gone
+
+    async def _check_token(self, request: JoinRequest) -> tuple[SetupRecord, IssuedToken]:
+        """Return the setup record, and its entry for the request's token. Raises UserError."""
+        record = await asyncio.to_thread(self._directory.load_record)
+        config, given = self._context.array.config, digest(bytes.fromhex(request.secret))
+        token = next((each for each in record.issued if hmac.compare_digest(each.digest, given)), None)
+        peer = config.remote_copy.peer_site if config.remote_copy else ""
+        if token is None:
+            problem = f"{config.site} has not issued this join token, or has issued too many since"
+        elif token.used_by not in ("", digest(request.retry_secret.encode())):
+            problem = "the join token has already been used"
+        elif time.time() >= token.expires_at:
+            problem = "the join token has expired"
+        else:
+            return record, token
+        raise UserError(f"{problem}; {renewal_hint(config.site, peer)}")
+
+    async def _admit(self, request: JoinRequest) -> Message:
+        context = self._new_context(f"pairvol join at {request.listen}")
+        try:
+            async with context.this_site():
+                record, token = await self._check_token(request)  # again, because another join may have used it
+                is_trusted = await self._is_trusted(request.certificate)
+                await self._check_request(context, request, token, is_trusted=is_trusted)
+                for each in record.issued:
+                    each.used_by = digest(request.retry_secret.encode())
+                await asyncio.to_thread(self._directory.save_record, record)
+                if not request.has_joined:
+                    await self._adopt_peer(context, request, is_trusted=is_trusted)
+                return await self._build_reply(context)
+        except (VolumeError, OSError) as error:
+            raise IssuerUnavailable(str(error)) from None
+
+    async def _is_trusted(self, certificate: str) -> bool:
+        link = self._context.array.config.remote_copy
+        if link is None or link.tls is None:
+            return False
+        return certificate.strip().encode() in await asyncio.to_thread(read_file, link.tls.ca_file)
+
+    async def _check_request(
+        self, context: Context, request: JoinRequest, token: IssuedToken, *, is_trusted: bool
+    ) -> None:
+        """Raise UserError unless the sender of an authenticated request may be this array's peer."""
+        config, link = context.array.config, context.array.config.remote_copy
+        check_name(request.site, "SITE")
+        parse_address(request.listen, "--address")
+        if not is_certificate_for(request.certificate, peer_serial_of(config.serial)) or request.site == config.site:
+            raise UserError(f"the join request is not for the peer of {config.site}; repeat pairvol join")
+        if link is not None and not (token.is_replacement or is_trusted):
+            raise UserError(f"the join token has already been used; {renewal_hint(config.site, link.peer_site)}")
+        if link is not None and request.site != link.peer_site:
+            raise UserError(f"this token is for site {link.peer_site}; run pairvol join {link.peer_site}")
+        if request.has_joined and not is_trusted:
+            raise UserError(
+                f"this state directory belongs to an earlier {request.site}, which has been replaced; choose an empty"
+                " directory with --state-dir"
+            )
+        paired = [pair.volume for pair in context.reloader.config.pairs]
+        for name in set(request.volumes).difference(paired):
+            raise UserError(f"--file: {config.site} has no replicated volume {name!r}{did_you_mean(name, paired)}")
+        if link is not None and not is_trusted:
+            await check_can_rebuild(context)
+
+    async def _adopt_peer(self, context: Context, request: JoinRequest, *, is_trusted: bool) -> None:
+        """Make the sender of ``request`` this array's peer, in place of any predecessor."""
+        config = context.array.config
+        if config.remote_copy is not None and not is_trusted:
+            await accept_replacement(context)
+        serial = peer_serial_of(config.serial)
+        link = self._link_table or link_document(self._record.listen, "", request.site, serial)["remote_copy"]
+        await context.drop_ins.write_secret(PurePath(link["ca_file"]).name, request.certificate.encode())
+        await context.apply({"link": {"remote_copy": link | {"peer": request.listen}}})
+        if not is_trusted:
+            event = "joined" if config.remote_copy is None else "replaced by a new machine"
+            log.info("site %s: %s; its link is at %s", request.site, event, request.listen)
+
+    async def _build_reply(self, context: Context) -> Message:
+        sizes = {name: volume.size_bytes for name, volume in context.array.volumes.items()}
+        bundle = await asyncio.to_thread(build_bundle, context.reloader.config, context.drop_ins.documents, sizes)
+        certificate = await asyncio.to_thread(read_file, self._own_files[0])
+        return asdict(bundle) | {"certificate": certificate.decode()}
+
+
+def _parse_request(message: Message) -> JoinRequest:
+    """Check the types in an unauthenticated request. Raises UserError, which repeats nothing from the request."""
+    kinds = {field.name: str for field in fields(JoinRequest)} | {"volumes": list, "has_joined": bool}
+    try:
+        arguments = Arguments("join", message)
+        request = JoinRequest(**{key: arguments.take(key, kind, required=True) for key, kind in kinds.items()})
+        bytes.fromhex(request.secret), request.retry_secret.encode(), "".join(request.volumes)
+    except (UserError, ValueError, TypeError):
+        raise UserError("malformed join request; use the same version of pairvol at both sites") from None
+    return request

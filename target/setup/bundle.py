@@ -1,0 +1,79 @@
+"""The configuration that a joining site receives: the witness, the hosts, and the volumes that have a pair. [IO]"""
+
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path, PurePath
+
+from target.configuration.config import ArrayConfig
+from target.configuration.document import config_document
+from target.configuration.drop_ins import Document
+from target.setup.site_directory import read_file
+from target.state.drop_in_store import SECRETS_DIRECTORY
+
+_WITNESS_FILES = {
+    "ca_file": "witness-ca.crt",
+    "certificate_file": "witness.crt",
+    "private_key_file": "witness.key",
+    "password_file": "witness.password",
+}
+_LOCAL_VOLUME_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user", "faults")
+_BYTES_AS_TEXT = "latin-1"
+
+
+@dataclass(slots=True)
+class Bundle:
+    """Drop-ins and the secrets that they name. Written in order, the drop-ins form a valid configuration at each step.
+
+    The values of ``secrets`` have one character for each byte, so that a bundle can be sent as JSON.
+    """
+
+    drop_ins: dict[str, Document] = field(default_factory=dict)
+    secrets: dict[str, str] = field(default_factory=dict)
+
+    def add_secret(self, name: str, data: bytes) -> str:
+        """Add a secret file, and return its path for use in a drop-in."""
+        self.secrets[name] = data.decode(_BYTES_AS_TEXT)
+        return f"{SECRETS_DIRECTORY}/{name}"
+
+    def list_secrets(self) -> Iterable[tuple[str, bytes]]:
+        """Return the name and the contents of each secret file."""
+        return ((name, text.encode(_BYTES_AS_TEXT)) for name, text in self.secrets.items())
+
+    def add_witness(self, table: Document) -> None:
+        """Add ``[witness]``, with copies of its files and its password. Raises UserError."""
+        table = dict(table)
+        for key in _WITNESS_FILES.keys() & table.keys():
+            table[key] = self.add_secret(_WITNESS_FILES[key], read_file(table[key]))
+        if variable := table.pop("password_env", None):
+            password = os.environb[os.fsencode(variable)]
+            table["password_file"] = self.add_secret(_WITNESS_FILES["password_file"], password)
+        self.drop_ins["witness"] = {"witness": table}
+
+
+def build_bundle(config: ArrayConfig, drop_ins: Mapping[str, Document], sizes: Mapping[str, int]) -> Bundle:
+    """Return the peer's counterpart of ``config``. ``sizes`` has the volume sizes in bytes. Blocks; raises UserError.
+
+    Hand-written access rules are not included, because their secrets and addresses may be specific to this site.
+    """
+    assert config.state_dir is not None
+    bundle = Bundle()
+    sized = tuple(replace(volume, size_bytes=sizes.get(volume.name, volume.size_bytes)) for volume in config.volumes)
+    document = config_document(replace(config, volumes=sized))
+    if "witness" in document:
+        bundle.add_witness(document["witness"])
+    volumes = {volume["name"]: volume for volume in document.get("volumes", ())}
+    for pair in document.get("pairs", ()):
+        volume = {key: value for key, value in volumes[pair["volume"]].items() if key not in _LOCAL_VOLUME_KEYS}
+        bundle.drop_ins[f"volume-{volume['name']}"] = {"volumes": [volume], "pairs": [pair]}
+    for name, drop_in in drop_ins.items():
+        if name == "admin" or name.startswith("host-"):
+            rules = [_rule_for_peer(rule, Path(config.state_dir), bundle) for rule in drop_in["access"]]
+            bundle.drop_ins[name] = {"access": rules}
+    return bundle
+
+
+def _rule_for_peer(rule: Document, state_dir: Path, bundle: Bundle) -> Document:
+    files = {key: path for key, path in rule.items() if key.endswith("_file")}
+    copies = {key: bundle.add_secret(PurePath(path).name, read_file(state_dir / path)) for key, path in files.items()}
+    return rule | copies | ({"near": not rule["near"]} if "near" in rule else {})

@@ -1,0 +1,70 @@
+"""The joining site's end of a join, shared by ``pairvol join`` and by an array whose join is pending. [IO]"""
+
+import os
+import time
+from dataclasses import asdict, dataclass
+
+from storage_model.errors import UserError
+from target.link.certificates import SiteCertificate
+from target.setup.bundle import Bundle
+from target.setup.documents import PEER_CERTIFICATE, link_document, peer_serial_of
+from target.setup.exchange import IssuerUnavailable, send_request
+from target.setup.site_directory import SetupRecord, SiteDirectory, digest
+from target.setup.token import JoinToken, renewal_hint
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRequest:
+    """The request of the site ``site``, whose link is at ``listen`` and presents ``certificate``."""
+
+    secret: str
+    retry_secret: str
+    """Derived from the site's private key. It lets only this site repeat the request after a crash."""
+    site: str
+    listen: str
+    certificate: str
+    volumes: list[str]
+    """The volumes for which the site has chosen a backing store."""
+    has_joined: bool
+    """True if the site has completed a join before, and so may hold pair records."""
+
+
+async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: SetupRecord) -> tuple[Bundle, bytes]:
+    """Join the issuer of ``token``, and return this site's configuration and the issuer's certificate. Can be repeated.
+
+    Store that certificate last. Until then the site trusts only itself, so it cannot connect with half of its volumes.
+    Raises UserError if the issuer refuses, or IssuerUnavailable.
+    """
+    retry_secret = digest(own.private_key.encode())
+    request = JoinRequest(
+        token.secret.hex(),
+        retry_secret,
+        site,
+        record.listen,
+        own.certificate,
+        [*record.files],
+        bool(record.joined_with),
+    )
+    try:
+        reply = await send_request(token, asdict(request))
+    except IssuerUnavailable:
+        if time.time() < token.expires_at:
+            raise
+        lost = site if token.is_replacement else ""
+        raise UserError(f"the join token has expired; {renewal_hint(token.issuer, lost)}") from None
+    link = link_document(record.listen, str(token.address), token.issuer, peer_serial_of(token.serial))
+    bundle = Bundle({"link": link, **reply["drop_ins"]}, reply["secrets"])
+    bundle.add_secret(PEER_CERTIFICATE, own.certificate.encode())
+    for name, path in record.files.items():
+        (volume,) = bundle.drop_ins[f"volume-{name}"]["volumes"]
+        volume["file"] = path
+        if os.path.exists(path) and not os.path.isfile(path):  # noqa: ASYNC240 - a device has its own size
+            del volume["size"]
+    return bundle, reply["certificate"].encode()
+
+
+def record_joined(directory: SiteDirectory, token: JoinToken) -> SetupRecord:
+    """Record that the join is complete, and discard the token. Return the new record. Blocks; raises UserError."""
+    record = SetupRecord(joined_with=digest(token.secret))
+    directory.save_record(record)
+    return record

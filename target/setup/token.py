@@ -1,0 +1,88 @@
+"""The join token: the address and certificate fingerprint of the issuing array, and a one-time secret."""
+
+import base64
+import struct
+import zlib
+from dataclasses import dataclass, field
+from hashlib import sha256
+from ipaddress import ip_address
+
+from storage_model.errors import UserError
+from storage_model.options.address import Address
+
+LIFETIME_SECONDS = 24 * 3600
+SECRET_BYTES = 12
+_FINGERPRINT_BYTES = 16
+_PREFIX = "pv1"
+_HEADER = struct.Struct(f">?5sI{_FINGERPRINT_BYTES}s{SECRET_BYTES}sHB")
+"""is_replacement, serial, expires_at, fingerprint, secret, port, length of the site name. Name and host follow."""
+_CHECKSUM_BYTES = 3
+_HOST_NAME = 0
+"""The first byte of the host field if a name follows. Otherwise it is the IP version, and the address follows."""
+
+
+@dataclass(frozen=True, slots=True)
+class JoinToken:
+    """An invitation from the site ``issuer``, whose link port is at ``address``, to become the array ``serial``."""
+
+    issuer: str
+    address: Address
+    fingerprint: bytes
+    serial: str
+    expires_at: int
+    """Seconds since the epoch."""
+    is_replacement: bool
+    secret: bytes = field(repr=False)
+
+    def encode(self) -> str:
+        """Return the token as one word of lower-case letters and digits."""
+        name, serial = self.issuer.encode(), int(self.serial).to_bytes(5, "big")
+        values = self.is_replacement, serial, self.expires_at, self.fingerprint, self.secret, self.address.port
+        data = _HEADER.pack(*values, len(name)) + name + _encode_host(self.address.host)
+        return _PREFIX + base64.b32encode(data + _checksum(data)).decode().rstrip("=").lower()
+
+    @classmethod
+    def decode(cls, text: str) -> "JoinToken":
+        """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
+        word = "".join(text.lower().split())
+        digits = word.removeprefix(_PREFIX).upper()
+        try:
+            data = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-_CHECKSUM_BYTES]
+            is_replacement, serial, expires_at, fingerprint, secret, port, length = _HEADER.unpack_from(data)
+            issuer, host = data[_HEADER.size :][:length].decode(), _decode_host(data[_HEADER.size + length :])
+            number = str(int.from_bytes(serial, "big"))
+            token = cls(issuer, Address(host, port), fingerprint, number, expires_at, is_replacement, secret)
+            if token.encode() == word:  # verifies the prefix and the checksum
+                return token
+        except (ValueError, IndexError, struct.error):
+            pass
+        raise UserError(
+            f"the join token is mistyped or incomplete; copy the whole word that starts with {_PREFIX} from the output"
+            " of pairvol init, pairvol token or pairctl site replace"
+        )
+
+
+def renewal_hint(issuer: str, peer: str) -> str:
+    """Return the instruction for getting a new token. ``peer`` is the issuer's second site, or "" if it has none."""
+    return f"for a new token, run at {issuer}: {f'pairctl site replace {peer}' if peer else 'pairvol token'}"
+
+
+def certificate_fingerprint(der: bytes) -> bytes:
+    """Return the truncated SHA-256 of a certificate. Forging it takes a second preimage of 128 bits."""
+    return sha256(der).digest()[:_FINGERPRINT_BYTES]
+
+
+def _checksum(data: bytes) -> bytes:
+    return zlib.crc32(data).to_bytes(4, "big")[:_CHECKSUM_BYTES]
+
+
+def _encode_host(host: str) -> bytes:
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return bytes([_HOST_NAME]) + host.encode()
+    return bytes([address.version]) + address.packed
+
+
+def _decode_host(data: bytes) -> str:
+    return data[1:].decode() if data[0] == _HOST_NAME else str(ip_address(data[1:]))

@@ -1,0 +1,121 @@
+"""``pairvol join`` against a running array: the order of the steps, tokens, and repetition after a crash."""
+
+import asyncio
+import stat
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.session_errors import LoginRefused
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from target.setup import commands
+from target.setup.exchange import MAX_CLIENTS, PREAMBLE, send_request
+from target.setup.site_directory import SiteDirectory
+from target.setup.token import JoinToken
+
+WITNESS = "http://127.0.0.1:1"
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
+    """Two sites that are neither set up nor started."""
+    sites = ManagedSites(tmp_path)
+    yield sites
+    await sites.stop()
+
+
+def expire_tokens(site: ManagedSite) -> None:
+    directory = SiteDirectory(site.state)
+    record = directory.load_record()
+    directory.save_record(replace(record, issued=[replace(each, expires_at=0) for each in record.issued]))
+
+
+async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp_path: Path) -> None:
+    berlin, paris, rome = sites.berlin, sites.paris, ManagedSite(tmp_path, "rome")
+    expired = berlin.init(WITNESS)
+    expire_tokens(berlin)
+    await berlin.start()
+    text, spare = (commands.issue_token(berlin.state)["token"] for _ in range(2))
+    token = JoinToken.decode(text)
+    for wrong, message in (
+        (expired, "has expired; for a new token, run at berlin: pairvol token$"),
+        (replace(token, secret=bytes(12)).encode(), "berlin has not issued this join token"),
+        (replace(token, fingerprint=bytes(16)).encode(), "is not the one that issued this token"),
+    ):
+        with pytest.raises(UserError, match=message):
+            await paris.join(wrong)
+        assert [path.name for path in paris.state.iterdir()] == ["lock"]
+    with pytest.raises(UserError, match="malformed join request"):
+        await send_request(token, {"secret": "x"})
+    idle = [(await asyncio.open_connection(*token.address))[1] for _ in range(2 * MAX_CLIENTS)]
+    for writer in idle:
+        writer.write(PREAMBLE)
+    joined = await paris.join(text)
+    for writer in idle:
+        writer.close()
+    assert (joined["status"], joined["witness"]) == ("joined", [WITNESS])
+    assert (await paris.join(text))["status"] == "unchanged"
+    for used in (text, spare):
+        with pytest.raises(UserError, match=r"already been used; .* at berlin: pairctl site replace paris$"):
+            await rome.join(used)
+    stored = [b"".join(file.read_bytes() for file in site.state.glob("secrets/*")) for site in (berlin, paris)]
+    assert not any(secret.encode() in each for each in stored for secret in (text, token.secret.hex()))
+    assert (berlin.state / "secrets/link.key").read_bytes() not in stored[1]
+    assert {stat.S_IMODE(file.stat().st_mode) for file in paris.state.glob("secrets/*")} == {0o600}
+    with pytest.raises(LoginRefused):
+        await berlin.connect("iqn.2026-11.org.example:stranger")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["berlin paris", "paris berlin"])
+async def test_join_before_the_first_start_is_completed_by_the_array(sites: ManagedSites, order: str) -> None:
+    token = (await sites.berlin.pairvol("init", f"--witness={WITNESS}", "--json")).json()["token"]
+    assert (await sites.paris.pairvol("join", token, "--json")).json()["status"] == "pending"
+    for site in order.split():
+        await sites[site].start()
+    await sites.linked()
+    berlin, paris = [await sites[site].manage("config show") for site in ("berlin", "paris")]
+    assert paris["witness"] == berlin["witness"] and paris["remote_copy"]["peer_site"] == "berlin"
+    assert len({(site.state / "secrets/admin.chap").read_bytes() for site in (sites.berlin, sites.paris)}) == 1
+    await wait_until(lambda: "site paris: joined berlin" in sites.paris.log, within=60)
+    assert (await sites.paris.join(token))["status"] == "unchanged"
+
+
+@pytest.mark.slow
+async def test_running_array_with_an_expired_token_joins_with_a_new_one(sites: ManagedSites) -> None:
+    await sites.paris.join(sites.berlin.init())
+    expire_tokens(sites.berlin)
+    await asyncio.gather(sites.berlin.start(), sites.paris.start())
+    await wait_until(lambda: "token has expired" in sites.paris.log, within=60)
+    assert (await sites.paris.join(sites.berlin.init()))["status"] == "joined"
+    await sites.linked()
+
+
+@pytest.mark.slow
+async def test_join_that_crashes_at_any_write_is_completed_by_repeating_it(
+    sites: ManagedSites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token, replace_file, allowed = sites.berlin.init(WITNESS), SiteDirectory._replace_file, 0
+    await sites.berlin.start()
+
+    def crash(*arguments) -> None:
+        nonlocal allowed
+        if (allowed := allowed - 1) < 0:
+            raise SystemError("crash")
+        replace_file(*arguments)
+
+    monkeypatch.setattr(SiteDirectory, "_replace_file", crash)
+    for writes in range(100):
+        allowed = writes
+        try:
+            await sites.paris.join(token)
+            break
+        except SystemError:
+            continue
+    assert 8 < writes < 99
+    await sites.paris.start()
+    await sites.linked()
