@@ -38,6 +38,7 @@ from target.configuration.config import (
 from target.configuration.credentials import load_access_rules, load_link_security, load_web_token, load_witness
 from target.configuration.document import volume_table
 from target.configuration.drop_ins import Document, merge_drop_ins
+from target.configuration.lun_history import assign_numbers
 from target.configuration.portals import parse_portal_option, replace_portals
 from target.configuration.table import parse_address
 from target.configuration.volume_files import make_paths_absolute
@@ -306,6 +307,8 @@ def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | 
     if state_dir is not None and isinstance(document.get("array"), dict):
         document["array"]["state_dir"] = state_dir = os.path.abspath(state_dir)
         document = merge_drop_ins(document, drop_ins, state_dir)
+        history = DropInStore(Path(state_dir)).read_lun_history()
+        document["volumes"] = assign_numbers(document.get("volumes", []), history)
     credentials = os.environ.get("CREDENTIALS_DIRECTORY")
     return parse_document(document, source, os.path.abspath(credentials) if credentials else None)
 
@@ -372,6 +375,7 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
         management.start()
         reloading = asyncio.create_task(reloader.reload_on(hang_up))
         try:
+            await reloader.record_luns()
             faults.watch(config)
             await joins.start()
             async with _serve_web_ui(array, config.web), serving_commands(control_socket, {"reload": reloader.reload}):

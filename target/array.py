@@ -124,6 +124,7 @@ class Array:
         self._state: StateDirectory | None = None
         self._state_dir = Path(config.state_dir) if config.state_dir is not None else None
         self.units: dict[int, LogicalUnit] = {}  # by LUN
+        self._visible_units: dict[int, LogicalUnit] = {}  # the same, without those of pending volumes
         self._volumes: dict[str, BackingStore] = {}
         self._backends = Backends()
         self._pair_factory: PairFactory | None = None
@@ -139,7 +140,7 @@ class Array:
         self.on_web_token: Callable[[Secret | None], None] = lambda token: None
         """Receives the web UI's password after each reload."""
         self.events: EventBus | None = None
-        self._server = DeviceServer(self.units)
+        self._server = DeviceServer(self._visible_units)
         groups = all_portal_groups(config.portals, config.portal_groups)
         self._server.port_groups.replace({group.tag: group.access_state for group in groups})
         self.portal: IscsiPortal | None = None
@@ -257,8 +258,8 @@ class Array:
         serial = self._store.serial
         self._config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
         self._sanitize_store = SanitizeStore(self._store, config.background_rate)
-        self._served_files = ServedFiles(self._store, base_directory(config))
-        self._offline = OfflineVolumes(self._store, self._served_files, self._backends, self._open_volume)
+        self.served_files = ServedFiles(self._store, base_directory(config))
+        self._offline = OfflineVolumes(self._store, self.served_files, self._backends, self._open_volume)
 
     async def _start_volumes(self) -> None:
         """Open the volumes and start their pairs. Offline volumes are removed from the configuration in effect."""
@@ -313,17 +314,31 @@ class Array:
             log.error("%s", problem)
         for volume in before.volumes.keys() - offline.volumes.keys():
             del self.units[volume.lun]
-            self._server.on_inventory_changed(volume.lun)
+            self.update_visibility(volume)
         for unit in self._offline.make_units():
-            if self.units.setdefault(unit.lun, unit) is unit:
-                self._server.on_inventory_changed(unit.lun)
+            self.units.setdefault(unit.lun, unit)
+        for volume in offline.volumes:
+            self.update_visibility(volume)
+
+    def update_visibility(self, volume: VolumeConfig) -> None:
+        """Show the volume's LU to hosts, or hide it if the volume is pending or has no LU any more."""
+        unit = None if volume.pending else self.units.get(volume.lun)
+        if self._visible_units.get(volume.lun) is not unit:
+            self._visible_units.pop(volume.lun, None)
+            self._visible_units |= {} if unit is None else {volume.lun: unit}
+            self._server.on_inventory_changed(volume.lun)
+
+    def list_initiators(self, lun: int) -> list[str]:
+        """Return the initiator name of each session that can see ``lun``."""
+        nexuses = () if self.portal is None else (connection.nexus for connection in self.portal.logged_in)
+        return [nexus.initiator_name for nexus in nexuses if nexus and lun in self._server.visible_units(nexus)]
 
     async def _record_files(self) -> None:
         """Record the backing stores in use. Delete their mtimes from the last shutdown, except for offline pairs."""
         assert self._offline_changes is not None
         stores = self._volumes.items()
         opened = {name: ServedFile(True, persistent_volume_id(store), store.size_bytes) for name, store in stores}
-        await self._served_files.record((*self._config.volumes, *self._offline.current.volumes), opened)
+        await self.served_files.record((*self._config.volumes, *self._offline.current.volumes), opened)
         pairs = self._offline.current.pairs
         self._changed_offline = self._changed_offline.intersection(pairs)
         untouched = {name for name, volume in pairs.items() if volume not in self._offline.touched}
@@ -361,6 +376,7 @@ class Array:
                 )
             self._attach_pair(unit, config, pair)
         self._attach_unit(unit, config, volume_id)
+        self.update_visibility(config)
 
     def _attach_unit(self, unit: LogicalUnit, config: VolumeConfig, volume_id: str) -> None:
         """Connect the LU to its persisted SANITIZE state and its Ceph gateway. Hosts may use the LU after this call."""
@@ -428,7 +444,7 @@ class Array:
         assert self._pair_factory is not None
         for pair in (pair for pair in array.pairs if pair.volume == config.name):
             self._pair_factory.check_file(array, config, pair)
-        self._served_files.check(config, self._config.volumes)
+        self.served_files.check(config, self._config.volumes)
         volume = await self._backends.open(config, array)
         try:
             check_backing_store(array, config, persistent_volume_id(volume), volume.size_bytes, self._stored_pairs)
@@ -457,7 +473,7 @@ class Array:
         for group in groups:
             for address in group.portals:
                 bound = await self.portal.start(format_address(address), group.tag)
-                self.urls += [f"iscsi://{bound}/{config.iqn}/{lun}" for lun in sorted(self.units) or [0]]
+                self.urls += [f"iscsi://{bound}/{config.iqn}/{lun}" for lun in sorted(self._visible_units) or [0]]
         if self._state_dir is not None:
             await self.portal.start_admin_socket(self._state_dir / ADMIN_SOCKET)
 
@@ -526,7 +542,7 @@ class Array:
             self._apply_hold()  # it may have changed since the volume was staged
         self._attach_unit(unit, config, volume_id)
         self._sanitize_store.resume(unit)
-        self._server.on_inventory_changed(config.lun)
+        self.update_visibility(config)
         log.info("volume %s: added as LUN %d", config.name, config.lun)
 
     def attach_pairs(self, pairs: Sequence[PairConfig], units: Mapping[str, LogicalUnit]) -> None:
@@ -565,7 +581,7 @@ class Array:
     async def remove_volume(self, config: VolumeConfig) -> None:
         """Stop serving a volume and close it. Commands in flight are aborted after ``DRAIN_TIMEOUT_SECONDS``."""
         unit = self.units.pop(config.lun)
-        self._server.on_inventory_changed(config.lun)
+        self.update_visibility(config)
         try:
             if not await self.try_drain(unit):
                 await self._server.abort_all(unit)

@@ -25,6 +25,7 @@ from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_access_rules
 from target.configuration.document import describe_changes
 from target.configuration.drop_ins import Document
+from target.configuration.lun_history import update_history
 from target.configuration.pairs import PairConfig
 from target.configuration.reload import PairChanges, check_new_size, pair_changes, volume_changes
 from target.configuration.secret_digests import changed_secrets
@@ -82,6 +83,7 @@ class Reloader:
         self._config = array.config
         state_dir = array.config.state_dir
         self._drop_ins = None if state_dir is None else DropIns(DropInStore(Path(state_dir)), self._threads)
+        self.lun_history = () if self._drop_ins is None else self._drop_ins.store.read_lun_history()
 
     @property
     def config(self) -> ArrayConfig:
@@ -148,6 +150,17 @@ class Reloader:
             drop_ins.documents = new
         self._config = config
         self._faults.watch(config)
+        await self.record_luns()
+
+    async def record_luns(self) -> None:
+        """Persist the LUNs of the configuration in effect, so that a later edit does not renumber them."""
+        history = update_history(self.lun_history, self._config.volumes)
+        if self._drop_ins is not None and history != self.lun_history:
+            try:
+                await self._threads.run(partial(self._drop_ins.store.write_lun_history, history))
+                self.lun_history = history
+            except UserError as error:
+                log.warning("%s; volumes without a lun key may be renumbered when an earlier one is removed", error)
 
     async def _write(self, changes: DropInChanges) -> None:
         if changes:
@@ -180,6 +193,8 @@ async def reload_array(array: Array, config: ArrayConfig) -> None:
     await array.flush_after_crash({volume.name for volume in volumes.added})
     for added in staged:
         array.add_volume(added)
+    for volume in volumes.retained:
+        array.update_visibility(volume)
     await array.apply_settings(old, *access, {volume.lun for volume in volumes.retained})
 
 

@@ -114,6 +114,7 @@ def volume_table(volume: VolumeConfig) -> Document:
         encrypted=volume.encrypted or None,
         quorum=volume.quorum or None,
         faults=volume.faults,
+        pending=volume.pending and volume.pending.value,
     )
 
 

@@ -24,7 +24,10 @@ _RELOADABLE_ARRAY_FIELDS = (
     "source",
     "site",
 )
-_RELOADABLE_VOLUME_FIELDS = ("size_bytes",)
+_RELOADABLE_VOLUME_FIELDS = (
+    "size_bytes",
+    "pending",
+)
 # The configuration keys to name in errors. Any other field is reported as array.FIELD.
 _CONFIG_KEY_BY_FIELD = {
     "broker": "events.broker",

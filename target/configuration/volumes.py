@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any
 
 from storage_model.errors import UserError
@@ -10,11 +11,22 @@ from storage_model.options.suggestion import did_you_mean
 from target.configuration.table import ConfigTable
 
 MAX_VOLUMES = 4096
+MAX_LUN = 16383
 MAX_PHYSICAL_BLOCK_BYTES = 1 << 20
 # A pair name is also used in a file name, an MQTT topic and a pairctl column. The 31-character limit follows CCI.
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,30}")
 _IMAGE = re.compile(r"[^/@\0]+(/[^/@\0]+){1,2}")
 _NBD = re.compile(r"nbds?(\+unix|\+vsock)?://[^\0]+")
+
+
+class Pending(Enum):
+    """The unfinished management command of a volume. Hosts cannot see the volume until it has finished."""
+
+    CREATE = "create"
+    """``volume add`` has created the file, which is therefore known to be empty."""
+    IMPORT = "import"
+    """``volume add`` was given an existing file or device."""
+    REMOVE = "remove"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +63,7 @@ class VolumeConfig:
     ceph_user: str | None = None
     nbd: str | None = None
     """The URI of the NBD export that backs the volume."""
+    pending: Pending | None = None
 
     @property
     def remote_url(self) -> str | None:
@@ -141,8 +154,8 @@ def parse_volumes(source: str, entries: list[Any]) -> tuple[VolumeConfig, ...]:
 def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
     name = check_name(table.take("name", str, required=True), table.key_location("name"))
     lun = table.take("lun", int, number)
-    if not 0 <= lun <= 16383:
-        raise UserError(f"{table.key_location('lun')} = {lun} must be 0 to 16383")
+    if not 0 <= lun <= MAX_LUN:
+        raise UserError(f"{table.key_location('lun')} = {lun} must be 0 to {MAX_LUN}")
     ldev = table.take("ldev", int, number + 1)
     if not 1 <= ldev <= 65535:
         raise UserError(f"{table.key_location('ldev')} = {ldev} must be 1 to 65535")
@@ -160,6 +173,7 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
     faults = table.take("faults", str)
     remote = {key: table.take(key, str) for key in ("rbd", "ceph_conf", "ceph_user", "nbd")}
     physical = _check_physical_length(table.take("physical", int), block_length, table.key_location("physical"))
+    pending = _parse_pending(table)
     table.reject_unknown_keys()
     if memory and file is not None:
         raise UserError(f"{table.key_location('memory')} = true, but file = {file!r}; set only one of them")
@@ -183,9 +197,18 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
         physical_block_length=physical,
         memory=memory,
         faults=faults,
+        pending=pending,
         **remote,
     )
     return _check_remote(volume, table.key_location("rbd" if volume.nbd is None else "nbd"))
+
+
+def _parse_pending(table: ConfigTable) -> Pending | None:
+    text = table.take("pending", str)
+    try:
+        return None if text is None else Pending(text)
+    except ValueError:
+        raise UserError(f"{table.key_location('pending')} = {text!r} must be create, import or remove") from None
 
 
 def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:

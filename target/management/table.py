@@ -1,6 +1,6 @@
 """The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
 
-from target.management import configuration, monitoring, site
+from target.management import configuration, monitoring, site, volume_add, volume_remove, volume_steps
 from target.management.context import Command
 
 COMMANDS: dict[str, Command] = {
@@ -8,9 +8,13 @@ COMMANDS: dict[str, Command] = {
     "events": Command(monitoring.list_events, is_read_only=True),
     "reload": Command(configuration.reload),
     "site replace": Command(site.replace_site, local_only=True),
+    "volume add": Command(volume_add.add_volume),
+    "volume list": Command(volume_remove.list_volumes, is_read_only=True),
+    "volume remove": Command(volume_remove.remove_volume),
 }
 
 PEER_STEPS: dict[str, Command] = {
     "array.read": Command(monitoring.read_report, is_read_only=True),
     "events.read": Command(monitoring.read_events, is_read_only=True),
+    **volume_steps.STEPS,
 }

@@ -448,6 +448,10 @@ class MetadataStore:
             rows = [(statement, (file, *entry)) for file, entry in served.items()]
             await self._execute_all("the list of volume files", rows)
 
+    async def delete_file(self, file: str) -> None:
+        """Durably delete the entry of a backing store. Raises MediumFailure."""
+        await self._execute("the list of volume files", "DELETE FROM volume_file WHERE file = ?", (file,))
+
     def load_file_stats(self) -> dict[str, tuple[int, int]]:
         """Return (size in bytes, mtime in ns) of each pair's file at the last clean shutdown, by pair name."""
         rows = self._fetch_all("SELECT pair, size_bytes, mtime_ns FROM file_stat")

@@ -82,6 +82,11 @@ class ServedFiles:
         except VolumeError as error:
             log.warning("%s; a volume file that is missing at the next start may be recreated empty", error)
 
+    async def forget(self, volume: VolumeConfig) -> None:
+        """Delete the entry of a file that was erased, so that a new volume can have its path. Raises MediumFailure."""
+        self._served.pop(self._key(volume), None)
+        await self._store.delete_file(self._key(volume))
+
     def _warn_orphaned(self, names: Iterable[str]) -> None:
         """Warn about files without a volume. Renaming a volume changes its default file name, often unintentionally."""
         for name in names:

@@ -1,9 +1,10 @@
 """The management commands of ``pairctl``, in the order of ``--help``. [IO]"""
 
-from initiator_shim.pairctl.management import configuration, events, site
+from initiator_shim.pairctl.management import configuration, events, site, volumes
 
 COMMANDS = [
     *events.COMMANDS,
+    *volumes.COMMANDS,
     *site.COMMANDS,
     *configuration.COMMANDS,
 ]

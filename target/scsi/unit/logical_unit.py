@@ -14,7 +14,7 @@ from storage_model.protocol.unit_frames import UnitChange
 from storage_model.reservations.request import PrOutRequest
 from storage_model.reservations.unit import Reservation
 from storage_model.standards.scsi_mode import CACHING_WCE, CONTROL_D_SENSE, CONTROL_SWP, MODE_PAGES, ModePage
-from storage_model.standards.scsi_pages import Designator, unit_designators
+from storage_model.standards.scsi_pages import Designator, DesignatorType, unit_designators
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus
@@ -255,6 +255,12 @@ class UnitIdentity:
 
     def unit_designators(self) -> tuple[Designator, ...]:
         return self.designators or unit_designators(f"{self.product} {self.serial}", self.vendor)
+
+    @property
+    def linux_wwid(self) -> str:
+        """The WWID as ``multipath -ll`` and /dev/disk/by-id show it: "3", then the NAA designator."""
+        found = (each for each in self.unit_designators() if each.designator_type == DesignatorType.NAA)
+        return next((f"3{each.value.hex()}" for each in found), "")
 
 
 @dataclass(frozen=True, slots=True)

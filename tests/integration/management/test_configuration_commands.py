@@ -66,3 +66,17 @@ async def test_drop_ins_extend_the_file_and_the_socket_ignores_access_rules(arra
     await array.stop()
     stopped = await local_pairctl(state, "reload")
     assert stopped.status == 2 and "no array is running" in stopped.error
+
+
+async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: Array, tmp_path: Path) -> None:
+    state, file = tmp_path / "state", tmp_path / "site.toml"
+    file.write_text(CONFIG + SECOND_VOLUME)
+    await manage(state, "reload")
+    file.write_text(CONFIG.partition("[[volumes]]")[0] + SECOND_VOLUME)
+    assert (await manage(state, "reload"))["changes"] == ["volume db: removed"]
+    await array.kill()
+    await array.start()
+    assert [(each["name"], each["lun"]) for each in (await manage(state, "volume list"))["volumes"]] == [("log", 1)]
+    with pytest.raises(UserError, match=r"is defined in .*site\.toml; delete its sections there"):
+        await manage(state, "volume remove", name="log")
+    assert (await manage(state, "volume add", name="new", size="1M"))["lun"] == 2

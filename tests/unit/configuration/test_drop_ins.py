@@ -64,6 +64,7 @@ size = "1G"
 physical = 4096
 quorum = true
 faults = "/faults"
+pending = "create"
 [[volumes]]
 name = "b"
 size = "1M"

@@ -1,0 +1,208 @@
+"""``pairctl volume add``, ``remove`` and ``list`` on two arrays that start without volumes."""
+
+import asyncio
+import os
+import random
+import time
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from initiator_shim.initiator.session_errors import SessionError
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
+from storage_model.errors import UserError
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.management import JsonObject
+from target.state.drop_in_store import DropInStore
+from tests.support.management import local_pairctl, manage
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_reservations import REGISTER, equal_tables
+
+KILLS = int(os.environ.get("PAIRVOL_VOLUME_KILLS", "2"))
+CONCURRENT_ADDS = int(os.environ.get("PAIRVOL_VOLUME_ADDS", "8"))
+SHOP = {"mode": "stretched", "group": "shop"}
+DATA = b"d" * BLOCK
+
+
+@pytest.fixture
+async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+    async with WitnessProcess(tmp_path) as witness:
+        arrays = PairOfArrays(tmp_path, [], witnesses=witness.urls)
+        try:
+            await arrays.start()
+            await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
+            yield arrays
+        finally:
+            await arrays.stop()
+
+
+async def add(array: ArrayUnderTest, name: str, size: str = "4M", **options: Any) -> JsonObject:
+    return await manage(array.state, "volume add", name=name, size=size, **options)
+
+
+async def remove(array: ArrayUnderTest, name: str, **options: Any) -> JsonObject:
+    return await manage(array.state, "volume remove", name=name, **options)
+
+
+async def list_volumes(array: ArrayUnderTest) -> dict[str, JsonObject]:
+    return {volume["name"]: volume for volume in (await manage(array.state, "volume list"))["volumes"]}
+
+
+async def until_protected(arrays: PairOfArrays, lun: int) -> None:
+    async def is_protected() -> bool:
+        return all([(await each.status(lun)).protection is Protection.PROTECTED for each in (arrays.a, arrays.b)])
+
+    await wait_until(is_protected, within=60, what=f"LUN {lun} to be protected")
+
+
+async def register(array: ArrayUnderTest, lun: int, old: int, new: int) -> None:
+    cdb = bytes((0x5F, REGISTER, 0, 0, 0, 0, 0, 0, 24, 0))
+    assert (await array.execute(lun, cdb, old.to_bytes(8) + new.to_bytes(8) + bytes(8))).status == 0
+
+
+@pytest.mark.slow
+async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(arrays: PairOfArrays) -> None:
+    a, b = arrays.a, arrays.b
+    added = await local_pairctl(b.state, "volume", "add", "db", "4M", "--stretched", "--group", "shop")
+    assert added.status == 0 and "  LUN   0\n  WWID  36" in added.output, added
+    assert all(f"iscsi://127.0.0.1:{each.port}/{each.iqn}/0\n" in added.output for each in (a, b))
+    await until_protected(arrays, 0)
+    await register(a, 0, 0, 7)
+    before, reservations = await a.status(0), await equal_tables(arrays)
+
+    result = await add(a, "log", **SHOP)
+    assert (result["lun"], result["state"], result["is_changed"]) == (1, "PAIR", True)
+    await until_protected(arrays, 1)
+    assert (await b.status(1)).role is PairRole.P_VOL, "the new pair has its P-VOL where the group has"
+    assert (await a.write(1, 0, DATA)).status == 0 and (await b.read(1, 0)).data_in == DATA
+    repeated = await add(b, "log", **SHOP)
+    assert (repeated["wwid"], repeated["is_changed"]) == (result["wwid"], False)
+    with pytest.raises(UserError, match=r"exists at .* with size 4MiB, not 8MiB; run pairctl volume grow log"):
+        await add(a, "log", "8M", **SHOP)
+
+    with pytest.raises(UserError, match=r"volume db is reserved or registered by iqn\."):
+        await remove(b, "db", force=True)
+    with pytest.raises(UserError, match=r"volume log is in use at .* by iqn\."):
+        await remove(a, "log")
+    kept = [Path(site["file"]) for site in (await remove(a, "log", force=True))["sites"]]
+    assert [file.read_bytes()[:BLOCK] for file in kept] == [DATA, DATA]
+    assert (await remove(b, "log"))["sites"] == []
+
+    again = await add(a, "log", **SHOP)
+    assert again["lun"] == 2 and again["wwid"] != result["wwid"] and (await b.read(2, 0)).data_in == bytes(BLOCK)
+    assert ((await a.status(0)).epoch, await equal_tables(arrays)) == (before.epoch, reservations)
+    assert "tiebreak started" not in a.log + b.log and "PSUE" not in a.log + b.log
+
+    await register(a, 0, 7, 0)
+    for name in ("db", "log"):
+        erased = await remove(a, name, erase=True, force=True)
+        assert not any(Path(site["file"]).exists() for site in erased["sites"])
+    assert await list_volumes(a) == await list_volumes(b) == {} and all(file.exists() for file in kept)
+    assert (await local_pairctl(a.state, "status")).error == ""
+
+
+@pytest.mark.slow
+async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothing(
+    arrays: PairOfArrays, tmp_path: Path
+) -> None:
+    a, b = arrays.a, arrays.b
+    await add(a, "db", **SHOP)
+    local = await add(b, "old")
+    assert local["lun"] == 1 and "old" not in await list_volumes(a)
+    assert (await b.write(1, 9, DATA)).status == 0
+    paired = await add(a, "old", **SHOP)
+    assert (paired["lun"], paired["wwid"]) == (1, local["wwid"])
+    await until_protected(arrays, 1)
+    assert (await a.status(1)).role is PairRole.P_VOL and (await a.read(1, 9)).data_in == DATA
+
+    for array, lun in ((a, 5), (b, 6)):
+        await add(array, "both", lun=lun)
+        assert (await array.write(lun, 0, DATA)).status == 0
+    files = sorted(
+        path.name for array in (a, b) for path in array.state.glob("**/*") if path.suffix in (".img", ".toml")
+    )
+    volumes = await list_volumes(a), await list_volumes(b)
+    refusals: list[tuple[str, JsonObject, str]] = [
+        ("both", SHOP, "has data at both"),
+        ("new", {"mode": "replicated", "group": "shop"}, "group shop consists of stretched volumes"),
+        ("new", SHOP | {"lun": 6}, "--lun 6 belongs to volume both"),
+        ("new", SHOP | {"peer_file": str(b.config)}, r"must be a new \*.img file"),
+        ("new", SHOP | {"peer_file": str(tmp_path / "new.img")}, "in a directory that already holds volumes"),
+        ("new", SHOP | {"file": str(tmp_path / "missing" / "new.img")}, "missing"),
+        ("../new", {}, "is not a name"),
+    ]
+    for name, options, message in refusals:
+        with pytest.raises(UserError, match=message):
+            await add(a, name, **options)
+    assert (await list_volumes(a), await list_volumes(b)) == volumes
+    assert files == sorted(
+        path.name for array in (a, b) for path in array.state.glob("**/*") if path.suffix in (".img", ".toml")
+    )
+
+    rule = {"initiator": "iqn.2026-11.org.example:host", "volumes": ["both", "db"]}
+    DropInStore(a.state).write({"host-one": {"access": [rule, {"initiator": "*", "admin": True}]}})
+    await manage(a.state, "reload")
+    await remove(a, "both", force=True)
+    assert DropInStore(a.state).read_all()["host-one"]["access"][0]["volumes"] == ["db"]
+    assert "both" in await list_volumes(b)
+
+    assert (await add(b, "plain", mode="replicated", fence="data"))["warning"] == ""
+    await b.stop()
+    with pytest.raises(UserError, match="not connected, so nothing was changed"):
+        await add(a, "new", **SHOP)
+
+
+@pytest.mark.slow
+async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArrays) -> None:
+    a, b = arrays.a, arrays.b
+    await add(a, "db", **SHOP)
+    started = time.monotonic()
+    await add(a, "timed", **SHOP)
+    duration, draw = time.monotonic() - started, random.Random()
+    for number in range(KILLS):
+        name, victim, delay = f"v{number}", (a, b)[number % 2], draw.uniform(0, duration)
+        assert (await a.write(0, number, DATA)).status == 0
+        adding = asyncio.create_task(add(draw.choice((a, b)), name, **SHOP))
+        await asyncio.sleep(delay)
+        await victim.kill()
+        with suppress(UserError, SessionError, OSError):
+            await adding
+        print(f"{name}: killed {victim.site} after {delay:.3f} of {duration:.3f} s")
+        await victim.start()
+        await until_protected(arrays, 0)
+        lun = (await add(draw.choice((a, b)), name, **SHOP))["lun"]
+        await until_protected(arrays, lun)
+        assert (await a.write(lun, 0, DATA)).status == 0 and (await b.read(lun, 0)).data_in == DATA
+        assert (await b.read(0, number)).data_in == DATA
+    at_a, at_b = await list_volumes(a), await list_volumes(b)
+    assert all((each["lun"], each["wwid"]) == (at_b[name]["lun"], at_b[name]["wwid"]) for name, each in at_a.items())
+    assert "internal error" not in a.log + b.log
+
+
+@pytest.mark.slow
+async def test_concurrent_adds_from_both_sites_do_not_stall_another_volume(arrays: PairOfArrays) -> None:
+    a, b = arrays.a, arrays.b
+    await add(a, "db", **SHOP)
+    await until_protected(arrays, 0)
+    epoch, waits, started = (await a.status(0)).epoch, [0.0], time.monotonic()
+    adding = asyncio.gather(*(add((a, b)[number % 2], f"v{number}", **SHOP) for number in range(CONCURRENT_ADDS)))
+
+    async def keep_writing(array: ArrayUnderTest) -> None:
+        while not adding.done():
+            sent = time.monotonic()
+            assert (await array.write(0, 0, DATA * 8)).status == 0
+            waits.append(time.monotonic() - sent)
+            await asyncio.wait([adding], timeout=0.002)
+
+    results, *_ = await asyncio.gather(adding, keep_writing(a), keep_writing(b))
+    print(
+        f"{CONCURRENT_ADDS} adds in {time.monotonic() - started:.1f} s; {len(waits)} writes, longest {max(waits):.3f} s"
+    )
+    assert sorted(result["lun"] for result in results) == list(range(1, CONCURRENT_ADDS + 1))
+    status = await a.status(0)
+    assert (status.state, status.epoch) == (PairState.PAIR, epoch)
