@@ -77,6 +77,25 @@ def _may_have_lost_writes(replica: Replica) -> bool:
     return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
 
 
+def _make_identity(array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str) -> PairIdentity:
+    assert array.remote_copy is not None
+    return PairIdentity(
+        pair.name,
+        pair.group,
+        config.name,
+        array.serial,
+        array.remote_copy.peer_serial,
+        config.ldev,
+        config.quorum,
+        pair.fence,
+        wwid,
+        pair.is_stretched,
+        pair.uses_read_lease,
+        config.thin,
+        config.physical_block_length or 0,
+    )
+
+
 class PairFactory:
     """The builder of each pair's replica, dirty bitmap, reservations and control. Owns the open bitmap files.
 
@@ -162,23 +181,9 @@ class PairFactory:
         Returns the pair's control and reservations, which the caller attaches to ``unit`` and ``peer``. Raises
         UserError if the backing store cannot be used.
         """
-        wwid, remote_copy = unit.identity.serial, array.remote_copy
-        assert self._state_dir and remote_copy
-        identity = PairIdentity(
-            pair.name,
-            pair.group,
-            config.name,
-            array.serial,
-            remote_copy.peer_serial,
-            config.ldev,
-            config.quorum,
-            pair.fence,
-            wwid,
-            pair.is_stretched,
-            pair.uses_read_lease,
-            config.thin,
-            config.physical_block_length or 0,
-        )
+        wwid = unit.identity.serial
+        assert self._state_dir
+        identity = _make_identity(array, config, pair, wwid)
         bitmap = DirtyBitmap(volume.size_bytes)
         file = BitmapFile(self._state_dir / f"{pair.name}.bitmap", self._store.watchdog)
         self._bitmaps[pair.name] = file
@@ -199,6 +204,7 @@ class PairFactory:
                 unit.operation is not None or _may_have_lost_writes(replica) or self._is_reloading(pair.name)
             ),
             has_peer_paths=self._has_peer_paths,
+            list_hosts=lambda: self._server.lun_identities.list_users(unit),
             on_changed=self._on_replica_changed,
             on_access_changed=lambda: announce_changes(self._server, unit),
             on_wwid_changed=lambda: self._announce_wwid(unit, replica),

@@ -48,7 +48,13 @@ from initiator_shim.pairctl.exit_codes import (
 )
 from initiator_shim.pairctl.hints import general_hint
 from initiator_shim.pairctl.management.registry import CliCommand
-from initiator_shim.pairctl.operations import change_pairs, find_pairs, take_over
+from initiator_shim.pairctl.operations import (
+    change_pairs,
+    check_copy_finished,
+    find_pairs,
+    list_delete_losses,
+    take_over,
+)
 from initiator_shim.pairctl.progress import (
     CopyProgress,
     fit_to_terminal,
@@ -309,10 +315,11 @@ async def _cmd_wait(session: IscsiSession, args: argparse.Namespace) -> int:
 
 
 async def _cmd_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
-    units = await _find_selected(session, args)
-    exit_code = await change_pairs(
-        session, units, build_pair_command(args), args.verb, args.timeout_seconds, _print_error
-    )
+    units, command = await _find_selected(session, args), build_pair_command(args)
+    losses = await list_delete_losses(session, units, command, args.timeout_seconds)
+    exit_code = await change_pairs(session, units, command, args.verb, args.timeout_seconds, _print_error)
+    for line in losses if exit_code == OK else ():
+        _print_error(line)
     if exit_code == OK and args.json:
         units = await _refresh_status(session, units, args)
         while getattr(args, "wait", False) and is_copying_or_verifying(units):
@@ -322,10 +329,12 @@ async def _cmd_change_pair(session: IscsiSession, args: argparse.Namespace) -> i
         for unit in await _refresh_status(session, units, args):
             print(f"{unit.status.pair_name}: {format_role_and_state(unit.status)}")
         if getattr(args, "wait", False):
-            return await _cmd_watch(session, argparse.Namespace(**vars(args), interval=0.5, follow=False))
+            await _cmd_watch(session, argparse.Namespace(**vars(args), interval=0.5, follow=False))
     else:
         for line in await _fetch_problems(session, units, args):
             _print_error(line)
+    if exit_code == OK and getattr(args, "wait", False):
+        return check_copy_finished(await _refresh_status(session, units, args), args.verb, _print_error)
     return exit_code
 
 

@@ -55,12 +55,14 @@ exit status:
   130  Ctrl-C
   221  the array rejected the command (CCI's EX_CMDRJE, command rejected)
   228  the pair's state does not allow the command (EX_INVSTP, invalid state)
+  234  create or resync --wait: an error has suspended the pair (EX_EWSUSE)
 volchk, curchk, evtwait and takeover report their result in the exit status (see pairctl VERB --help), and use 242
 instead of 2.
 """
 _FORCE_DELETE_HELP = (
     "delete even if the pair has an owner or registered hosts, or only its S-VOL is complete; if the peer is"
-    " unreachable, delete the pair on this array only"
+    " unreachable, delete the pair on this array only. Drops the owner and all reservations, so that fenced hosts can"
+    " write again; after the loss of a site or disk, use site replace or volume replace instead"
 )
 _VOLCHK_EPILOG = """\
 exit status:
@@ -135,6 +137,7 @@ def build_pair_command(args: argparse.Namespace) -> PairControlOut:
             options |= PairOption.REMOTE_P_VOL if args.remote_p_vol else PairOption.NONE
             options |= PairOption.NO_COPY if args.no_copy else PairOption.NONE
             options |= PairOption.FORCE if args.force else PairOption.NONE
+            options |= PairOption.OVERWRITE if args.overwrite else PairOption.NONE
             fence = FenceLevel[args.fence.upper()] if args.fence else None
             return PairControlOut(PairOut.CREATE, options, fence)
         case "split" if not args.simplex:
@@ -270,6 +273,9 @@ def _add_state_change_verbs(verbs: Subparsers) -> None:
     _add_wait(create)
     create.add_argument(
         "--no-copy", "-nocopy", action="store_true", help="skip the initial copy; the volumes must be identical"
+    )
+    create.add_argument(
+        "--overwrite", action="store_true", help="copy even if the future S-VOL has data, or hosts are using it"
     )
     create.add_argument("--force", action="store_true", help="copy even from an array that has lost its pair record")
     split = _add_verb(verbs, "split", "suspend replication: COPY or PAIR to PSUS (pairsplit)")

@@ -280,7 +280,8 @@ def _split_brain_hint(status: PairStatus, can_resync: bool) -> str:
     return (
         f"if array {status.peer_serial} shows its replica as superseded, {resync} once the arrays reconnect; if it was"
         f" also changed by force, run pairctl delete --force {name} on an array that has the pair (this deletes the"
-        f" pair on both and keeps the data), then pairctl create {name} on the array that has the good data"
+        f" pair and its reservations on both, and keeps the data), then pairctl create {name} --overwrite on the array"
+        " that has the good data"
     )
 
 

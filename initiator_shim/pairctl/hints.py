@@ -9,10 +9,19 @@ from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, goo
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 
 _HINTS_BY_VERB = {
-    ("delete", Refusal.OWNED): "; use --force to delete the pair anyway",
-    ("delete", Refusal.RESERVED): "; use --force to delete the pair and the registrations",
-    ("delete", Refusal.PEER_UNREACHABLE): "; use --force to delete the pair on this array only",
-    ("delete", Refusal.NOT_CONFIGURED): "; use --force to delete the pair on this array only",
+    ("create", Refusal.RECORD_LOST): (
+        "; create the pair from the array that has the data, or add --force --overwrite to discard that data"
+    ),
+    ("delete", Refusal.OWNED): "; use --force to delete the pair anyway, after which any host can write",
+    ("delete", Refusal.RESERVED): "; use --force to drop them too, after which fenced hosts can write again",
+    ("delete", Refusal.PEER_UNREACHABLE): (
+        "; if its site is lost, keep the pair and run pairctl site replace {peer}. Otherwise use --force to delete the"
+        " pair, with its reservations, on this array only"
+    ),
+    ("delete", Refusal.NOT_CONFIGURED): (
+        "; if its disk is lost, keep the pair and run pairctl volume replace {volume} --site {peer}. Otherwise use"
+        " --force to delete the pair, with its reservations, on this array only"
+    ),
     ("resync", Refusal.IS_S_VOL): "; run this on the P-VOL's array, {peer}, or swap roles with -swaps",
     ("resync", Refusal.IS_P_VOL): "; run this on the S-VOL's array, {peer}, or swap roles with -swapp --peer",
     ("resync", Refusal.MIRRORING): "",
@@ -30,8 +39,8 @@ _DEFAULT_HINTS = {
     Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
     Refusal.OWNED: "; the P-VOL moves when a host of the other site wins a RESERVE",
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
-    Refusal.RECORD_LOST: "; create the pair from the array that has the data, or use --force to overwrite that data",
-    Refusal.OFFLINE: "; see pairctl status for the cause, fix it, and reload the array",
+    Refusal.RECORD_LOST: "; name the replica at the other array as the source (see pairctl status there)",
+    Refusal.OFFLINE: "; see pairctl status for the cause; fix it and run pairctl reload, or run pairctl volume replace",
     Refusal.STALE: "; use --force to make it the resync source anyway",
     Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
     Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
@@ -39,6 +48,11 @@ _DEFAULT_HINTS = {
     Refusal.NO_VOTE: "; check pairctl status, then retry",
     Refusal.NOT_ADMIN: "; run pairctl on the array's machine, or add admin = true to its [[access]] rule",
     Refusal.BUSY: "; retry",
+    Refusal.HAS_DATA: "; to discard that data, add --overwrite",
+    Refusal.HAS_HOSTS: "; log them out (pairctl array lists them), or add --overwrite",
+    Refusal.WRONG_DIRECTION: (
+        "; to copy in the other direction, run the same command at array {peer}. To discard the data, add --overwrite"
+    ),
     Refusal.FENCES_DIFFER: "; choose one with --fence",
     Refusal.DISK_FAILED: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
 }
@@ -90,11 +104,13 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
     if refusal is Refusal.ISOLATED or (status.is_isolated and refusal is Refusal.PEER_UNREACHABLE):
         cause = "" if refusal is Refusal.ISOLATED else f", because {Refusal.ISOLATED.text}"
         return f"{cause}; {_ISOLATION_ADVICE}"
+    if refusal is Refusal.NOT_PAIRED and status.flags & StatusFlag.ROLLED_BACK:
+        return f"; {describe_lost_record('it was created before', status.peer_serial)}"
     name, good = name or status.pair_name, good_side(status)
     is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)
     if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
-        return hint.format(peer=status.peer_serial, name=name)
+        return hint.format(peer=status.peer_serial, name=name, volume=status.volume_name)
     valid = f"; only the {_SIDE_LABELS[good]} at {_site_of(status, good)} is a valid source" if good else ""
     link = "" if StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
     return f"{valid}; run {resync_hint(status, name)}{link}"
@@ -158,6 +174,11 @@ def recovery_hints(status: PairStatus) -> list[str]:
         )
         if flag & flags
     ]
+    if lines and good_side(status):
+        site = status.serial if flags & StatusFlag.DISK_FAILED else status.peer_serial
+        lines.append(
+            f"{name}: to use a new disk instead, run pairctl volume replace {status.volume_name} --site {site}"
+        )
     rolled_back = [
         serial
         for flag, serial in (

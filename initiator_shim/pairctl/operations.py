@@ -1,13 +1,14 @@
 """The operations of ``pairctl`` on an array: list its pairs, change their state, and take them over. [C]"""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.logical_units import report_luns
-from initiator_shim.pair_client import PairRefused, report_pair_status, send_pair_control
+from initiator_shim.pair_client import PairRefused, report_array, report_pair_status, send_pair_control
 from initiator_shim.pairctl.display import PairUnit, is_in_target_state
-from initiator_shim.pairctl.exit_codes import OK, exit_code_text, refusal_exit_code
+from initiator_shim.pairctl.exit_codes import EX_EWSUSE, OK, exit_code_text, refusal_exit_code
 from initiator_shim.pairctl.hints import format_suspended_since, refusal_hint
 from initiator_shim.pairctl.takeover import (
     TakeoverImpossible,
@@ -18,7 +19,7 @@ from initiator_shim.pairctl.takeover import (
     takeover_exit_code,
 )
 from storage_model.nexus import ITNexus
-from storage_model.pair.states import TRANSITIONS, PairRole, PairVerb, Refusal, Side
+from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_json import good_side, sides_needing_force
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
@@ -94,6 +95,36 @@ async def change_pairs(
             name = damaged[0].pair_name
         return _report_refusal(report, verb, name, refused.refusal, text, damaged[0] if damaged else addressed.status)
     return OK
+
+
+def check_copy_finished(units: Sequence[PairUnit], verb: str, report: Reporter) -> int:
+    """Return the exit status after ``--wait``, which is an error if a fault has interrupted the copy."""
+    failed = [unit.status.pair_name for unit in units if unit.status.state is PairState.PSUE]
+    if failed:
+        report(f"{verb} {', '.join(failed)}: {EX_EWSUSE}: an error has suspended the pair (PSUE); see pairctl status")
+    return EX_EWSUSE if failed else OK
+
+
+async def list_delete_losses(
+    executor: CommandExecutor, units: Sequence[PairUnit], command: PairControlOut, timeout: float
+) -> list[str]:
+    """Return a line for each pair whose reservations or owner ``command`` would drop, if it is a forced delete."""
+    if command.service_action is not PairOut.DELETE or PairOption.FORCE not in command.options:
+        return []
+    reserved: dict[int, str] = {}
+    with suppress(PairRefused):
+        reserved = {each.lun: each.reserved for each in (await report_array(executor, units[0].lun, timeout)).units}
+    return [
+        f"delete {unit.status.pair_name}: dropped {dropped}; hosts that were fenced can write again"
+        for unit in units
+        if (dropped := _describe_protection(unit.status, reserved.get(unit.lun, "")))
+    ]
+
+
+def _describe_protection(status: PairStatus, reserved: str) -> str:
+    if status.owner is not None:
+        return f"the owner {status.owner.initiator_name}"
+    return reserved and f"the reservation state ({reserved})"
 
 
 def _needs_separate_deletes(command: PairControlOut, units: Sequence[PairUnit]) -> bool:

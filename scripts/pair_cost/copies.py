@@ -18,7 +18,7 @@ from scripts.harness.processes import free_port
 from scripts.pair_cost.sites import P_VOL, S_VOL, Copied, fill, two_sites
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
-from storage_model.protocol.pair_cdb import PairOut
+from storage_model.protocol.pair_cdb import PairOption, PairOut
 
 MEBIBYTE = 1 << 20
 SHARES = (0.001, 0.01, 0.1, 1.0)
@@ -84,7 +84,7 @@ def initial_copies(
             else:
                 with target.open("wb") as volume:
                     volume.truncate(size)
-            copied = sites.copy(PairOut.CREATE)
+            copied = sites.copy(PairOut.CREATE, PairOption.OVERWRITE if onto_data else PairOption.NONE)
             rates.append(Rates(copied.sent_bytes / copied.seconds, other.rate(sites.volume_file(), target)))
     return rates
 

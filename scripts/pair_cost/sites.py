@@ -60,9 +60,9 @@ class Sites:
     def status(self) -> PairStatus:
         return self._with_session(_status)
 
-    def control(self, action: PairOut) -> None:
+    def control(self, action: PairOut, options: PairOption = PairOption.NONE) -> None:
         """Send one pair control command to array A."""
-        out = PairControlOut(action, PairOption.NONE, None, 0, 0)
+        out = PairControlOut(action, options, None, 0, 0)
         self._with_session(lambda session: send_pair_control(session, PAIRED, out, b"", STATUS_SECONDS))
 
     def until(self, state: PairState) -> None:
@@ -77,10 +77,10 @@ class Sites:
 
         self._with_session(lambda session: wait_until(lambda: is_ready(session), what="the witness as arbiter"))
 
-    def copy(self, action: PairOut) -> Copied:
+    def copy(self, action: PairOut, options: PairOption = PairOption.NONE) -> Copied:
         """Run a CREATE or RESYNC to completion and return its statistics."""
         before = len(self._copies())
-        self.control(action)
+        self.control(action, options)
         self.until(PairState.PAIR)
         copies = self._copies()
         if len(copies) != before + 1:
@@ -182,7 +182,7 @@ def pair_and_simple(directory: Path, root: Path, size_bytes: int) -> Iterator[Se
 @contextlib.contextmanager
 def stretched_pair(directory: Path, root: Path, size_bytes: int, reads: str) -> Iterator[Server]:
     """Yield the P-VOL's array of a stretched pair. Its URLs are the P-VOL's and the S-VOL's; ``relay`` is the peer."""
-    with two_sites(directory, root, size_bytes, full=(P_VOL, S_VOL), reads=reads) as sites:
+    with two_sites(directory, root, size_bytes, full=(P_VOL,), reads=reads) as sites:
         sites.control(PairOut.CREATE)
         sites.until(PairState.PAIR)
         sites.until_failover_ready()

@@ -67,6 +67,8 @@ class LinkFacts:
     down_reason: str = ""
     pairs_only_here: tuple[str, ...] = ()
     pairs_only_at_peer: tuple[str, ...] = ()
+    rebuild_commands: tuple[str, ...] = ()
+    """The commands that accept a peer that has lost its state, while such a peer tries to connect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +137,6 @@ class SiteFacts:
         pairs, link = {volume.pair for volume in volumes}, self.link
         if link is not None:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
-            link = replace(link, down_reason="", pairs_only_here=only_here, pairs_only_at_peer=())
+            link = replace(link, down_reason="", pairs_only_here=only_here, pairs_only_at_peer=(), rebuild_commands=())
         witness = replace(self.witness, reason="", endpoints=())
         return SiteFacts(self.name, self.serial, tuple(replace(each, cause="") for each in volumes), link, witness)

@@ -54,6 +54,12 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     if link is None or link.is_up or local.isolation:
         return
     peer = link.peer_name
+    if link.rebuild_commands:
+        rebuilds = tuple(Fix(f"To rebuild it from {local.name}", command) for command in link.rebuild_commands)
+        text = "its state directory was lost or replaced"
+        detail = "a rebuild keeps the WWIDs and reservations"
+        yield Finding(Kind.LINK_DOWN, peer, text, detail, link.since, site=peer, fixes=rebuilds)
+        return
     is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
     detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
     detail += link.down_reason and f" ({link.down_reason})"

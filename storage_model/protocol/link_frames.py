@@ -227,6 +227,8 @@ class ReadyFlag(IntFlag):
     """The receiver's volume is the source of the initial copy."""
     FORCED = 2
     """The operator accepts a source whose array has lost its record of the pair."""
+    REPORT_USAGE = 4
+    """Only report whether the volume has data (1) or hosts (2), in ``length_bytes`` of the answer."""
 
 
 class Answer(IntEnum):

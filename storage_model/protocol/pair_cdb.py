@@ -98,6 +98,8 @@ class PairOption(IntFlag):
 
     The expected epoch and the claim apply to the addressed pair. Pairs that are already in the target state are
     skipped. With this option, SWAP RESYNC also accepts pairs in PAIR."""
+    OVERWRITE = 0x80
+    """CREATE: copy even if the future S-VOL has data, or hosts are using it."""
 
 
 _OUT_CDB = c.Struct(
@@ -152,7 +154,7 @@ class PairControlOut:
         service_action = cdb[1] & 0x1F
         if service_action not in PairOut._value2member_map_:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=1)
-        if cdb[2] & ~0x7F or cdb[2] & 0x0C == 0x0C:
+        if cdb[2] & 0x0C == 0x0C:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=2)
         if cdb[3] > FenceLevel.STATUS:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=3)

@@ -229,6 +229,7 @@ class HealthMonitor:
             link.down_reason,
             peer.missing_pairs,
             peer.pairs_only_at_peer,
+            rebuild_commands=peer.replacement.list_rebuild_commands(),
         )
 
     def _observe_witness(self, peer: Peer, now: float) -> WitnessFacts:

@@ -23,6 +23,7 @@ from target.pairs.forwarded_commands import ForwardingUnit
 from target.pairs.group import PairGroup
 from target.pairs.lu_sync import SharedUnit
 from target.pairs.messages import encode_refusal
+from target.pairs.overwrite_guard import check_overwrite, find_usage
 from target.pairs.pair import Pair, check_pairable
 from target.pairs.quorum_owner import QuorumOwner
 from target.pairs.reservations import RESERVATION_FRAMES, PairReservations
@@ -263,6 +264,10 @@ class PairControl:
             return await self.group.requests.request(self.replica.identity.name, request)
         return await self.quorum_owner.claim(request)
 
+    async def check_overwrite(self, request: PairRequest, requester: ITNexus) -> None:
+        """Raise PairRefused if the CREATE ``request`` would overwrite a volume that has data or other hosts."""
+        await check_overwrite(list(self.group.pairs.values()) if request.group else [self.pair], request, requester)
+
     def verify(self) -> VerifyProgress:
         """Start comparing the replicas in the background, and return the live progress.
 
@@ -324,7 +329,7 @@ class PairControl:
         if frame.type in (FrameType.PROPOSE, FrameType.REQUEST):
             reply = await self.group.receive(replica.identity.name, frame)
         elif frame.type is FrameType.READY:
-            reply = self._handle_ready(ReadyFlag(frame.flags))
+            reply = await self._handle_ready(ReadyFlag(frame.flags))
         elif frame.type is FrameType.UNIT_CHANGE:
             reply = await self.lu_sync.handle_change(frame)
         elif frame.type is FrameType.FORWARD:
@@ -348,8 +353,10 @@ class PairControl:
         else:
             replica.link.send(reply)
 
-    def _handle_ready(self, flags: ReadyFlag) -> Frame:
+    async def _handle_ready(self, flags: ReadyFlag) -> Frame:
         """Answer the peer's query whether the local volume can be paired."""
+        if ReadyFlag.REPORT_USAGE in flags:
+            return Frame(FrameType.ANSWER, length_bytes=await find_usage(self.replica))
         try:
             check_pairable(self.replica, is_source=ReadyFlag.IS_SOURCE in flags, is_forced=ReadyFlag.FORCED in flags)
         except PairRefused as error:

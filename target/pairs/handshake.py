@@ -274,8 +274,8 @@ class Handshake:
         replica.peer.on_diverged(peer_epoch.epoch)
         log.error(
             "pair %s: split brain: both arrays changed the pair independently (local epoch %d, peer epoch %d);"
-            " replication is stopped. Run pairctl delete --force at an array that has the pair (the data is kept), then"
-            " pairctl create at the array with the good data",
+            " replication is stopped. Run pairctl delete --force at an array that has the pair (the data is kept, the"
+            " reservations are not), then pairctl create --overwrite at the array with the good data",
             replica.identity.name,
             local_epoch.epoch,
             peer_epoch.epoch,

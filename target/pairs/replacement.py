@@ -111,18 +111,20 @@ class Replacement:
         """Yield a message for the operator if this array is retired, or if an empty peer waits to be accepted."""
         if self._is_retired:
             yield self._describe_retirement()
-        if not self.has_candidate:
-            return
-        commands = {
-            f"pairctl resync {control.group.name or name} --good {_side_of(control.replica).name[0].lower()}": None
-            for name, control in self._peer.controls.items()
-            if control.replica.role is not PairRole.SMPL
-        }
-        if commands:
+        if commands := self.list_rebuild_commands():
             yield (
                 f"array {self._serials[1]} has lost its state; to rebuild it from this array, keeping WWIDs and"
                 f" reservations, run {', and '.join(commands)}"
             )
+
+    def list_rebuild_commands(self) -> tuple[str, ...]:
+        """Return the resync command for each group or pair if an empty peer waits to be accepted."""
+        commands = {
+            f"pairctl resync {control.group.name or name} --good {_side_of(control.replica).name[0].lower()}": None
+            for name, control in self._peer.controls.items()
+            if self.has_candidate and control.replica.role is not PairRole.SMPL
+        }
+        return tuple(commands)
 
     async def before_resync(self, control: PairControl, request: PairRequest) -> None:
         """Accept a waiting replacement, if any, because ``request`` names the local replica as the resync source.

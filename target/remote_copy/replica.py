@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import RecordsByPair
 from storage_model.pair.change_log import describe_change, describe_lost_record
 from storage_model.pair.extents import Extents
@@ -56,6 +57,8 @@ class ReplicaHooks:
     changing the pair, or it is not yet known whether a crash of the array lost writes."""
     has_peer_paths: Callable[[], bool] = lambda: False
     """Returns True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
+    list_hosts: Callable[[], Collection[ITNexus]] = tuple
+    """Returns the logged-in nexuses that have used or identified the volume."""
     on_changed: Callable[["Replica"], None] = lambda replica: None
     """Called after the committed epoch or the pair state has changed."""
     on_access_changed: Callable[[], None] = lambda: None

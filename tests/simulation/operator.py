@@ -118,7 +118,7 @@ class Operator:
         match status.state:
             case PairState.SMPL:
                 options = PairOption.REMOTE_P_VOL if self._random.random() < 0.5 else PairOption.NONE
-                await self._create(array, pair, PairControlOut(PairOut.CREATE, options))
+                await self._create(array, pair, PairControlOut(PairOut.CREATE, options | PairOption.OVERWRITE))
             case PairState.PSUE:
                 await self._repair(array, pair, status)
             case PairState.PSUS:

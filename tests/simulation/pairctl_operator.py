@@ -101,7 +101,7 @@ class PairctlOperator:
             elif advice := _ADVISED_RESYNC.search(text):
                 await self._resync(array, name, advice[0], text)
             elif re.search(r"\(L\).*SMPL", text):
-                await self._for_each_pair(array, "create", name)
+                await self._for_each_pair(array, "create", name, "--overwrite")
             elif re.search(r"\(L\).*P-VOL PSUS", text):
                 await self._for_each_pair(array, "resync", name)
 

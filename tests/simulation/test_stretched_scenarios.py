@@ -94,7 +94,7 @@ def test_pair_reconnects_after_standalone_array_deletes_it_in_a_split_brain() ->
         await asyncio.sleep(3.0)
         assert (await operator.run(winner, f"delete {DATA}")).status == 0
         await asyncio.sleep(1.0)
-        assert (await operator.run(winner, f"create {DATA}")).status == 0
+        assert (await operator.run(winner, f"create {DATA} --overwrite")).status == 0
 
     assert violations(script, 0) == []
 
@@ -129,6 +129,6 @@ def test_held_commands_fail_if_their_replica_loses_the_wwid(uses_leases: bool) -
         cluster.faults.repair_all()
         await held
         cluster.sites.network.unblock(loser.name, WITNESS)
-        assert (await cluster.operator.run(winner, f"create {DATA}")).status == 0
+        assert (await cluster.operator.run(winner, f"create {DATA} --overwrite")).status == 0
 
     assert violations(script, 0, uses_leases=uses_leases) == []

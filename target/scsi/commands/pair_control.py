@@ -98,6 +98,8 @@ async def _execute(context: CommandContext, command: PairControlOut) -> TaskOutc
     if hold is _ClaimReservation.CONFLICT:
         return reservation_conflict(context)
     try:
+        if request.verb is PairVerb.CREATE and PairOption.OVERWRITE not in command.options:
+            await lu.pair.check_overwrite(request, context.task.nexus)
         await lu.pair.request(request)
     except PairRefused as refused:
         taken = request.verb is PairVerb.TAKEOVER and hold is _ClaimReservation.ACQUIRED

@@ -230,6 +230,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Withdraw the claim of ``nexus`` to own the quorum volume, because its host's RESERVE lost or timed out."""
         ...
 
+    async def check_overwrite(self, request: PairRequest, requester: ITNexus) -> None:
+        """Raise ``PairRefused`` if the CREATE ``request`` would overwrite a volume that has data or other hosts."""
+        ...
+
     def verify(self) -> object:
         """Start comparing the two replicas. Raises ``PairRefused``."""
         ...

@@ -37,6 +37,11 @@ class LunIdentities:
         """Return the WWIDs that the nexus has seen, by LUN. The mapping is empty for an unknown nexus."""
         return self._active.get(nexus) or self._lost.get(nexus, {})
 
+    def list_users(self, unit: LogicalUnit) -> list[ITNexus]:
+        """Return the logged-in nexuses that have used or identified the LU under its current WWID."""
+        wwid = _get_wwid(unit)
+        return [nexus for nexus, units in self._active.items() if units.get(unit.lun) == wwid]
+
     def on_nexus_established(self, nexus: ITNexus) -> None:
         self._active[nexus] = self._lost.pop(nexus, {})
         self._unread[nexus] = set()

@@ -10,7 +10,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
-from storage_model.protocol.pair_cdb import PairOut
+from storage_model.protocol.pair_cdb import PairOption, PairOut
 from tests.support.lu_identity import identity
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of, write_cdb
 
@@ -55,7 +55,8 @@ async def test_host_must_rescan_before_writing_to_a_volume_whose_wwid_changed(tm
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         at_a, at_b = await arrays.a.connect(HOST), await arrays.b.connect(HOST)
         assert await write(at_a) is await write(at_b) is None
-        await arrays.create()
+        await arrays.a.control(0, PairOut.CREATE, PairOption.OVERWRITE)
+        await arrays.mirroring()
         assert await write(at_a) is None
         assert await write(at_b) == await write(at_b) == NOT_SUPPORTED
         assert (await arrays.a.status(0)).stale_lun_sessions == 0

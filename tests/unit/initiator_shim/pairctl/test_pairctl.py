@@ -468,11 +468,18 @@ def test_failed_disk_is_reported_with_the_resync_command() -> None:
     lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.DISK_FAILED)
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
     advice = "has lost writes; fix the disk, then pairctl resync --good"
-    assert text == f"quorum0: disk failed: the S-VOL at array {S_VOL.serial} {advice} p quorum0\n"
+    new_disk = "quorum0: to use a new disk instead, run pairctl volume replace quorum --site"
+    assert text.splitlines() == [
+        f"quorum0: disk failed: the S-VOL at array {S_VOL.serial} {advice} p quorum0",
+        f"{new_disk} {S_VOL.serial}",
+    ]
     assert as_json(PairUnit(1, lost))["disk_failed"] is True
     lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.PEER_DISK_FAILED)
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
-    assert text == f"quorum0: disk failed: the P-VOL at array {P_VOL.serial} {advice} s quorum0\n"
+    assert text.splitlines() == [
+        f"quorum0: disk failed: the P-VOL at array {P_VOL.serial} {advice} s quorum0",
+        f"{new_disk} {S_VOL.peer_serial}",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -490,7 +497,7 @@ def test_failed_disk_is_reported_with_the_resync_command() -> None:
 )
 def test_hints_for_combined_faults_agree_on_one_resync_command(flags: StatusFlag, command: str) -> None:
     status = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | flags)
-    commands = {line[line.index("resync") :] for line in recovery_hints(status)}
+    commands = {line[line.index("resync") :] for line in recovery_hints(status) if "new disk" not in line}
     assert len(commands) == 1 and commands.pop().startswith(command)
 
 
@@ -508,7 +515,7 @@ def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
     )
     for peer in (None, partitioned):
         text = format_remarks([PairUnit(1, partitioned, peer)], [], peer_asked=True)
-        assert "(this deletes the pair on both and keeps the data), then pairctl create quorum0" in text
+        assert "reservations on both, and keeps the data), then pairctl create quorum0 --overwrite" in text
         assert f"if array 30096 shows its replica as superseded, {RESYNC} once the arrays reconnect" in text
     superseded = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
     text = format_remarks([PairUnit(1, partitioned, superseded)], [], peer_asked=True)

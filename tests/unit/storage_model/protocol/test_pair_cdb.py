@@ -190,7 +190,7 @@ def test_options_determine_the_resync_source(options: PairOption, side: Side) ->
 
 @pytest.mark.parametrize(
     ("index", "value", "pointer"),
-    [(1, 0x0B, 1), (1, 0x1F, 1), (2, 0x80, 2), (2, 0x0C, 2), (3, 4, 3), (3, 0xFF, 3)],
+    [(1, 0x0B, 1), (1, 0x1F, 1), (2, 0x0C, 2), (3, 4, 3), (3, 0xFF, 3)],
 )
 def test_invalid_cdb_field_sets_the_field_pointer(index: int, value: int, pointer: int) -> None:
     cdb = bytearray(PairControlOut(PairOut.RESYNC).encode())

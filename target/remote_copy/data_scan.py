@@ -1,0 +1,57 @@
+"""A quick search for data in a volume that is about to be overwritten. [C]
+
+Holes are skipped without I/O, so the result is exact for a sparse volume with little allocated space. Of a larger one,
+such as a block device, only both ends and evenly spaced samples are read. Partition tables and the signatures of file
+systems, LVM, md and ZFS are at the ends.
+"""
+
+from collections.abc import Iterator
+
+from storage_model.volume import Volume
+
+CHUNK_BYTES = 1 << 20
+END_BYTES = 8 << 20
+"""The amount of allocated space that is read completely at each end of a volume."""
+SAMPLES = 64
+SAMPLE_BYTES = 64 << 10
+MAX_EXTENT_QUERIES = 64
+
+
+async def has_data(volume: Volume) -> bool:
+    """Return True if a non-zero byte is found. Reads at most 20 MiB. Raises VolumeError."""
+    allocated = await _find_allocated(volume)
+    for start, end in _select_ranges(allocated):
+        for offset in range(start, end, CHUNK_BYTES):
+            length = min(CHUNK_BYTES, end - offset)
+            if bytes(await volume.read(offset, length)) != bytes(length):
+                return True
+    return False
+
+
+async def _find_allocated(volume: Volume) -> list[tuple[int, int]]:
+    """Return the start and end of each allocated range. The part that the queries did not reach counts as allocated."""
+    allocated: list[tuple[int, int]] = []
+    position, size = 0, volume.size_bytes
+    for _ in range(MAX_EXTENT_QUERIES):
+        for extent in await volume.block_status(position, size - position) if position < size else ():
+            position = extent.offset_bytes + extent.length_bytes
+            if extent.is_mapped:
+                allocated.append((extent.offset_bytes, position))
+        if len(allocated) > END_BYTES // SAMPLE_BYTES:
+            break
+    return allocated + ([(position, size)] if position < size else [])
+
+
+def _select_ranges(allocated: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """Yield the byte ranges to read. The windows are positions in the concatenation of the ``allocated`` ranges."""
+    total = sum(end - start for start, end in allocated)
+    windows = [(0, total)]
+    if total > 2 * END_BYTES + SAMPLES * SAMPLE_BYTES:
+        step = (total - 2 * END_BYTES) // SAMPLES // SAMPLE_BYTES * SAMPLE_BYTES
+        samples = (END_BYTES + number * step for number in range(SAMPLES))
+        windows = [(0, END_BYTES), (total - END_BYTES, total), *((at, at + SAMPLE_BYTES) for at in samples)]
+    for low, high in windows:
+        for start, end in allocated:
+            if low < end - start and high > 0:
+                yield start + max(low, 0), min(end, start + high)
+            low, high = low - (end - start), high - (end - start)

@@ -1,0 +1,33 @@
+"""``pairctl create`` does not overwrite a volume that has data or hosts, unless it is given ``--overwrite``."""
+
+from pathlib import Path
+
+from scripts.harness.configuration import PairSpec
+from storage_model.pair.states import PairState
+from tests.support.pair_of_arrays import BLOCK, pair_of_arrays
+from tests.support.pairctl import pairctl
+
+RECORD = b"precious".ljust(BLOCK, b".")
+
+
+async def test_create_refuses_a_target_with_data_or_hosts(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("log", group="db"), PairSpec("data", group="db")) as arrays:
+        a, b = arrays.a, arrays.b
+
+        async def refusal(port: int, *arguments: str) -> str:
+            status, _, error = await pairctl(port, "create", *arguments)
+            assert status == 228
+            return error
+
+        await a.write(1, 7, RECORD)
+        for port, options in ((b.port, ("db",)), (a.port, ("data", "-vr")), (b.port, ("data", "--no-copy"))):
+            assert "to copy in the other direction" in await refusal(port, *options)
+        await b.read(1, 0)
+        assert "hosts are using the volume" in await refusal(a.port, "data")
+        await b.write(1, 9, RECORD)
+        assert "to discard that data, add --overwrite" in await refusal(a.port, "db")
+        assert (await a.status(0)).state is PairState.SMPL
+
+        assert (await pairctl(a.port, "create", "log"))[0] == 0, "a session that has not used the volume is no obstacle"
+        assert (await pairctl(a.port, "create", "data", "--overwrite", "--wait"))[0] == 0
+        assert arrays.equal(1) and a.file("data")[7 * BLOCK : 8 * BLOCK] == RECORD
