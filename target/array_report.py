@@ -13,7 +13,7 @@ from target.peer import Peer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.scsi.unit.lun_mask import Role
+from target.scsi.unit.lun_mask import Privilege
 
 
 def build_array_report(
@@ -34,7 +34,7 @@ def build_array_report(
     """
     visible = server.visible_units(nexus)
     sees_all_luns = visible is server.logical_units
-    is_host = server.role_of(nexus) is Role.HOST
+    is_host = not server.permits(nexus, Privilege.MONITOR)
     sees_all_sessions = sees_all_luns and not is_host
     volumes = {volume.lun: volume for volume in config.volumes}
     locations: Mapping[int, str] = {

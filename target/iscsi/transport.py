@@ -39,7 +39,7 @@ from target.runtime.event_loop import BUSY_POLL_SECONDS
 from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, send_now
-from target.scsi.unit.lun_mask import LunMask, Role
+from target.scsi.unit.lun_mask import NO_RULES, LunMask
 from target.scsi.unit.task import TaskOutcome
 
 log = logging.getLogger("pairvol.iscsi")
@@ -154,9 +154,10 @@ class PortalConnection(asyncio.BufferedProtocol):
         return address, self._portal.describe_target(self.portal_group_tag, address), self._portal.access
 
     @property
-    def role(self) -> Role:
+    def mask(self) -> LunMask:
+        """The access rights of the session."""
         assert self._connection is not None
-        return (self._connection.mask or LunMask()).role
+        return self._connection.mask or NO_RULES
 
     @property
     def origin(self) -> str:

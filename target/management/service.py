@@ -32,7 +32,7 @@ from target.management.monitoring import keep_peer_events
 from target.management.table import COMMANDS, PEER_STEPS
 from target.reload import Reloader
 from target.scsi.check_condition import build_check_condition
-from target.scsi.unit.lun_mask import Role
+from target.scsi.unit.lun_mask import Privilege
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 log = logging.getLogger("pairvol.management")
@@ -159,10 +159,11 @@ class ManagementService:
         name, command = request.command, COMMANDS.get(request.command)
         if command is None:
             raise UserError(f"the array has no command {name[:40]!r}; use the pairctl of the array's version")
-        if connection.role is not Role.ADMIN and (connection.role is Role.HOST or not command.is_read_only):
+        if not connection.mask.permits(Privilege.MONITOR if command.is_read_only else Privilege.MANAGE):
             reason = "needs an administrator"
             fix = (
                 "run pairctl on the array's machine, or log in with the account of an access rule that has admin = true"
+                " and is not read_only"
             )
         elif command.local_only and connection.local_user is None:
             reason, fix = "takes a path or prints a secret", "run it on the array's machine"

@@ -47,7 +47,7 @@ from target.scsi.unit.fast_path_unit import FastPathUnit
 from target.scsi.unit.fault_injection import CallLater, FaultInjector
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
 from target.scsi.unit.lun_identity import LunIdentities
-from target.scsi.unit.lun_mask import LunMask, MaskedUnits, Role
+from target.scsi.unit.lun_mask import NO_RULES, LunMask, MaskedUnits, Privilege
 from target.scsi.unit.task import OUTCOME_UNKNOWN, CopyManagerTask, ScsiTask, TaskBatch, TaskOutcome, TaskResult
 from target.scsi.unit.task_set import abort
 from target.scsi.unit.unit_attention import RESET_CONDITIONS
@@ -124,8 +124,8 @@ class DeviceServer:
         """Return True if every logical unit is write-protected for this nexus."""
         return nexus in self._masks and self._masks[nexus].read_only
 
-    def role_of(self, nexus: ITNexus) -> Role:
-        return self._masks[nexus].role if nexus in self._masks else Role.ANONYMOUS
+    def permits(self, nexus: ITNexus, privilege: Privilege) -> bool:
+        return self._masks.get(nexus, NO_RULES).permits(privilege)
 
     def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:
         return any(transport.is_same_host(nexus, other) for transport in self.transports)

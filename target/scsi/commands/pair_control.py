@@ -30,7 +30,7 @@ from storage_model.volume import Buffer, VolumeError
 from target.scsi.commands.reserve import reservation_conflict
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
-from target.scsi.unit.lun_mask import Role
+from target.scsi.unit.lun_mask import Privilege
 from target.scsi.unit.task import TaskOutcome
 
 _VERBS = {
@@ -128,7 +128,7 @@ def _check_permission(context: CommandContext, command: PairControlOut) -> None:
     server, nexus = context.server, context.task.nexus
     if server.is_read_only(nexus):
         raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
-    if server.role_of(nexus) is Role.HOST and not _is_shim_arbitration(context, command):
+    if not (server.permits(nexus, Privilege.CONTROL_PAIRS) or _is_shim_arbitration(context, command)):
         raise _map_refusal(Refusal.NOT_ADMIN)
 
 

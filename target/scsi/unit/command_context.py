@@ -16,7 +16,7 @@ from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.fault_injection import CallLater
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_identity import LunIdentities
-from target.scsi.unit.lun_mask import Role
+from target.scsi.unit.lun_mask import Privilege
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 PairControlAudit = Callable[[ITNexus, LogicalUnit, PairControlOut], Callable[[BaseException | str | None], None]]
@@ -63,8 +63,8 @@ class CommandServer(Protocol):
         """Return True if every logical unit is write-protected for this nexus."""
         ...
 
-    def role_of(self, nexus: ITNexus) -> Role:
-        """Return the role that the access rules give to the nexus."""
+    def permits(self, nexus: ITNexus, privilege: Privilege) -> bool:
+        """Return True if the access rules allow the nexus the operator commands of class ``privilege``."""
         ...
 
     def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:

@@ -15,6 +15,14 @@ class Role(Enum):
     ADMIN = "admitted by an access rule with admin = true: all commands"
 
 
+class Privilege(Enum):
+    """A class of operator commands."""
+
+    MONITOR = "read the state and configuration of the whole array"
+    CONTROL_PAIRS = "PAIR CONTROL OUT"
+    MANAGE = "change the configuration"
+
+
 @dataclass(frozen=True, slots=True)
 class LunMask:
     """The access rights of one I_T nexus.
@@ -33,12 +41,22 @@ class LunMask:
         """True if the mask has a LUN list or denies writes."""
         return self.luns is not None or self.read_only
 
+    def permits(self, privilege: Privilege) -> bool:
+        """Return True if the nexus may run the operator commands of class ``privilege``."""
+        if self.role is Role.HOST or (self.read_only and privilege is not Privilege.MONITOR):
+            return False
+        return self.role is Role.ADMIN or privilege is not Privilege.MANAGE
+
     def revokes_access(self, old: "LunMask", luns: Collection[int]) -> bool:
         """Return True if this mask becomes read-only, or hides all of ``luns`` that the ``old`` mask showed."""
         if self.read_only and not old.read_only:
             return True
         had = luns if old.luns is None else old.luns.intersection(luns)
         return bool(had) and self.luns is not None and self.luns.isdisjoint(had)
+
+
+NO_RULES = LunMask(role=Role.ANONYMOUS)
+"""The rights of every nexus at an array without access rules."""
 
 
 class MaskedUnits(Mapping[int, LogicalUnit]):

@@ -18,7 +18,7 @@ from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.portal import IscsiPortal
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
-from target.scsi.unit.lun_mask import LunMask, Role
+from target.scsi.unit.lun_mask import NO_RULES, LunMask, Privilege, Role
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_pair import RecordingPair
 from tests.support.iscsi_driver import IQN, TARGET
@@ -80,6 +80,19 @@ async def test_host_gets_no_pair_control_even_with_a_claim_for_itself(bench: Ben
     host = await bench.log_in(HOST)
     assert not any([await is_allowed(host, action, claimant) for action in PairOut for claimant in ("", HOST)])
     assert not bench.pairs[QUORUM].requests
+
+
+@pytest.mark.parametrize(
+    ("mask", "privileges"),
+    [
+        (LunMask(), set()),
+        (NO_RULES, {Privilege.MONITOR, Privilege.CONTROL_PAIRS}),
+        (LunMask(read_only=True, role=Role.ADMIN), {Privilege.MONITOR}),
+        (LunMask(frozenset(), role=Role.ADMIN), set(Privilege)),
+    ],
+)
+def test_privileges_of_each_role(mask: LunMask, privileges: set[Privilege]) -> None:
+    assert set(filter(mask.permits, Privilege)) == privileges
 
 
 async def test_role_of_an_open_session_follows_a_reload(bench: Bench) -> None:
