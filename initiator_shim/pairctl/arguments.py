@@ -211,6 +211,7 @@ def argument_parser(
         prog="pairctl",
         description="Control the replicated volume pairs of a pairvol array, in-band over iSCSI.",
         epilog=EPILOG,
+        allow_abbrev=False,  # otherwise a verb's --mutual would be an ambiguous abbreviation of these options
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     _add_session_options(parser, default_array, 10.0)

@@ -91,7 +91,7 @@ def _parse_rule(source: str, number: int, entry: Any) -> AccessConfig:
     table.reject_unknown_keys()
     return AccessConfig(
         initiator,
-        tuple(_parse_network(text, table.key_location("addresses")) for text in addresses or ()),
+        tuple(parse_network(text, table.key_location("addresses")) for text in addresses or ()),
         None if luns is None else tuple(sorted({_parse_lun(lun, table.key_location("luns")) for lun in luns})),
         read_only,
         chap,
@@ -135,7 +135,7 @@ def parse_access_option(text: str, number: int = 0) -> AccessConfig:
     chap, mutual = _parse_option_accounts(single, where)
     return AccessConfig(
         _check_pattern(single.get("initiator", "*"), f"{where}: initiator"),
-        tuple(_parse_network(text, f"{where}: address") for text in repeated["address"]),
+        tuple(parse_network(text, f"{where}: address") for text in repeated["address"]),
         tuple(sorted({_parse_lun(lun, f"{where}: lun") for lun in repeated["lun"]})) if repeated["lun"] else None,
         _READ_ONLY in single,
         chap,
@@ -211,7 +211,7 @@ def _check_pattern(text: str, where: str) -> str:
     return text
 
 
-def _parse_network(text: object, where: str) -> Network:
+def parse_network(text: object, where: str) -> Network:
     """Parse an IP address or network. An IPv4-mapped IPv6 address (RFC 4291 §2.5.5.2) is converted to IPv4."""
     try:
         network = ip_network(str(text))

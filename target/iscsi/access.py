@@ -32,8 +32,12 @@ class AccessRule:
     mutual: ChapAccount | None = None
 
     def matches(self, name: str, address: IPv4Address | IPv6Address | None) -> bool:
-        if self.addresses and not any(address is not None and address in network for network in self.addresses):
-            return False
+        return self.matches_address(address) and self.matches_name(name)
+
+    def matches_address(self, address: IPv4Address | IPv6Address | None) -> bool:
+        return not self.addresses or any(address is not None and address in network for network in self.addresses)
+
+    def matches_name(self, name: str) -> bool:
         return fnmatchcase(normalise_name(name), normalise_name(self.initiator))
 
     def revokes_access(self, old: "AccessRule", luns: Collection[int]) -> bool:

@@ -1,6 +1,6 @@
 """The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
 
-from target.management import configuration, monitoring, site, volume_add, volume_remove, volume_steps
+from target.management import configuration, hosts, monitoring, site, volume_add, volume_remove, volume_steps
 from target.management.context import Command
 
 COMMANDS: dict[str, Command] = {
@@ -11,10 +11,12 @@ COMMANDS: dict[str, Command] = {
     "volume add": Command(volume_add.add_volume),
     "volume list": Command(volume_remove.list_volumes, is_read_only=True),
     "volume remove": Command(volume_remove.remove_volume),
+    **hosts.COMMANDS,
 }
 
 PEER_STEPS: dict[str, Command] = {
     "array.read": Command(monitoring.read_report, is_read_only=True),
     "events.read": Command(monitoring.read_events, is_read_only=True),
     **volume_steps.STEPS,
+    **hosts.PEER_STEPS,
 }

@@ -1,0 +1,22 @@
+"""The addresses at which initiators reach this array, for the output of management commands. [IO]"""
+
+import socket
+
+from storage_model.options.address import format_address, is_wildcard_address, split_address
+from storage_model.protocol.management import JsonObject
+from target.array import Array
+
+
+def list_portals(array: Array) -> list[JsonObject]:
+    """Return the ``address`` and ``tag`` of each portal, as discovery would report them.
+
+    A wildcard address is replaced with that of the replication link, or else with the machine's name.
+    """
+    assert array.portal is not None
+    link = array.config.remote_copy
+    own_host = socket.gethostname() if link is None or is_wildcard_address(link.listen.host) else link.listen.host
+    found: dict[str, int] = {}
+    for tag, group in sorted(array.portal.groups.items()):
+        for host, port in map(split_address, group.advertised or group.addresses):
+            found.setdefault(format_address((own_host if is_wildcard_address(host) else host, port)), tag)
+    return [{"address": address, "tag": tag} for address, tag in found.items()]

@@ -1,0 +1,158 @@
+"""``pairctl host add``, ``host remove`` and ``host list`` at two sites."""
+
+import re
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from initiator_shim.initiator.chap import ChapCredentials
+from initiator_shim.initiator.logical_units import report_luns
+from initiator_shim.initiator.session_errors import LoginRefused
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_client import report_array
+from initiator_shim.pairctl.management.hosts import MULTIPATH_CONF
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import ROOT
+from scripts.harness.sites import SiteArray, TwoSites
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.options.secret import Secret
+from storage_model.protocol.array_report import ArrayReport
+from storage_model.protocol.management import JsonObject
+from tests.support.client_tools import run_tool
+from tests.support.management import connect_admin, local_pairctl, manage
+
+NODE, OTHER = "iqn.1993-08.org.debian:node1", "iqn.1993-08.org.debian:node2"
+TEST_UNIT_READY, RESERVE = bytes(6), b"\x16" + bytes(5)
+Sites = TwoSites[SiteArray]
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[Sites]:
+    sites = TwoSites(SiteArray, tmp_path, [PairSpec("db", group="shop"), PairSpec("log", group="shop")])
+    try:
+        await sites.start()
+        await wait_until(lambda: has_no_sessions(sites), what="the end of the harness's sessions")
+        yield sites
+    finally:
+        await sites.stop()
+
+
+async def has_no_sessions(sites: Sites) -> bool:
+    reports = [await report(array.state) for array in (sites.a, sites.b)]
+    return all(len(each.sessions) == 1 for each in reports)
+
+
+async def report(state: Path) -> ArrayReport:
+    session = await connect_admin(state)
+    try:
+        return await report_array(session, 0, 30)
+    finally:
+        await session.logout()
+
+
+async def log_in(array: SiteArray, host: JsonObject) -> IscsiSession:
+    accounts: list[Any] = []
+    for account in filter(None, (host["chap"], host["mutual"])):
+        accounts += account["user"], Secret(account["secret"].encode())
+    chap = ChapCredentials(*accounts) if accounts else None
+    return await IscsiSession.connect(*array.address, array.iqn, host["name"], timeout=30, chap=chap)
+
+
+async def sense_codes(session: IscsiSession, lun: int) -> list[str]:
+    """Return the ASC/ASCQ of each pending unit attention."""
+    codes = []
+    while (outcome := await session.execute(lun, TEST_UNIT_READY)).status and outcome.sense[2] == 6:
+        codes.append(outcome.sense[12:14].hex())
+    return codes
+
+
+async def list_hosts(array: SiteArray, key: str) -> list[dict[str, Any]]:
+    sites = (await manage(array.state, "host list"))["sites"]
+    return [{host["name"]: host[key] for host in site["hosts"]} for site in sites]
+
+
+async def test_life_cycle_of_a_host(sites: Sites) -> None:
+    a, b = sites.a, sites.b
+    host = await manage(a.state, "host add", name=NODE, volumes=["db"], near="30096", mutual=True)
+    assert await list_hosts(a, "near") == 2 * [{NODE: "array 30096"}]
+    with pytest.raises(LoginRefused, match="authentication failure"):
+        await b.connect(NODE)
+    sessions = [await log_in(array, host) for array in (a, b)]
+    for session in sessions:
+        assert await report_luns(session) == [0]
+        await sense_codes(session, 0)
+
+    repeated = await manage(b.state, "host add", name=NODE, groups=["shop"])
+    assert [repeated[key] for key in ("chap", "mutual", "near")] == [host[key] for key in ("chap", "mutual", "near")]
+    for session in sessions:
+        assert "3f0e" in await sense_codes(session, 0) and await report_luns(session) == [0, 1]
+
+    await sense_codes(sessions[1], 1)
+    assert (await sessions[1].execute(1, RESERVE)).status == 0
+    with pytest.raises(UserError, match="reservation or registration on volume log"):
+        await manage(b.state, "host remove", name=NODE, volumes=["log"])
+    with pytest.raises(UserError, match="is logged in at array 30095"):
+        await manage(a.state, "host remove", name=NODE, volumes=["db"])
+    await manage(a.state, "host remove", name=NODE, volumes=["log"], force=True)
+    assert [await report_luns(session) for session in sessions] == [[0], [0]]
+
+    await manage(b.state, "host remove", name=NODE, force=True)
+    assert (await manage(b.state, "host remove", name=NODE))["sites"] == []
+    for array, session in zip((a, b), sessions, strict=True):
+        session.close()
+        assert not list((array.state / "secrets").iterdir())
+        with pytest.raises(LoginRefused, match="authorization failure"):  # the last rule is gone, but it stays closed
+            await array.connect(OTHER)
+
+
+async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_nothing(sites: Sites) -> None:
+    a, b = sites.a, sites.b
+    session = await b.connect(OTHER)
+    refusals: list[tuple[JsonObject, str]] = [
+        ({"name": "node1"}, "not an iSCSI name"),
+        ({"name": NODE, "volumes": ["logs"]}, "did you mean log?"),
+        ({"name": NODE, "groups": ["shoop"]}, "did you mean shop?"),
+        ({"name": NODE, "near": "rome"}, "use array 30095 or array 30096"),
+        ({"name": OTHER, "groups": ["shop"]}, "without the new CHAP account"),
+        ({"name": OTHER, "volumes": ["db"], "chap": False}, "include --volume log"),
+    ]
+    for arguments, message in refusals:
+        with pytest.raises(UserError, match=re.escape(message)):
+            await manage(a.state, "host add", **arguments)
+    valid = b.config.read_text()
+    b.config.write_text("[[broken")
+    with pytest.raises(UserError, match=r"at array 30096: .*not TOML"):
+        await manage(a.state, "host add", name=NODE)
+    assert [site["has_rules"] for site in (await manage(a.state, "host list"))["sites"]] == [False, False]
+    b.config.write_text(valid)
+
+    assert (await manage(a.state, "host add", name=NODE))["kept_hosts"] == [OTHER]
+    assert await list_hosts(a, "volumes") == 2 * [{NODE: [], OTHER: ["db", "log"]}]
+    assert await report_luns(session) == [0, 1]
+    session.close()
+    await b.kill()
+    with pytest.raises(UserError, match=r"not connected|link to .* was lost"):
+        await manage(a.state, "host add", name=NODE, volumes=["db"])
+    assert await list_hosts(a, "volumes") == [{NODE: [], OTHER: ["db", "log"]}]
+
+
+@pytest.mark.slow
+async def test_printed_account_works_at_every_printed_portal(sites: Sites, require_tool: Any) -> None:
+    added = await local_pairctl(sites.a.state, "host", "add", NODE, "--volume", "db", "log", "--mutual")
+    assert added.status == 0 and MULTIPATH_CONF in added.output
+    settings = dict(re.findall(r"-n node.session.auth.(\S+) -v (\S+)", added.output))
+    paths = re.findall(r"-T (\S+) -p (\S+),1 -o new", added.output)
+    assert len(paths) == 2
+    for target, portal in paths:
+        url = f"iscsi://{settings['username']}%{settings['password']}@{portal}/{target}/1"
+        url += f"?target_user={settings['username_in']}&target_password={settings['password_in']}"
+        assert "PAIRVOL" in await run_tool(require_tool("iscsi-inq"), "-i", NODE, url)
+    listed = (await local_pairctl(sites.b.state, "host", "list")).output
+    assert re.search(rf"{NODE}  array 30095  -  +read-write  mutual  \d +db, log", listed)
+
+
+def test_printed_multipath_configuration_is_the_documented_one() -> None:
+    assert MULTIPATH_CONF in (ROOT / "target/docs/multipath.md").read_text()
