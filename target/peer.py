@@ -248,7 +248,7 @@ class Peer:
 
     async def start(self) -> None:
         """Start the replication link after :meth:`prepare`, by listening or by connecting in the background."""
-        await self.link.start(self._config.listen, self._config.peer)
+        await self.link.start(self._config.listen, *self._config.peer_addresses)
 
     @asynccontextmanager
     async def reconfiguring(self, config: RemoteCopyConfig, security: LinkSecurity) -> AsyncIterator[None]:
@@ -263,12 +263,13 @@ class Peer:
                 log.error("%s; the peer cannot reconnect until a reload sets a usable address", error)
             raise
         self._config = config
-        self.link.reconfigure(config.peer, security.key, security.second_key, security.tls)
+        self.link.reconfigure(config.peer_addresses, security.key, security.second_key, security.tls)
 
     def set_witness_endpoints(self, endpoints: frozenset[str]) -> None:
         """Record the URLs to which the witness client now sends its requests."""
         self._registers.set_endpoints(endpoints)
         self.first_contact.on_witness_changed()
+        self._failover.send_heartbeat()  # so that the peer stops reporting its pairs as protected
 
     async def stop(self) -> None:
         """Stop the tasks that need the link, then the link, and then the pairs' operations in flight."""

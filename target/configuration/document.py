@@ -145,6 +145,7 @@ def _link_table(link: RemoteCopyConfig) -> Document:
     return _table(
         listen=str(link.listen),
         peer=str(link.peer),
+        second_peer=link.second_peer and str(link.second_peer),
         peer_site=link.peer_site,
         peer_serial=link.peer_serial,
         **_secret("key", link.key),

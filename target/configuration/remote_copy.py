@@ -38,6 +38,12 @@ class RemoteCopyConfig:
     """The name of the peer's site, or "" if it has none."""
     second_key: SecretSource | None = None
     """The location of another key that the listening array accepts, so that the key can be rotated site by site."""
+    second_peer: Address | None = None
+    """Another address that the connecting array tries, so that the peer can move without losing contact."""
+
+    @property
+    def peer_addresses(self) -> tuple[Address, ...]:
+        return (self.peer,) if self.second_peer is None else (self.peer, self.second_peer)
 
 
 def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> RemoteCopyConfig:
@@ -48,6 +54,7 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
     table = ConfigTable(source, "remote_copy", values)
     listen = parse_address(table.take("listen", str, required=True), table.key_location("listen"))
     peer = parse_address(table.take("peer", str, required=True), table.key_location("peer"))
+    second_peer = table.take("second_peer", str)
     peer_serial = table.take("peer_serial", str, required=True)
     peer_site = table.take("peer_site", str)
     key, second_key = table.take_secret("key"), table.take_secret("second_key")
@@ -68,6 +75,7 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
         tls,
         "" if peer_site is None else check_name(peer_site, table.key_location("peer_site")),
         second_key,
+        None if second_peer is None else parse_address(second_peer, table.key_location("second_peer")),
     )
 
 

@@ -57,6 +57,14 @@ def generate_certificate(serial: str, lifetime: datetime.timedelta = LIFETIME) -
     )
 
 
+def is_self_signed(certificate: bytes) -> bool:
+    """Return True if the DER ``certificate`` is its own issuer."""
+    from cryptography import x509
+
+    parsed = x509.load_der_x509_certificate(certificate)
+    return parsed.issuer == parsed.subject
+
+
 def list_expiry_dates(certificates: Mapping[str, Sequence[bytes]]) -> list[tuple[str, datetime.datetime]]:
     """Return the expiry date (UTC) for each label. Of several DER certificates, the one that expires last counts."""
     dates = {label: list(filter(None, map(_read_expiry, each))) for label, each in certificates.items()}

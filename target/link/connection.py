@@ -91,8 +91,11 @@ class LinkConnection(asyncio.BufferedProtocol):
     With ``is_probe``, the connection only tests the link's settings (``target.link.probe``).
     """
 
-    def __init__(self, owner: ConnectionOwner, *, is_probe: bool = False) -> None:
+    def __init__(
+        self, owner: ConnectionOwner, dialed_address: tuple[str, int] = ("", 0), *, is_probe: bool = False
+    ) -> None:
         self._owner = owner
+        self.dialed_address = dialed_address
         self._is_probe = is_probe
         self._loop = asyncio.get_running_loop()  # cached because each lookup costs a system call
         self._transport: asyncio.Transport | None = None

@@ -12,7 +12,7 @@ import random
 import socket
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -88,6 +88,25 @@ class _PeerRequest(NamedTuple):
     received_at: float
 
 
+class _RejectionLog:
+    """The rate limit for warnings about failed handshakes. ``reasons`` has those that were logged recently."""
+
+    def __init__(self) -> None:
+        self.reasons: deque[str] = deque(maxlen=4)  # one refusal can end in several ways
+        self._tokens = float(_REJECT_LOG_BURST)
+        self._rejected_at = time.monotonic()
+
+    def should_warn(self, reason: str) -> bool:
+        now = time.monotonic()
+        self._tokens = min(self._tokens + (now - self._rejected_at) / _REJECT_LOG_INTERVAL_SECONDS, _REJECT_LOG_BURST)
+        self._rejected_at = now
+        if reason in self.reasons or self._tokens < 1:
+            return False
+        self._tokens -= 1
+        self.reasons.append(reason)
+        return True
+
+
 class LinkTransport:
     """The ``ReplicationLink`` implementation, with at most one established connection.
 
@@ -129,7 +148,9 @@ class LinkTransport:
         self.peer_certificate = b""
         """The certificate that the peer presented in the latest handshake, in DER format; empty without TLS."""
         self.probe = LinkProbe(self._open_probe if self.is_dialer else None, self.send)
-        self._peer_address = ("", 0)
+        self._peer_addresses: Sequence[tuple[str, int]] = ()
+        self.reached_address = ("", 0)
+        """The address at which the connecting array has last completed a handshake with its peer."""
         self._bound_address: tuple[str, int] | None = None
         self._outdated: set[LinkConnection] = set()  # opened before the settings last changed
         self.on_connected = on_connected
@@ -150,11 +171,9 @@ class LinkTransport:
         self._server: asyncio.Server | None = None
         self._dialer: asyncio.Task[None] | None = None
         self._disconnect_task: asyncio.Task[None] | None = None
-        self._logged_rejections: deque[str] = deque(maxlen=4)  # one refusal can end in several ways
+        self._rejections = _RejectionLog()
         self.down_reason = ""
         """The most recent reason why a connection ended or could not be established."""
-        self._reject_log_tokens = float(_REJECT_LOG_BURST)
-        self._rejected_at = time.monotonic()
         self._disabled_reason = ""  # why the link is held offline; empty if it is enabled
         self._enabled = asyncio.Event()  # set while the link is enabled
         self._enabled.set()
@@ -187,6 +206,11 @@ class LinkTransport:
         return self._connection is not None and bool(self._connection.peer_certificate)
 
     @property
+    def is_authenticated(self) -> bool:
+        """Whether the established connection was authenticated, by TLS or by a shared key."""
+        return self.is_encrypted or (self._connection is not None and KEY_FEATURE in self._connection.hello.required)
+
+    @property
     def is_dialer(self) -> bool:
         """Whether this array initiates the connection, which it does if it has the lower serial number."""
         return self.hello.serial < self.hello.peer_serial
@@ -205,16 +229,16 @@ class LinkTransport:
             self._connection.set_stretched(any(pair.stretched for pair in pairs))
             self._connection.send(pairs_frame(pairs, changed))
 
-    async def start(self, listen: tuple[str, int], peer: tuple[str, int]) -> None:
-        """Start listening on ``listen`` or connecting to ``peer``. Raises UserError if listening fails."""
+    async def start(self, listen: tuple[str, int], *peers: tuple[str, int]) -> None:
+        """Start listening on ``listen``, or connecting to each of ``peers`` in turn. Raises UserError."""
         await self.bind(listen)
-        self._peer_address = peer
+        self._peer_addresses = peers
         self._warn_if_unauthenticated()
         if self._server is not None:
             await start_accepting(self._server)
         else:
             log.info(
-                "connecting to array %s at %s:%d (the lower serial number connects)", self.hello.peer_serial, *peer
+                "connecting to array %s at %s:%d (the lower serial number connects)", self.hello.peer_serial, *peers[0]
             )
             self._dialer = asyncio.create_task(self._dial())
 
@@ -248,16 +272,25 @@ class LinkTransport:
             await start_accepting(self._server)
 
     def reconfigure(
-        self, peer: tuple[str, int], key: Secret | None, second_key: Secret | None, tls: LinkTls | None
+        self, peers: Sequence[tuple[str, int]], key: Secret | None, second_key: Secret | None, tls: LinkTls | None
     ) -> None:
         """Use these settings for all further connections, and test them. The established connection stays up."""
-        self._peer_address, self.key, self.second_key, self.tls = peer, key, second_key, tls
+        self._peer_addresses, self.key, self.second_key, self.tls = peers, key, second_key, tls
         self._outdated = set(self.connections)
         self._warn_if_unauthenticated()
+        if self.is_up and ((tls is not None and not self.is_encrypted) or (key and not self.is_authenticated)):
+            log.warning(
+                "replication link: the new protection starts with the next connection; run pairctl link reconnect"
+            )
         self.probe.request()
 
+    def reconnect(self, reason: str) -> None:
+        """Close the established connection, so that the next one uses the current settings."""
+        if self._connection is not None:
+            self._connection.reject(reason)
+
     def _warn_if_unauthenticated(self) -> None:
-        host, _ = self._bound_address or self._peer_address
+        host, _ = self._bound_address or self._peer_addresses[0]
         if self.key is None and self.tls is None and host != "localhost" and not is_loopback(host):
             log.warning(
                 "replication link: not authenticated: any client that can reach %s can impersonate the peer; set"
@@ -388,9 +421,10 @@ class LinkTransport:
                 connection.send(Frame(FrameType.ANSWER, request=pending.request, flags=Answer.DISK_STALLED))
 
     async def _dial(self) -> None:
-        attempt = short_lived = 0
+        attempt = short_lived = failures = 0
         while True:
-            peer = self._peer_address
+            peer = self._peer_addresses[failures % len(self._peer_addresses)]
+            failures += 1
             try:
                 # Not wait_for, which may swallow the cancellation by stop().
                 async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
@@ -398,7 +432,7 @@ class LinkTransport:
                 connected_at = time.monotonic()
                 if await asyncio.shield(connection.closed):  # shielded: it must outlive a cancelled _dial
                     short_lived = short_lived + 1 if time.monotonic() - connected_at < LINK_STABLE_SECONDS else 0
-                    attempt = max(0, short_lived - 1)
+                    attempt, failures = max(0, short_lived - 1), 0
             except (OSError, TimeoutError) as error:
                 self.down_reason = _describe_unreachable(peer, error)
                 if not attempt:
@@ -414,8 +448,15 @@ class LinkTransport:
             attempt += 1
 
     async def _open_probe(self) -> str:
-        """Open a connection that ends after its handshake. Return why it failed, or ""."""
-        peer = self._peer_address
+        """Open a connection that ends after its handshake. Return why it failed at the first address, or ""."""
+        errors = []
+        for peer in self._peer_addresses:
+            errors.append(await self._probe_address(peer))
+            if not errors[-1]:
+                return ""
+        return errors[0]
+
+    async def _probe_address(self, peer: tuple[str, int]) -> str:
         try:
             async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
                 _, connection = await self._connect(peer, is_probe=True)
@@ -426,7 +467,7 @@ class LinkTransport:
     async def _connect(
         self, peer: tuple[str, int], *, is_probe: bool = False
     ) -> tuple[asyncio.Transport, LinkConnection]:
-        loop, factory = asyncio.get_running_loop(), partial(LinkConnection, self, is_probe=is_probe)
+        loop, factory = asyncio.get_running_loop(), partial(LinkConnection, self, peer, is_probe=is_probe)
         if not is_loopback(peer[0]):
             return await loop.create_connection(factory, *peer)
         family = socket.AF_INET6 if ":" in peer[0] else socket.AF_INET
@@ -472,7 +513,7 @@ class LinkTransport:
 
     def on_established(self, connection: LinkConnection, hello: Hello) -> None:
         """Make a connection the active one after its handshake, replacing any previous connection."""
-        self.peer_certificate = connection.peer_certificate
+        self.peer_certificate, self.reached_address = connection.peer_certificate, connection.dialed_address
         if PROBE_FEATURE in (*hello.required, *connection.hello.required):
             connection.disconnect("the probe has succeeded")
             return
@@ -491,7 +532,7 @@ class LinkTransport:
         self._connection = connection
         self.scheduler.set_window(connection.window)
         self.down_reason = ""
-        self._logged_rejections.clear()
+        self._rejections.reasons.clear()
         self.probe.on_link_changed(is_up=True)
         log.info("link to array %s is up", hello.serial)
         if changed := {*connection.hello.pairs} ^ {*self._get_pairs()}:  # pairs changed during the handshake
@@ -518,17 +559,9 @@ class LinkTransport:
 
     def on_handshake_failed(self, reason: str) -> None:
         """Log a failed handshake. Repeats of the same reason, and failures over the rate limit, are logged at DEBUG."""
-        now = time.monotonic()
-        self._reject_log_tokens += (now - self._rejected_at) / _REJECT_LOG_INTERVAL_SECONDS
-        self._reject_log_tokens = min(self._reject_log_tokens, _REJECT_LOG_BURST)
-        self._rejected_at = now
-        should_warn = reason not in self._logged_rejections and self._reject_log_tokens >= 1
-        self._reject_log_tokens -= should_warn
-        level = logging.WARNING if should_warn else logging.DEBUG
+        level = logging.WARNING if self._rejections.should_warn(reason) else logging.DEBUG
         log.log(level, "link to array %s refused: %s", self.hello.peer_serial, reason)
         self.down_reason = reason
-        if should_warn:
-            self._logged_rejections.append(reason)
 
     def spawn(
         self, coroutine: Awaitable[None], connection: LinkConnection, payload_bytes: int, *, at_once: bool

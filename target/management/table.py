@@ -1,22 +1,40 @@
 """The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
 
-from target.management import configuration, hosts, monitoring, site, volume_add, volume_remove, volume_steps
+from target.management import (
+    configuration,
+    hosts,
+    link,
+    monitoring,
+    rekey,
+    site,
+    volume_add,
+    volume_remove,
+    volume_steps,
+    witness,
+)
 from target.management.context import Command
 
 COMMANDS: dict[str, Command] = {
     "config show": Command(configuration.show_config, is_read_only=True),
     "events": Command(monitoring.list_events, is_read_only=True),
+    "link move": Command(link.move),
+    "link reconnect": Command(link.reconnect),
+    "link rekey": Command(rekey.rekey),
     "reload": Command(configuration.reload),
     "site replace": Command(site.replace_site, local_only=True),
     "volume add": Command(volume_add.add_volume),
     "volume list": Command(volume_remove.list_volumes, is_read_only=True),
     "volume remove": Command(volume_remove.remove_volume),
     **hosts.COMMANDS,
+    "witness set": Command(witness.set_witness, local_only=True),
 }
 
 PEER_STEPS: dict[str, Command] = {
     "array.read": Command(monitoring.read_report, is_read_only=True),
     "events.read": Command(monitoring.read_events, is_read_only=True),
+    **link.STEPS,
+    **rekey.STEPS,
     **volume_steps.STEPS,
     **hosts.PEER_STEPS,
+    **witness.STEPS,
 }

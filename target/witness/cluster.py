@@ -50,6 +50,10 @@ class Cluster:
         self._active = active = await self._find_working_member()
         return await active.request(path, request)
 
+    async def read_at_each_member(self, key: str) -> dict[str, str | None]:
+        """Return the value of ``key`` by the URL of each member that responds."""
+        return {member.endpoint.url: value for member, value in (await self._read_at(self.members, key)).items()}
+
     def check_replication(self, key: str) -> None:
         """Check in the background, from now on, that all members return the same value for the newly written key."""
         self._probe_key = key

@@ -85,6 +85,10 @@ class Etcd:
         """Return the key's value, or None. The read is linearizable, which is etcd's default."""
         return await self._reads.submit(key)
 
+    async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
+        """Return the key's value, or None, by the URL of each endpoint that responds."""
+        return await self._cluster.read_at_each_member(key)
+
     async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
         """Set the key to ``new`` if its value is ``old`` (None: absent). Return the resulting value."""
         response = await self.request("kv/txn", _swap(key, old, new))

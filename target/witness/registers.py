@@ -96,6 +96,10 @@ class WitnessClient(KeyValueStore, Protocol):
         """Return a message for each endpoint that fails while others work."""
         ...
 
+    async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
+        """Return the key's value, or None, by the URL of each endpoint that responds."""
+        ...
+
     async def close(self) -> None:
         """Cancel the requests in flight, and close the connections."""
         ...
@@ -112,6 +116,9 @@ class NoWitness:
 
     def list_problems(self) -> list[str]:
         return []
+
+    async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
+        return {}
 
     async def close(self) -> None:
         pass

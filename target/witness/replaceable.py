@@ -54,6 +54,10 @@ class ReplaceableWitness:
         """Return the key's value, or None."""
         return await self._request(lambda client: client.read(key))
 
+    async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
+        """Return the key's value, or None, by the URL of each endpoint that responds."""
+        return await self._request(lambda client: client.read_at_each_endpoint(key))
+
     async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
         """Set the key to ``new`` if its value is ``old`` (None: absent). Return the resulting value."""
         return await self._request(lambda client: client.compare_and_swap(key, old, new))

@@ -1,11 +1,13 @@
 """The management commands of ``pairctl``, in the order of ``--help``. [IO]"""
 
-from initiator_shim.pairctl.management import configuration, events, hosts, site, volumes
+from initiator_shim.pairctl.management import configuration, events, hosts, link, site, volumes, witness
 
 COMMANDS = [
     *events.COMMANDS,
     *volumes.COMMANDS,
     *site.COMMANDS,
+    *link.COMMANDS,
+    *witness.COMMANDS,
     *configuration.COMMANDS,
     *hosts.COMMANDS,
 ]

@@ -29,9 +29,9 @@ async def test_mismatch_is_reported_until_both_ends_have_changed(setting: str, f
     async with two_ends() as ends:
         a, b = ends
         address, connection = b.transport.listen_address, a.connection
-        ends[first].transport.reconfigure(address, key, None, tls[first])
+        ends[first].transport.reconfigure([address], key, None, tls[first])
         await until_reported(ends, "could not reconnect")
-        ends[1 - first].transport.reconfigure(address, key, None, tls[1 - first])
+        ends[1 - first].transport.reconfigure([address], key, None, tls[1 - first])
         await until_reported(ends, "")
         assert a.connection is connection and not a.transport.is_encrypted
         connection.disconnect("link flap")
@@ -42,11 +42,11 @@ async def test_mismatch_is_reported_until_both_ends_have_changed(setting: str, f
 async def test_second_key_is_accepted_until_it_is_removed() -> None:
     async with two_ends() as (a, b):
         address = b.transport.listen_address
-        b.transport.reconfigure(address, NEW, OLD, None)
+        b.transport.reconfigure([address], NEW, OLD, None)
         for key in (NEW, OLD):
-            a.transport.reconfigure(address, key, None, None)
+            a.transport.reconfigure([address], key, None, None)
             assert await a.transport.probe.run() == ""
-        b.transport.reconfigure(address, NEW, None, None)
+        b.transport.reconfigure([address], NEW, None, None)
         assert "does not prove that it has the key" in await a.transport.probe.run()
 
 
@@ -55,8 +55,8 @@ async def test_listener_moves_without_closing_the_connection() -> None:
         a, b = ends
         old, new, connection = b.transport.listen_address, ("127.0.0.1", free_port()), a.connection
         await b.transport.listen(new)
-        b.transport.reconfigure(old, None, None, None)
+        b.transport.reconfigure([old], None, None, None)
         await until_reported(ends, f"127.0.0.1:{old[1]} cannot be reached")
-        a.transport.reconfigure(new, None, None, None)
+        a.transport.reconfigure([new], None, None, None)
         await until_reported(ends, "")
         assert a.connection is connection

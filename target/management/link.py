@@ -1,0 +1,233 @@
+"""The commands ``link move`` and ``link reconnect``, and the helpers that they share with ``link rekey``. [IO]
+
+A move takes three steps. After a crash at any point, the connecting array still tries the address on which its peer
+listens:
+
+1. The peer of the moving site tries the new address first, and the previous one second.
+2. The moving site listens on the new address.
+3. After a successful probe, the peer forgets the previous address.
+"""
+
+import asyncio
+import json
+import re
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from storage_model.errors import UserError
+from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.pair.states import FenceLevel, PairState
+from storage_model.protocol.management import JsonObject
+from target.configuration.document import config_document
+from target.configuration.remote_copy import RemoteCopyConfig
+from target.management.context import Arguments, Command, Context, PeerSession, PeerUnavailable
+from target.peer import Peer
+from target.state.drop_in_store import SECRETS_DIRECTORY
+
+CONNECT_WAIT_SECONDS = 3.0
+RESYNC_WAIT_SECONDS = 30.0
+_POLL_SECONDS = 0.05
+
+
+def require_link(context: Context) -> tuple[Peer, RemoteCopyConfig]:
+    """Return the array's peer and the settings of the link. Raises UserError if there is none."""
+    peer, config = context.array.peer, context.array.config.remote_copy
+    if peer is None or config is None:
+        raise UserError("this array has no second site; add one with pairvol join, or with [remote_copy]")
+    return peer, config
+
+
+async def change_link(context: Context, **keys: str | None) -> None:
+    """Set keys of ``[remote_copy]`` in the link's drop-in, or remove those that are None, and reload."""
+    document = context.drop_ins.read("link") or {}
+    table = {key: value for key, value in (document.get("remote_copy", {}) | keys).items() if value is not None}
+    await context.apply({"link": document | {"remote_copy": table}})
+
+
+async def remove_unused_secrets(context: Context, names: re.Pattern[str]) -> None:
+    """Delete the secret files whose names match, unless the configuration in effect or a drop-in refers to them."""
+    store = context.drop_ins.store
+    in_use = json.dumps([config_document(context.array.config), await asyncio.to_thread(store.read_all)])
+    for path in await asyncio.to_thread(list, (store.state_dir / SECRETS_DIRECTORY).glob("*")):
+        if names.fullmatch(path.name) and f'/{path.name}"' not in in_use:
+            await context.drop_ins.write_secret(path.name, None)
+
+
+async def probe_link(context: Context, peer: PeerSession) -> JsonObject:
+    """Have the connecting array open a test connection. Return the result of :func:`probe`."""
+    if require_link(context)[0].link.is_dialer:
+        return await probe(context, Arguments("link.probe", {}))
+    return await peer.call("link.probe")
+
+
+async def probe(context: Context, arguments: Arguments) -> JsonObject:
+    """Open a test connection. Return its ``error``, or "", and the address that has last been ``reached``."""
+    link = require_link(context)[0].link
+    if not link.is_dialer:
+        raise UserError("this array listens for its peer, so it cannot test the link")
+    return {"error": await link.probe.run(), "reached": str(Address(*link.reached_address))}
+
+
+async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    """Poll ``condition`` for at most ``seconds``, and return its last value."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + seconds
+    while not condition() and clock() < deadline:  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_SECONDS)
+    return condition()
+
+
+async def move(context: Context, arguments: Arguments) -> JsonObject:
+    """Change the link address of the site ``name`` at both arrays or, if the link is down, at this one."""
+    peer, _ = require_link(context)
+    config, name = context.array.config, arguments.take("name", str, required=True)
+    text = arguments.take("address", str, required=True)
+    is_here = _is_this_site(context, name)
+    if peer.rpc is None:
+        async with context.this_site():
+            address = _parse(text, _port(context, is_here=is_here))
+            step = set_listen if is_here else set_peer
+            await step(context, Arguments("link move", {"address": str(address)}))
+        context.progress(f"changed at {config.site_name}; waiting for {config.peer_site_name} to connect")
+        await wait_until(lambda: peer.rpc is not None, CONNECT_WAIT_SECONDS)
+    if is_complete := peer.rpc is not None:
+        async with context.both_sites() as session:
+            address = _parse(text, _port(context, is_here=is_here))
+            await _move_at_both_sites(context, session, address, is_here=is_here)
+    return {
+        "site": config.site_name if is_here else config.peer_site_name,
+        "address": str(address),
+        "pending_at": None if is_complete else config.peer_site_name,
+        "command": f"pairctl link move {name} {address}",
+    }
+
+
+def _is_this_site(context: Context, name: str) -> bool:
+    config, (_, link) = context.array.config, require_link(context)
+    own, other = config.site or config.serial, link.peer_site or link.peer_serial
+    if name not in (own, other, config.serial, link.peer_serial):
+        raise UserError(f"there is no site {name[:40]!r}; the sites are {own} and {other}")
+    return name in (own, config.serial)
+
+
+def _port(context: Context, *, is_here: bool) -> int:
+    _, link = require_link(context)
+    return link.listen.port if is_here else link.peer.port
+
+
+def _parse(text: str, default_port: int | None = None) -> Address:
+    try:
+        address = split_address(text, default_port, brackets=True)
+    except ValueError as error:
+        raise UserError(f"address {text[:80]!r}: {error}") from None
+    if is_wildcard_address(address.host) or not address.port:
+        raise UserError(f"the peer cannot connect to {address}; give an address and a port of the site's machine")
+    return address
+
+
+async def _move_at_both_sites(context: Context, session: PeerSession, address: Address, *, is_here: bool) -> None:
+    async def run_here(step: str, **arguments: Any) -> JsonObject:
+        return await STEPS[step].handler(context, Arguments(step, arguments))
+
+    at_moving, at_other = (run_here, session.call) if is_here else (session.call, run_here)
+    await at_moving("link.check_address", address=str(address))
+    old_peer = (await at_other("link.set_peer", address=str(address), keep_previous=True))["previous"]
+    undo = [partial(at_other, "link.set_peer", address=old_peer)]
+    try:
+        old_listen = (await at_moving("link.set_listen", address=str(address)))["previous"]
+        undo.append(partial(at_moving, "link.set_listen", address=old_listen))
+        result = await probe_link(context, session)
+        is_listener_moving = is_here != require_link(context)[0].link.is_dialer
+        if result["error"] or (is_listener_moving and result["reached"] != str(address)):
+            cause = result["error"] or "only the previous address works"
+            raise UserError(f"a test connection failed: {cause}; check the address, the routes and the firewall")
+    except PeerUnavailable:
+        raise
+    except UserError as error:
+        for step in reversed(undo):
+            await step()
+        raise UserError(f"{error}; the address was not changed") from None
+    await at_other("link.set_peer", address=str(address))
+
+
+async def check_address(context: Context, arguments: Arguments) -> JsonObject:
+    """Raise UserError unless this machine has ``address``. With a wildcard listener, it may be that of a NAT."""
+    address = _parse(arguments.take("address", str, required=True))
+    if not is_wildcard_address(require_link(context)[1].listen.host):
+        try:
+            server = await asyncio.get_running_loop().create_server(
+                asyncio.Protocol, address.host, 0, start_serving=False
+            )
+        except OSError:
+            raise UserError(
+                f"{address.host} is not an address of the machine of {context.array.config.site_name}; add it there"
+                " first, and keep the previous one until the link has moved"
+            ) from None
+        server.close()
+    return {}
+
+
+async def set_listen(context: Context, arguments: Arguments) -> JsonObject:
+    """Listen on ``address``; a wildcard listener only takes its port. Return the ``previous`` address."""
+    previous = require_link(context)[1].listen
+    address = split_address(arguments.take("address", str, required=True))
+    if is_wildcard_address(previous.host):
+        address = Address(previous.host, address.port)
+    await _change_address(context, "listen", address)
+    return {"previous": str(previous)}
+
+
+async def set_peer(context: Context, arguments: Arguments) -> JsonObject:
+    """Connect to ``address``. Return the ``previous`` address, which ``keep_previous`` keeps as a second."""
+    peer, config = require_link(context)
+    address = split_address(arguments.take("address", str, required=True))
+    previous = Address(*peer.link.reached_address) if peer.link.is_dialer and peer.link.is_up else config.peer
+    is_kept = arguments.take("keep_previous", bool, False) and previous != address
+    await _change_address(context, "peer", address, second_peer=str(previous) if is_kept else None)
+    return {"previous": str(previous)}
+
+
+async def _change_address(context: Context, key: str, address: Address, **other_keys: str | None) -> None:
+    before = context.drop_ins.read("link")
+    await change_link(context, **{key: str(address)}, **other_keys)
+    if getattr(require_link(context)[1], key) != address:
+        await context.apply({"link": before})
+        raise UserError(
+            f"the array runs with --copy-{key}, which overrides the address; restart it without that option"
+        )
+
+
+async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
+    """Replace the established connection by one with the current settings, if a test connection succeeds."""
+    peer, _ = require_link(context)
+    async with context.both_sites() as session:
+        mirroring = [replica for replica in peer.replicas if replica.state is PairState.PAIR]
+        for name in (each.identity.name for each in mirroring if each.record.committed.fence is FenceLevel.DATA):
+            raise UserError(
+                f"pair {name} has fence level data, so its hosts would get errors; run pairctl split {name}"
+            )
+        if error := (await probe_link(context, session))["error"]:
+            raise UserError(f"a test connection failed, so the link was left as it is: {error}")
+        old = peer.rpc
+        peer.link.reconnect(f"pairctl link reconnect, by {context.origin}")
+    if not await wait_until(lambda: peer.rpc not in (None, old), RESYNC_WAIT_SECONDS):
+        raise UserError(f"the link has not reconnected yet: {peer.link.down_reason}; see pairctl health")
+
+    def list_pending() -> list[str]:
+        return [
+            each.identity.name
+            for each in mirroring
+            if each.state is not PairState.PAIR or not each.is_connected or each.group.is_partitioned
+        ]
+
+    await wait_until(lambda: not list_pending(), RESYNC_WAIT_SECONDS)
+    return {"peer": context.array.config.peer_site_name, "encrypted": peer.link.is_encrypted, "pending": list_pending()}
+
+
+STEPS = {
+    "link.check_address": Command(check_address, is_read_only=True),
+    "link.probe": Command(probe, is_read_only=True),
+    "link.set_listen": Command(set_listen),
+    "link.set_peer": Command(set_peer),
+}
