@@ -46,6 +46,7 @@ from target.configuration.volumes import parse_volume_option
 from target.configuration.web import WebConfig, override_web
 from target.control_socket import send_command, serving_commands
 from target.fault_files import FaultFileWatcher, read_fault_files
+from target.management.context import Context
 from target.management.join_service import JoinService
 from target.management.service import ManagementService
 from target.reload import ConfigReader, Reloader
@@ -378,7 +379,10 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
             await reloader.record_luns()
             faults.watch(config)
             await joins.start()
-            async with _serve_web_ui(array, config.web), serving_commands(control_socket, {"reload": reloader.reload}):
+            async with (
+                _serve_web_ui(management.new_context("the web UI"), config.web),
+                serving_commands(control_socket, {"reload": reloader.reload}),
+            ):
                 print_checked(*array.urls, "ready")
                 sd_notify("READY=1")
                 await stopped
@@ -394,7 +398,7 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
 
 
 @asynccontextmanager
-async def _serve_web_ui(array: Array, config: WebConfig | None) -> AsyncIterator[None]:
+async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIterator[None]:
     """Serve the web UI, if it is configured, until the block ends. Raises UserError."""
     if config is None:
         yield
@@ -405,8 +409,10 @@ async def _serve_web_ui(array: Array, config: WebConfig | None) -> AsyncIterator
         raise UserError(
             f"the web UI ([http], --http) needs {error.name}: run pip install '.[web]' in the checkout"
         ) from None
-    server = WebServer(array, load_web_token(config), config.peer_url)
-    array.on_web_token = server.set_token
+    server = WebServer(
+        context.array, load_web_token(config), config.peer_url, partial(context.query_peer, "array.read")
+    )
+    context.array.on_web_token = server.set_token
     try:
         log.info("web UI: listening at %s", await server.start(config.address))
         yield

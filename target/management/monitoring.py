@@ -1,10 +1,13 @@
-"""The command ``events``, and the steps that give an array its peer's events and sessions. [IO]"""
+"""The command ``events``, the tasks that add health changes and the peer's events to it, and their steps. [IO]"""
 
 import asyncio
+import logging
 from contextlib import suppress
 
 from storage_model.errors import UserError
+from storage_model.health.report import Level
 from storage_model.protocol.management import MAX_REPLY_BYTES, JsonObject
+from target.array import Array
 from target.configuration.config import ArrayConfig
 from target.history.event import Event, select_events
 from target.history.event_log import MAX_EVENTS
@@ -13,6 +16,9 @@ from target.web.status import report_array
 
 COPY_INTERVAL_SECONDS = 2.0
 """How often an array fetches its peer's new events. If a site is lost, the copy lacks the events of this period."""
+_HEALTH_INTERVAL_SECONDS = 1.0
+_HEALTH_SECONDS_PER_VOLUME = 0.02  # with many volumes, this limits the evaluations to about 1% of the CPU time
+_LOG_LEVELS = {Level.HEALTHY: logging.INFO, Level.AT_RISK: logging.WARNING, Level.NO_SERVICE: logging.ERROR}
 _PAGE_EVENTS = 100  # RPC frames bypass the link's scheduler, so they must be small
 _EVENT_OVERHEAD_BYTES = 256  # the JSON of an event without its text
 
@@ -53,6 +59,18 @@ def _count_excess(events: list[Event]) -> int:
         if free_bytes < 0:
             return index + 1
     return 0
+
+
+async def record_health_changes(array: Array) -> None:
+    """Add an event whenever the health level changes, until cancelled. The log already has the causes."""
+    before = Level.HEALTHY.label
+    while True:
+        await asyncio.sleep(max(_HEALTH_INTERVAL_SECONDS, len(array.units) * _HEALTH_SECONDS_PER_VOLUME))
+        health = array.health()
+        if health.title != before:
+            text = f"health: {before} -> {health.format_headline()}"
+            array.history.record(_LOG_LEVELS[health.level], "health", health.level, text)
+            before = health.title
 
 
 async def keep_peer_events(context: Context) -> None:

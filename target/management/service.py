@@ -28,7 +28,7 @@ from target.iscsi.session import SessionKey
 from target.iscsi.transport import PortalConnection
 from target.link.rpc import RpcConnection
 from target.management.context import LOCK, UNLOCK, Arguments, Command, Context
-from target.management.monitoring import keep_peer_events
+from target.management.monitoring import keep_peer_events, record_health_changes
 from target.management.table import COMMANDS, PEER_STEPS
 from target.reload import Reloader
 from target.scsi.check_condition import build_check_condition
@@ -83,8 +83,8 @@ class ManagementService:
     def start(self) -> None:
         """Run the commands and steps that have arrived while the array was starting, and all later ones."""
         self._is_started.set()
-        if self._array.peer is not None:
-            _ = self._spawn(keep_peer_events(self.new_context("the event history")))
+        _ = self._spawn(record_health_changes(self._array))
+        _ = self._spawn(keep_peer_events(self.new_context("the event history")))
 
     async def stop(self) -> None:
         """Cancel all commands and steps. Repeating a command after the next start completes it."""

@@ -1,9 +1,12 @@
 """The array's read-only web server: ``/``, ``/status.json``, and ``/metrics`` for Prometheus. [IO]"""
 
+import asyncio
 import base64
 import hmac
 import logging
+import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from importlib.resources import files
 from typing import Any
 
@@ -23,6 +26,8 @@ MAX_EVENTS = 200
 """The number of latest events in ``/status.json``."""
 _PEER_TIMEOUT_SECONDS = 1.0
 """Time limit for fetching the peer's status. After a timeout, the page shows local information only."""
+_PEER_CACHE_SECONDS = 0.8
+"""How long the peer's status is reused, so that the load on the link does not grow with the number of browsers."""
 _HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline';"
@@ -42,10 +47,19 @@ def _parse_host(header: str) -> str:
 
 
 class WebServer:
-    """The web UI of an array. A ``token`` of None disables authentication. ``peer_url`` is the peer's web UI."""
+    """The web UI of an array. A ``token`` of None disables authentication. ``peer_url`` is the peer's web UI, or "".
 
-    def __init__(self, array: Array, token: Secret | None = None, peer_url: str = "") -> None:
+    ``query_peer`` returns the peer's volumes and sessions through the replication link, or raises UserError.
+    """
+
+    def __init__(
+        self, array: Array, token: Secret | None, peer_url: str, query_peer: Callable[[], Awaitable[Any]]
+    ) -> None:
         self._array = array
+        self._query_peer = query_peer
+        self._peer_lock = asyncio.Lock()
+        self._peer_status: Any = None
+        self._peer_status_expiry = 0.0
         self._token = token
         self._peer_url = peer_url.rstrip("/")
         self._client: aiohttp.ClientSession | None = None
@@ -128,16 +142,27 @@ class WebServer:
         )
 
     async def _get_status(self, request: web.Request) -> web.Response:
-        """Serve ``/status.json``: this array's status, and the peer's status fetched from the peer's web UI.
+        """Serve ``/status.json``: this array's status, the latest events, and the peer's status as ``other``.
 
         The query parameter ``alone`` omits the peer's status. Arrays set it when they query each other, to avoid a
         loop.
         """
-        status = build_status(self._array)
+        other = {} if "alone" in request.query else {"other": await self._get_peer_status()}
+        status = build_status(self._array) | other  # after the wait for the peer, so that it is current
         status["events"] = [event.as_json() for event in self._array.history.list_latest(MAX_EVENTS)]
-        if "alone" not in request.query:
-            status["other"] = await self._fetch_peer_status()
         return web.json_response(status)
+
+    async def _get_peer_status(self) -> Any:
+        """Return the status from the peer's web UI, else the part of it that the link supplies, else None."""
+        async with self._peer_lock:
+            if time.monotonic() >= self._peer_status_expiry:
+                self._peer_status = await self._fetch_peer_status()
+                if self._peer_status is None:
+                    with suppress(UserError, TimeoutError):
+                        async with asyncio.timeout(_PEER_TIMEOUT_SECONDS):
+                            self._peer_status = await self._query_peer()
+                self._peer_status_expiry = time.monotonic() + _PEER_CACHE_SECONDS
+            return self._peer_status
 
     async def _fetch_peer_status(self) -> Any:
         if not self._peer_url or self._client is None:

@@ -29,6 +29,7 @@ def build_status(array: Array) -> dict[str, Any]:
     link = None if array.peer is None else {"peer": array.peer.link.hello.peer_serial, "up": array.peer.link.is_up}
     return {
         "array": report_array(array),
+        "health": array.health().as_json(),
         "link": link,
         "witness": {
             "usable": array.peer is not None and array.peer.is_witness_responding,

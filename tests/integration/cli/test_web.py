@@ -1,21 +1,17 @@
-"""The array's web UI and metrics, tested with Chromium and Prometheus."""
+"""The array's web server and metrics, tested with Prometheus."""
 
 import asyncio
 import base64
-import html
 import json
 import re
 import subprocess
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
-from functools import partial
-from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
-from aiohttp import web
 from pyscsi.pyscsi.scsi import SCSI
 
 from initiator_shim.pyscsi_commands import Reserve6
@@ -179,73 +175,3 @@ async def test_alert_rules_and_dashboard_queries_run_in_prometheus(
         finally:
             prometheus.terminate()
             await prometheus.wait()
-
-
-_AXE = """
-<script>{0}</script>
-<script>
-  setTimeout(async () => {{
-    const found = await axe.run();
-    const report = found.violations.map(each => [each.id, each.impact, each.nodes.map(node => node.html)]);
-    document.body.setAttribute("data-axe", JSON.stringify(report));
-  }}, 2500);
-</script>
-"""
-
-
-@pytest.mark.slow
-async def test_page_shows_both_sites_and_passes_accessibility_checks(
-    tmp_path: Path, require_tool: Callable[[str], str]
-) -> None:
-    """Chromium renders the page, and axe-core must find no accessibility violation."""
-    chromium = require_tool("chromium")
-    axe = files("axe_core_python").joinpath("axe.min.js").read_text()
-    report: dict[str, Any] = {}
-
-    async def page(request: web.Request) -> web.Response:
-        text = (WEB / "page.html").read_text() + _AXE.format(axe)
-        return web.Response(text=text, content_type="text/html")
-
-    async def status_json(request: web.Request) -> web.Response:
-        return web.json_response(report)
-
-    async def render(*arguments: str) -> str:
-        command = "--headless", "--no-sandbox", "--disable-gpu", "--virtual-time-budget=6000", "--dump-dom"
-        process = await asyncio.create_subprocess_exec(
-            chromium, *command, f"--user-data-dir={tmp_path}/profile", *arguments, url, stdout=-1, stderr=-3
-        )
-        async with asyncio.timeout(60):
-            dom, _ = await process.communicate()
-        found = re.search(r'data-axe="([^"]*)"', dom.decode())
-        assert found is not None, dom.decode()[-2000:]
-        assert json.loads(html.unescape(found[1])) == []
-        shown = re.sub(r"<(script|style).*?</\1>", "", dom.decode(), flags=re.DOTALL)
-        return " ".join(re.sub(r"<[^>]+>", " ", shown).split())
-
-    app = web.Application()
-    app.add_routes([web.get("/", page), web.get("/status.json", status_json)])
-    runner = web.AppRunner(app)
-    await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", 0).start()
-    url = f"http://127.0.0.1:{runner.addresses[0][1]}/"
-    try:
-        with closing(ArrayPair(tmp_path)) as pair:
-            pair.a.host().execute(Reserve6())
-            pair.wait_until_mirrored()
-            a, b = (site.thread.call(partial(build_status, site.array)) for site in (pair.a, pair.b))
-            report.update(a, other=b | {"events": []}, events=[])
-            report["pairs"][0]["in_doubt"] = True  # an in-doubt update is not shown as a problem
-            text = await render()
-            for phrase in (
-                "Both arrays are online; 2 of 2 pairs are in sync.",
-                "Array 30095 (local)",
-                "owned by host-30095",
-            ):
-                assert phrase in text, text
-            pair.cut_link()
-            report.update(pair.a.thread.call(partial(build_status, pair.a.array)), other=None)
-            text = await render("--force-dark-mode", "--window-size=400,900")
-            for phrase in ("Array 30096 cannot be reached.", "data: suspended (error)", "link is down"):
-                assert phrase in text, text
-    finally:
-        await runner.cleanup()

@@ -1,0 +1,138 @@
+"""The web UI in Chromium, which stays open while real arrays fail and recover.
+
+With ``PAIRVOL_SCREENSHOTS=DIR`` in the environment, the tests save a screenshot of each situation in that directory.
+"""
+
+import asyncio
+import os
+import signal
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.pair_client import send_pair_control
+from scripts.harness.arrays import Array
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import free_port
+from scripts.harness.sites import SiteArray, TwoSites
+from scripts.harness.witness import WitnessProcess
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from tests.support.browser import Browser, open_browser
+from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
+
+PAIRS = (
+    PairSpec("db", "64MiB", stretched=True, group="shop"),
+    PairSpec("db-log", "16MiB", stretched=True, group="shop"),
+    PairSpec("archive", "32MiB"),
+)
+VIEWS = {"wide": (1200, "light"), "narrow": (360, "dark")}
+NARROW_SITUATIONS = "witness-down", "no-service", "copy"
+"""Without screenshots, each situation is checked in only one view, because axe-core takes a second."""
+
+
+@pytest.fixture
+async def browser(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIterator[Browser]:
+    async with open_browser(require_tool("chromium"), tmp_path) as opened:
+        yield opened
+
+
+async def check_page(browser: Browser, situation: str, colour: str, *phrases: str) -> None:
+    """Wait for the headline's colour and the phrases. Then check the accessibility and the width of the page."""
+    await browser.until_shown(f"#health.{colour}", *phrases)
+    directory = os.environ.get("PAIRVOL_SCREENSHOTS")
+    for view in VIEWS if directory else ["narrow" if situation in NARROW_SITUATIONS else "wide"]:
+        width, scheme = VIEWS[view]
+        await browser.emulate(width, scheme)
+        if directory:
+            image = await browser.take_screenshot()
+            await asyncio.to_thread(Path(directory, f"{situation}-{view}.png").write_bytes, image)
+        assert await browser.find_accessibility_violations() == [], (situation, view)
+        assert await browser.evaluate("document.documentElement.scrollWidth") <= width, (situation, view)
+
+
+def name_sites(sites: TwoSites[SiteArray]) -> None:
+    for array, own, peer in ((sites.a, "berlin", "paris"), (sites.b, "paris", "berlin")):
+        text = array.config.read_text().replace("[array]", f'[array]\nsite = "{own}"')
+        array.config.write_text(text.replace("[remote_copy]", f'[remote_copy]\npeer_site = "{peer}"'))
+
+
+async def create_pair(array: SiteArray, lun: int, options: PairOption = PairOption.NO_COPY) -> None:
+    session = await connect_admin(array.state)
+    await send_pair_control(session, lun, PairControlOut(PairOut.CREATE, options), b"", TIMEOUT_SECONDS)
+    await session.logout()
+
+
+@pytest.mark.slow
+async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path, browser: Browser) -> None:
+    async with WitnessProcess(tmp_path) as witness:
+        sites = TwoSites(SiteArray, tmp_path, PAIRS, witnesses=(witness.direct_url, witness.direct_url))
+        berlin, paris, address = sites.a, sites.b, f"127.0.0.1:{free_port()}"
+        name_sites(sites)
+        paris.arguments += ["--http", address]
+        try:
+            await sites.start()
+            for array, lun in ((berlin, 0), (berlin, 1), (paris, 2)):
+                await create_pair(array, lun)
+            hosts = [await array.connect(f"iqn.1993-08.org.debian:node{n}") for n, array in ((1, berlin), (2, paris))]
+            await browser.call("Page.navigate", url=f"http://{address}/")
+            paths = "Witness from berlin: connected", "Witness from paris: connected"
+            await check_page(
+                browser, "healthy", "good", "HEALTHY", "active/active", "node1", "berlin info create", *paths
+            )
+
+            await witness.kill()
+            await check_page(browser, "witness-down", "warning", "from berlin: unusable", "not protected", "-> AT RISK")
+            await witness.start()
+            await browser.until_shown("#health.good", "in sync, protected", *paths)
+
+            await berlin.kill()
+            await check_page(
+                browser, "failover", "warning", "No answer since", "Serving hosts: 3 of 3", "won the tiebreak"
+            )
+            await berlin.start()
+            await browser.until_shown("#health.good", "link is up", "in sync, protected", *paths)
+
+            berlin.process.send_signal(signal.SIGKILL)  # at once, or the arrays might choose another arbiter
+            await witness.kill()
+            await check_page(browser, "no-service", "bad", "NO SERVICE at paris", "pairctl takeover shop --force")
+
+            await paris.kill()
+            await check_page(browser, "no-connection", "bad", "NO CONNECTION to paris", "out of date")
+            for host in hosts:
+                host.close()
+        finally:
+            await sites.stop()
+
+
+@pytest.mark.slow
+async def test_page_shows_a_copy_among_fifty_volumes(tmp_path: Path, browser: Browser) -> None:
+    sites = TwoSites(SiteArray, tmp_path, [PairSpec("db", "128MiB", copy_rate="1MiB")])
+    address = f"127.0.0.1:{free_port()}"
+    name_sites(sites)
+    sites.a.arguments += ["--http", address]
+    sites.a.state.mkdir(mode=0o700)
+    (sites.a.state / "db.vol").write_bytes(b"x" * (128 << 20))
+    try:
+        await sites.start()
+        extra = (PairSpec(f"vm-{lun}", is_paired=False).sections("a", lun) for lun in range(1, 50))
+        sites.a.config.write_text(sites.a.config.read_text() + "".join(extra))
+        await manage(sites.a.state, "reload")
+        await create_pair(sites.a, 0, PairOption.NONE)
+        await browser.call("Page.navigate", url=f"http://{address}/")
+        await check_page(browser, "copy", "warning", "AT RISK", "copying", "active/passive", "vm-49")
+    finally:
+        await sites.stop()
+
+
+@pytest.mark.slow
+async def test_page_of_a_single_array_has_no_peer_and_no_witness(tmp_path: Path, browser: Browser) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    array = await Array(tmp_path, "--portal=127.0.0.1:0", "--volume=4MiB", f"--http={address}", name="array").start()
+    try:
+        await browser.call("Page.navigate", url=f"http://{address}/")
+        await check_page(browser, "single", "good", "HEALTHY", "Serving hosts: 1 of 1 volume", "array starting")
+        text = await browser.read_text()
+        assert "Witness" not in text and "link is" not in text
+    finally:
+        await array.stop()
