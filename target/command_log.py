@@ -8,7 +8,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import Refusal
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.management import JsonObject
-from storage_model.protocol.pair_cdb import PairControlOut, PairOption
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.iscsi.portal import IscsiPortal
 from target.scsi.unit.logical_unit import LogicalUnit
 
@@ -17,6 +17,7 @@ log = logging.getLogger("pairvol.management")
 _PUBLIC_ARGUMENTS = frozenset(("address", "endpoints", "group", "near", "site", "size", "volumes"))
 """The arguments that are logged besides ``name`` and flags. Any other argument may be a secret."""
 _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal.text for refusal in Refusal}
+_ARBITRATION_ACTIONS = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.WITHDRAW)
 _MAX_VALUE_LENGTH = 223
 
 
@@ -40,10 +41,11 @@ class CommandLog:
         session = portal.find_session(nexus)
         origin = nexus.initiator_name if session is None else session.origin
         label = _describe_pair_control(unit, command)
+        level = logging.DEBUG if _is_arbitration(unit, command) else logging.INFO
 
         def log_outcome(error: BaseException | str | None) -> None:
             if error is None:
-                log.info("%s by %s: accepted", label, origin)
+                log.log(level, "%s by %s: accepted", label, origin)
             elif isinstance(error, CheckCondition):
                 self.log_refusal(label, origin, _REFUSALS.get((error.sense_key, error.asc_ascq), error))
             else:
@@ -63,6 +65,16 @@ def describe_command(name: str, arguments: JsonObject) -> str:
             text = " ".join(map(str, items))
             options.append(key if "@" in text else f"{key} {text}")  # a URL may contain a password
     return _join(name, subject if isinstance(subject, str) else "", options)
+
+
+def _is_arbitration(unit: LogicalUnit, command: PairControlOut) -> bool:
+    """Return True for the plain claim or WITHDRAW that a shim sends for each RESERVE of a quorum volume.
+
+    Clusters repeat RESERVE every few seconds. If the owner changes, the pair logs that.
+    """
+    is_quorum = unit.pair is not None and unit.pair.is_quorum
+    has_claim = bool(command.parameter_list_length) and command.service_action in _ARBITRATION_ACTIONS
+    return is_quorum and has_claim and not command.options
 
 
 def _describe_pair_control(unit: LogicalUnit, command: PairControlOut) -> str:
