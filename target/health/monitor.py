@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -28,6 +29,7 @@ from storage_model.health.facts import (
 from storage_model.health.report import Health, Kind
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
+from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.protocol.typed_json import decode_dataclass, encode_dataclass
 from target.backends import BackingStore, is_stalled
@@ -205,7 +207,7 @@ class HealthMonitor:
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
             mismatch="" if control is None else control.pair.handshake.difference,
             peer_size_bytes=advertised.size_bytes if advertised else None,
-            stale_lun_sessions=len(unit.stale_nexuses),
+            stale_lun_sessions=_count_stale_hosts(unit),
         )
 
     def _find_service(self, unit: LogicalUnit, control: PairControl | None) -> tuple[Service, str]:
@@ -243,6 +245,11 @@ class HealthMonitor:
 
     def _list_certificates(self, peer: Peer) -> tuple[CertificateFacts, ...]:
         return ()
+
+
+def _count_stale_hosts(unit: LogicalUnit) -> int:
+    """Count the sessions with a stale LUN mapping, except those of shims, whose pair control is not affected."""
+    return sum(not fnmatchcase(nexus.initiator_name, SHIM_INITIATOR_NAME.format("*")) for nexus in unit.stale_nexuses)
 
 
 def _get_service(replica: Replica) -> Service:
