@@ -19,7 +19,7 @@ from target.history.event import Event, make_printable, select_events
 from target.history.event_log import EventLog
 
 RECORDED_LOGGERS = tuple(
-    f"pairvol.{category}" for category in ("array", "link", "management", "pair", "scsi", "witness")
+    f"pairvol.{category}" for category in ("array", "join", "link", "management", "pair", "scsi", "witness")
 )
 """The loggers whose lines are events. Logins (``pairvol.iscsi``) are too frequent."""
 CLOSE_TIMEOUT_SECONDS = 1.0

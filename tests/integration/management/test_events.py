@@ -5,6 +5,7 @@ import getpass
 import re
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, send_pair_control
 from initiator_shim.pairctl.management.events import parse_since
+from initiator_shim.pyscsi_commands import Reserve6
 from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import ROOT
 from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
@@ -21,6 +23,7 @@ from storage_model.errors import UserError
 from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.command_log import describe_command
+from target.testing import ArrayPair
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_pairctl, manage
 
 
@@ -113,3 +116,12 @@ def test_since_is_an_age_or_a_date() -> None:
     assert parse_since("2026-11-05T00:00Z", 0) == 1793836800
     with pytest.raises(UserError, match=r"^--since 12: give an age such as"):
         parse_since("12", 0)
+
+
+def test_repeated_reserve_through_a_shim_adds_no_event(tmp_path: Path) -> None:
+    with closing(ArrayPair(tmp_path)) as pair:
+        host = pair.a.host()
+        for _ in range(3):
+            host.execute(Reserve6())
+        texts = [event.text for event in pair.a.array.history.local.events]
+    assert has_line(texts, "pair quorum: .*owner none -> ") and not has_line(texts, ".*pairvol-shim.*: accepted")
