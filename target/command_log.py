@@ -9,12 +9,15 @@ from storage_model.pair.states import Refusal
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from target.history.event import make_printable
 from target.iscsi.portal import IscsiPortal
 from target.scsi.unit.logical_unit import LogicalUnit
 
 log = logging.getLogger("pairvol.management")
 
-_PUBLIC_ARGUMENTS = frozenset(("address", "endpoints", "group", "near", "site", "size", "volumes"))
+_PUBLIC_ARGUMENTS = frozenset(
+    ("address", "addresses", "endpoints", "fence", "file", "group", "near", "site", "size", "volumes")
+)
 """The arguments that are logged besides ``name`` and flags. Any other argument may be a secret."""
 _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal.text for refusal in Refusal}
 _ARBITRATION_ACTIONS = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.WITHDRAW)
@@ -94,4 +97,4 @@ def _to_words(constant: str) -> str:
 
 def _join(name: str, subject: str, options: list[str]) -> str:
     details = ", ".join(options)[:_MAX_VALUE_LENGTH]
-    return " ".join(filter(None, (name, subject[:_MAX_VALUE_LENGTH], details and f"({details})")))
+    return make_printable(" ".join(filter(None, (name, subject[:_MAX_VALUE_LENGTH], details and f"({details})"))))

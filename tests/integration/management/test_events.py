@@ -109,6 +109,7 @@ async def test_follow_prints_each_new_event_once(tmp_path: Path) -> None:
 def test_only_arguments_that_cannot_be_secret_are_logged() -> None:
     arguments = {"name": "db", "size": "1G", "erase": True, "force": False, "token": "x", "endpoints": ["http://a:x@b"]}
     assert describe_command("volume add", arguments) == "volume add db (size 1G, erase, endpoints)"
+    assert describe_command("volume add", {"name": "a\nb"}) == r"volume add a\nb"
 
 
 def test_since_is_an_age_or_a_date() -> None:
