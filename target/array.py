@@ -329,9 +329,9 @@ class Array:
             self._server.on_inventory_changed(volume.lun)
 
     def list_initiators(self, lun: int) -> list[str]:
-        """Return the initiator name of each session that can see ``lun``."""
-        nexuses = () if self.portal is None else (connection.nexus for connection in self.portal.logged_in)
-        return [nexus.initiator_name for nexus in nexuses if nexus and lun in self._server.visible_units(nexus)]
+        """Return the initiator name of each session that has used or identified ``lun``, and can still see it."""
+        nexuses = self._server.lun_identities.list_users(self.units[lun])
+        return [nexus.initiator_name for nexus in nexuses if lun in self._server.visible_units(nexus)]
 
     async def _record_files(self) -> None:
         """Record the backing stores in use. Delete their mtimes from the last shutdown, except for offline pairs."""

@@ -209,7 +209,7 @@ def _check_group(context: Context, request: _Request) -> None:
 
 
 async def _plan_create(context: Context, request: _Request, sites: Sequence[Site]) -> PairRequest:
-    """Choose the P-VOL's site: that of the data, of a volume that hosts know, of the group's P-VOLs, or this one."""
+    """Choose the P-VOL's site: that of the data, of the hosts, of an existing file, of the group, or this one."""
     name, (peer, here), config = request.name, sites, context.array.config
     volumes = _list_volumes(await _inspect((here, peer), name))
     with_data = [site for site in volumes if (await site.run("volume.probe", name=name))["has_data"]]
@@ -222,15 +222,22 @@ async def _plan_create(context: Context, request: _Request, sites: Sequence[Site
     assert control is not None
     roles = {member.role for member in control.group.replicas.members}
     group_site = [here if PairRole.P_VOL in roles else peer] if len(roles) == 1 else []
-    source = (*with_data, *(site for site, volume in volumes.items() if not volume.pending), *group_site, here)[0]
+    used = [site for site, volume in volumes.items() if volume.used_by]
+    existing = [site for site, volume in volumes.items() if volume.pending != Pending.CREATE.value]
+    candidates = with_data or used or existing or [here, peer]
+    source = next((site for site in group_site if site in candidates), candidates[0])
+    if target := next((site for site in used if site is not source), None):
+        raise UserError(
+            f"volume {name} at {target.name} would be overwritten, but {', '.join(volumes[target].used_by)} uses it;"
+            " log that host out, and repeat this command"
+        )
     if group_site not in ([], [source]) and request.settings["mode"] != STRETCHED:  # a stretched pair follows its group
         group = request.settings["group"]
         raise UserError(
             f"volume {name} is at {source.name}, but the P-VOLs of group {group} are at {group_site[0].name}; choose"
             f" another --group, or first run pairctl takeover {group} at {source.name}"
         )
-    is_new = all(volume.pending == Pending.CREATE.value for volume in volumes.values())
-    return PairRequest(PairVerb.CREATE, config.serial, remote_p_vol=source is peer, no_copy=is_new)
+    return PairRequest(PairVerb.CREATE, config.serial, remote_p_vol=source is peer, no_copy=not existing)
 
 
 def _require_replica(context: Context, name: str) -> Replica:

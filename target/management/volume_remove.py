@@ -99,10 +99,10 @@ def _check_unused(name: str, site: Site, volume: VolumeFacts, *, force: bool) ->
             f"volume {name} is reserved or registered by {', '.join(volume.reserved_by)}; stop the cluster that uses"
             " it, or run sg_persist --out --clear --param-rk=KEY DEVICE on that host"
         )
-    if volume.visible_to and not force:
+    if volume.used_by and not force:
         raise UserError(
-            f"volume {name} is in use at {site.name} by {', '.join(volume.visible_to)}; stop using it there and run"
-            f" pairctl host remove {volume.visible_to[0]} --volume {name}, or log that host out, or add --force"
+            f"volume {name} is in use at {site.name} by {', '.join(volume.used_by)}; stop using it there and run"
+            f" pairctl host remove {volume.used_by[0]} --volume {name}, or log that host out, or add --force"
         )
 
 

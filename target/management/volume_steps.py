@@ -28,6 +28,7 @@ from target.configuration.volume_files import base_directory
 from target.configuration.volumes import Pending, VolumeConfig, check_name
 from target.management.context import Arguments, Command, Context, PeerSession
 from target.pairs.control import PairControl
+from target.remote_copy.data_scan import has_data
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.atomic_write_log import log_path
 from target.volumes.volume_identity import sidecar_path
@@ -58,8 +59,8 @@ class VolumeFacts:
     """True if a drop-in defines the volume, and False if the configuration file or an option does."""
     is_pair_managed: bool
     reserved_by: list[str]
-    visible_to: list[str]
-    """The hosts that are logged in and see the volume."""
+    used_by: list[str]
+    """The hosts that are logged in, may see the volume, and have used or identified it."""
     is_named_by_lun: bool
     """True if an access rule lists the volume's LUN."""
 
@@ -163,7 +164,7 @@ def describe_volume(context: Context, volume: VolumeConfig) -> VolumeFacts:
         is_managed=any(not entry.get("overlay") for entry in drop_in.get("volumes", ())),
         is_pair_managed=any(not entry.get("overlay") for entry in drop_in.get("pairs", ())),
         reserved_by=_list_reserving_hosts(unit, control),
-        visible_to=sorted(set(array.list_initiators(volume.lun)) - {PAIRCTL_INITIATOR_NAME}),
+        used_by=sorted(set(array.list_initiators(volume.lun)) - {PAIRCTL_INITIATOR_NAME}),
         is_named_by_lun=any(volume.lun in (rule.luns or ()) for rule in config.access),
     )
 
@@ -198,13 +199,9 @@ async def inspect(context: Context, arguments: Arguments) -> JsonObject:
 
 
 async def probe(context: Context, arguments: Arguments) -> JsonObject:
-    """Return whether the volume ``name`` may hold data. It does not if it is new, or consists of one hole."""
+    """Return whether the volume ``name`` has data, by the same test as ``pairctl create``."""
     volume = _require_volume(context, take_name(arguments))
-    if volume.pending is Pending.CREATE:
-        return {"has_data": False}
-    store = context.array.volumes[volume.name]
-    holes = (extent.length_bytes for extent in await store.block_status(0, store.size_bytes) if not extent.is_mapped)
-    return {"has_data": sum(holes) < store.size_bytes}
+    return {"has_data": volume.pending is not Pending.CREATE and await has_data(context.array.volumes[volume.name])}
 
 
 async def configure(context: Context, arguments: Arguments) -> JsonObject:

@@ -56,7 +56,7 @@ def _format_added(result: JsonObject) -> str:
 def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
     parser.add_argument("--erase", action="store_true", help="also delete the volume's files (default: keep them)")
-    parser.add_argument("--force", action="store_true", help="remove it although a logged-in host can see it")
+    parser.add_argument("--force", action="store_true", help="remove it although a logged-in host has found it")
 
 
 def _format_removed(result: JsonObject) -> str:
