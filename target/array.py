@@ -266,7 +266,7 @@ class Array:
         assert self._store is not None
         configured = self._config
         await self._load_history(configured)
-        offline = await self._offline.open_all(configured, configured.volumes, self._volumes)
+        offline = await self._offline.open_all(configured, self._stored_pairs, configured.volumes, self._volumes)
         if offline.volumes and not (self._volumes or offline.pairs):  # nothing to serve, and no pair to report
             raise UserError(next(iter(offline.volumes.values())))
         config = self._config = offline.remove_from(configured)
@@ -299,7 +299,8 @@ class Array:
         await self._load_history(config)
         names, opened = self._offline.current.volume_names, dict[str, BackingStore]()
         try:
-            offline = await self._offline.open_all(config, [v for v in config.volumes if v.name in names], opened)
+            retried = [volume for volume in config.volumes if volume.name in names]
+            offline = await self._offline.open_all(config, self._stored_pairs, retried, opened)
         finally:
             await self._offline.close(opened)
         self._offline.check_none_added(offline)

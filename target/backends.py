@@ -1,5 +1,6 @@
 """Opening of backing stores (memory, file, block device, NBD, Ceph RBD), and operations common to all of them. [IO]"""
 
+import asyncio
 from pathlib import Path
 from typing import TypeAlias
 
@@ -52,7 +53,8 @@ class Backends:
         if config.nbd is not None:
             return await NbdVolume.open(config.nbd, config.block_length, array.serial, read_only=config.write_protected)
         if config.file is not None:
-            return self._open_file(config, base_directory(array) / config.file)
+            # In a thread, because creating a file waits for the disk, and full provisioning can take minutes.
+            return await asyncio.to_thread(self._open_file, config, base_directory(array) / config.file)
         assert config.size_bytes is not None, "the parser requires a size for an in-memory volume"
         if config.encrypted:
             self._keys[config.name] = MemoryKey()

@@ -85,13 +85,16 @@ class OfflineVolumes:
         """The names of the volumes that :meth:`open_all` has opened and closed again, which can change their mtime."""
 
     async def open_all(
-        self, config: ArrayConfig, volumes: Sequence[VolumeConfig], opened: dict[str, BackingStore]
+        self,
+        config: ArrayConfig,
+        stored: Mapping[str, StoredPair],
+        volumes: Sequence[VolumeConfig],
+        opened: dict[str, BackingStore],
     ) -> OfflineSet:
         """Open those ``volumes`` that can be served, add them to ``opened``, and return the offline part of ``config``.
 
         Raises the error of a volume that the array has never served, because that is a mistake in the configuration.
         """
-        stored = self._store.load_known_pairs()
         volume_of = {name: pair.parameters.volume_name for name, pair in stored.items()}
         volume_of |= {pair.name: pair.volume for pair in config.pairs if pair.name in stored}
         conflicts = find_conflicts(config, stored)

@@ -6,8 +6,6 @@ lets a repeated command continue after a crash.
 
 import asyncio
 import os
-import socket
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from itertools import count
@@ -15,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.options.address import format_address, is_wildcard_address, split_address
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.states import PairRole
 from storage_model.protocol.management import JsonObject
@@ -27,6 +24,7 @@ from target.configuration.pairs import PairConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import Pending, VolumeConfig, check_name
 from target.management.context import Arguments, Command, Context, PeerSession
+from target.management.portals import list_portals
 from target.pairs.control import PairControl
 from target.remote_copy.data_scan import has_data
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -156,7 +154,7 @@ def describe_volume(context: Context, volume: VolumeConfig) -> VolumeFacts:
         location=volume.remote_url or "memory" if path is None else os.path.abspath(path),
         is_file=path is not None and path.is_file(),
         wwid=unit.identity.linux_wwid,
-        urls=[f"iscsi://{address}/{config.iqn}/{volume.lun}" for address in _list_portals(array)],
+        urls=[f"iscsi://{portal['address']}/{config.iqn}/{volume.lun}" for portal in list_portals(array)],
         pending="" if volume.pending is None else volume.pending.value,
         is_offline=volume.name not in array.volumes,
         pair_state="" if control is None else control.replica.state.name,
@@ -167,13 +165,6 @@ def describe_volume(context: Context, volume: VolumeConfig) -> VolumeFacts:
         used_by=sorted(set(array.list_initiators(volume.lun)) - {PAIRCTL_INITIATOR_NAME}),
         is_named_by_lun=any(volume.lun in (rule.luns or ()) for rule in config.access),
     )
-
-
-def _list_portals(array: Array) -> Iterator[str]:
-    assert array.portal is not None
-    for group in array.portal.groups.values():
-        for host, port in map(split_address, group.advertised or group.addresses):
-            yield format_address((socket.gethostname() if is_wildcard_address(host) else host, port))
 
 
 def _list_reserving_hosts(unit: LogicalUnit, control: PairControl | None) -> list[str]:

@@ -9,6 +9,7 @@ import logging
 import sqlite3
 import uuid
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from threading import Lock
@@ -133,6 +134,8 @@ class MetadataStore:
             self._database = sqlite3.connect(":memory:" if path is None else path, check_same_thread=False)
         except (sqlite3.Error, OSError) as error:
             raise self._unusable_error(error) from None
+        self._reader = self._database
+        """The connection for queries. With a write-ahead log, they need not wait for the sync of a transaction."""
         try:
             self._open(serial, path, given)
         except BaseException:
@@ -142,6 +145,8 @@ class MetadataStore:
     def _open(self, serial: str, path: Path | None, given: bool) -> None:
         try:
             self._initialise(serial, path, given)
+            if path is not None:
+                self._reader = sqlite3.connect(path, check_same_thread=False)
         except sqlite3.Error as error:
             raise self._unusable_error(error) from None
 
@@ -158,8 +163,8 @@ class MetadataStore:
     def _fetch_all(self, query: str, *values: object) -> list[Any]:
         """Run a query and return all rows. Blocks, so use only at startup or reload. Raises UserError."""
         try:
-            with self._transaction_lock:
-                return self._database.execute(query, values).fetchall()
+            with self._transaction_lock if self._reader is self._database else nullcontext():
+                return self._reader.execute(query, values).fetchall()
         except sqlite3.Error as error:
             raise self._unusable_error(error) from None
 
@@ -382,7 +387,9 @@ class MetadataStore:
         numbers of the arrays whose replica was rolled back. Blocks; raises UserError.
         """
         self._pair_parameters[name] = parameters
-        values = replace(self.load_pair(name), rolled_back=rolled_back).encode(), parameters.encode()
+        if (record := self.load_pair(name)).state is PairState.SMPL:
+            return
+        values = replace(record, rolled_back=rolled_back).encode(), parameters.encode()
         statement = "UPDATE pair SET (record, parameters) = (?, ?) WHERE name = ? AND parameters IS NOT NULL"
         self._write_blocking(f"{statement} AND (record, parameters) != (?, ?)", *values, name, *values)
 
@@ -516,6 +523,7 @@ class MetadataStore:
     def close(self) -> None:
         """Wait for transactions in flight, then close the database."""
         self._thread.shut_down()
+        self._reader.close()
         self._database.close()
 
     def __enter__(self) -> "MetadataStore":

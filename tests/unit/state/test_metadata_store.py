@@ -171,6 +171,7 @@ async def test_malformed_pair_record_is_a_user_error(path: Path, text: str) -> N
     with open_store(path) as store:
         await store.save_pairs({"quorum0": RECORDS[2]})
         store._database.execute("UPDATE pair SET record = ?", (text,))
+        store._database.commit()
         for load in (lambda: store.load_pair("quorum0"), store.load_known_pairs):
             with pytest.raises(UserError, match="quorum0 cannot be read"):
                 load()
@@ -241,6 +242,7 @@ async def test_malformed_reservation_is_a_user_error(path: Path) -> None:
     with open_store(path) as store:
         await store.save_reservation("data0", RESERVED)
         store._database.execute("UPDATE persistent_reservation SET state = '{}'")
+        store._database.commit()
         with pytest.raises(UserError, match="the persistent reservation of volume data0 cannot be read"):
             store.load_reservation("data0")
 
