@@ -4,7 +4,7 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -164,21 +164,29 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArr
     started = time.monotonic()
     await add(a, "timed", **SHOP)
     duration, draw = time.monotonic() - started, random.Random()
-    for number in range(KILLS):
-        name, victim, delay = f"v{number}", (a, b)[number % 2], draw.uniform(0, duration)
-        assert (await a.write(0, number, DATA)).status == 0
-        adding = asyncio.create_task(add(draw.choice((a, b)), name, **SHOP))
+
+    async def interrupt(command: Coroutine[Any, Any, JsonObject], victim: ArrayUnderTest) -> None:
+        running, delay = asyncio.create_task(command), draw.uniform(0, duration)
         await asyncio.sleep(delay)
         await victim.kill()
         with suppress(UserError, SessionError, OSError):
-            await adding
-        print(f"{name}: killed {victim.site} after {delay:.3f} of {duration:.3f} s")
+            await running
+        print(f"killed {victim.site} after {delay:.3f} of {duration:.3f} s")
         await victim.start()
         await until_protected(arrays, 0)
-        lun = (await add(draw.choice((a, b)), name, **SHOP))["lun"]
+
+    for number in range(KILLS):
+        assert (await a.write(0, number, DATA)).status == 0
+        await interrupt(add(draw.choice((a, b)), f"v{number}", **SHOP), (a, b)[number % 2])
+        lun = (await add(draw.choice((a, b)), f"v{number}", **SHOP))["lun"]
         await until_protected(arrays, lun)
         assert (await a.write(lun, 0, DATA)).status == 0 and (await b.read(lun, 0)).data_in == DATA
         assert (await b.read(0, number)).data_in == DATA
+    for name in (f"v{number}" for number in range(KILLS // 2)):
+        await interrupt(remove(draw.choice((a, b)), name, erase=True, force=True), draw.choice((a, b)))
+        await remove(draw.choice((a, b)), name, erase=True, force=True)
+        assert name not in await list_volumes(a) | await list_volumes(b)
+        assert not any(file.stat().st_size for each in (a, b) for file in each.state.glob(f"{name}.img"))
     at_a, at_b = await list_volumes(a), await list_volumes(b)
     assert all((each["lun"], each["wwid"]) == (at_b[name]["lun"], at_b[name]["wwid"]) for name, each in at_a.items())
     assert "internal error" not in a.log + b.log

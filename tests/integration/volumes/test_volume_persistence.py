@@ -56,7 +56,9 @@ async def test_configured_volumes_are_stored_under_their_names(tmp_path: Path) -
     config.write_text('[array]\nstate_dir = "state"\n' + "".join(volumes))
     await write_block(tmp_path, "--config", str(config), data=b"a")
     config.write_text('[array]\nstate_dir = "state"\n' + "".join(reversed(volumes)))
-    assert await read(tmp_path, "--config", str(config), lun=1) == b"a"
+    assert await read(tmp_path, "--config", str(config), lun=0) == b"a", "reordering renumbers no LUN"
+    config.write_text('[array]\nstate_dir = "state"\n' + volumes[1] + volumes[0] + "lun = 5\n")
+    assert await read(tmp_path, "--config", str(config), lun=5) == b"a"
 
 
 async def test_named_volumes_keep_their_data_in_any_order(tmp_path: Path) -> None:

@@ -175,6 +175,13 @@ def test_malformed_answers_frame_fails_the_link() -> None:
     assert event == LinkFailed("ANSWERS with a payload of 5 bytes is malformed: expected a multiple of 4 bytes")
 
 
+def test_first_stretched_pair_shortens_the_timeout_of_an_open_link() -> None:
+    a, _ = opened()
+    a.has_stretched_pairs = True
+    (event,) = a.handle_deadline(STRETCHED_PEER_TIMEOUT_SECONDS)
+    assert isinstance(event, LinkFailed)
+
+
 def test_silence_ends_the_link_and_pings_prevent_it() -> None:
     a, b = opened()
     sent(a), sent(b)
