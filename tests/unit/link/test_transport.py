@@ -13,6 +13,7 @@ from storage_model.pair.timeouts import (
     PEER_TIMEOUT_SECONDS,
     PING_INTERVAL_SECONDS,
     STRETCHED_PEER_REQUEST_STALL_SECONDS,
+    STRETCHED_PEER_TIMEOUT_SECONDS,
 )
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello
 from storage_model.protocol.link_frames import Answer, Frame, FrameStream, FrameType
