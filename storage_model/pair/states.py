@@ -117,7 +117,7 @@ class Refusal(Enum):
     DISK_FAILED = (0x5, 0x801B, "the disk of the copy source has failed and lost writes")
     RECORD_LOST = (0x5, 0x801C, "the copy source is at an array that has lost its record of the pair")
     OFFLINE = (0x5, 0x801D, "the volume is offline")
-    NOT_ADMIN = (0x5, 0x8030, "the initiator's access rule lacks admin = true")
+    NOT_ADMIN = (0x5, 0x8028, "the initiator's access rule lacks admin = true")
     HAS_DATA = (0x5, 0x8030, "the volume that would become the S-VOL has data, which the copy would overwrite")
     HAS_HOSTS = (0x5, 0x8031, "hosts are using the volume that would become the S-VOL, and would lose it")
     WRONG_DIRECTION = (0x5, 0x8032, "an empty volume would overwrite one that has data or hosts")
@@ -125,7 +125,7 @@ class Refusal(Enum):
     IN_DOUBT = (0x2, 0x8011, "an earlier change of this pair is in doubt")
     NO_VOTE = (0x2, 0x8012, "the peer did not confirm the change in time")
     BUSY = (0x2, 0x8013, "another change of this pair is in progress")
-    ISOLATED = (0x2, 0x8031, "the array cannot write to its state directory")
+    ISOLATED = (0x2, 0x8029, "the array cannot write to its state directory")
 
     def __init__(self, sense_key: int, asc_ascq: int, text: str) -> None:
         self.sense_key = sense_key
