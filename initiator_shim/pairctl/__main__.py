@@ -5,23 +5,19 @@ import asyncio
 import json
 import os
 import re
-import secrets
 import shutil
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 
-from initiator_shim.chap_arguments import load_chap_credentials
-from initiator_shim.config import UnitUrl, parse_unit_url
 from initiator_shim.initiator.logical_units import report_luns
-from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status, send_pair_control
 from initiator_shim.pairctl.arguments import PAIR_LIST_VERBS, build_pair_command, parse_arguments, selected_name
 from initiator_shim.pairctl.array_view import format_array_report
 from initiator_shim.pairctl.cci import check_currency, format_cli_table
+from initiator_shim.pairctl.connection import open_session
 from initiator_shim.pairctl.display import (
     PairUnit,
     as_json,
@@ -67,14 +63,12 @@ from initiator_shim.pairctl.verify_and_rate import is_verifying, set_copy_rate, 
 from storage_model.errors import PairvolError, UserError
 from storage_model.fault import parse_fault
 from storage_model.nexus import ITNexus
-from storage_model.options.address import Address
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, Refusal
-from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.management import JsonObject, ManagementRequest
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairControlOut, PairOut
+from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
 
@@ -85,49 +79,6 @@ _MIN_INTERVAL_SECONDS = 0.05
 
 def _print_error(text: str) -> None:
     print(f"pairctl: {text}", file=sys.stderr)
-
-
-@asynccontextmanager
-async def _open_session(url: str, flag: str, args: argparse.Namespace) -> AsyncIterator[IscsiSession]:
-    """Log in to the array at ``url``, and log out on exit.
-
-    A SessionError raised inside the block gets the array's address, because a command may use two sessions.
-    """
-    unit = _find_admin_socket(url, flag) if "://" not in url else parse_unit_url(url, flag)
-    isid = b"\x80" + secrets.token_bytes(5)  # random, so that concurrent pairctl runs are distinct I_T nexuses
-    host, port = unit.address.host, unit.address.port
-    try:
-        timeout, chap = args.timeout_seconds, load_chap_credentials(args)
-        session = await IscsiSession.connect(
-            host, port, unit.target_name, PAIRCTL_INITIATOR_NAME, isid, timeout, chap=chap
-        )
-        try:
-            yield session
-        finally:
-            await session.logout()
-    except _ArrayFailed:
-        raise  # from a nested session, and already has its address
-    except SessionError as error:
-        address = f"{host}:{port}" if "://" in url else host
-        raise _ArrayFailed(str(error) if address in str(error) else f"{address}: {error}") from None
-
-
-def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
-    """Return the address of the admin socket in ``state_dir``. Raises UserError if it is missing or inaccessible."""
-    path = os.path.abspath(os.path.join(state_dir, ADMIN_SOCKET))
-    try:
-        os.stat(path)
-    except PermissionError:
-        raise UserError(f"{path}: permission denied; run pairctl as root or as the array's user") from None
-    except OSError:
-        if not os.path.isdir(state_dir):
-            raise UserError(f"{flag} {state_dir}: expected iscsi://HOST:PORT[/TARGET] or a state directory") from None
-        raise UserError(f"no array is running on {state_dir}; start pairvol-array --state-dir {state_dir}") from None
-    return UnitUrl(Address(path, 0), None, None)
-
-
-class _ArrayFailed(SessionError):
-    """A session error whose message includes the array's address."""
 
 
 def _select_units(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
@@ -168,7 +119,7 @@ def _has_selection(args: argparse.Namespace) -> bool:
 
 
 async def _add_peer_status(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
-    async with _open_session(args.peer, "--peer", args) as session:
+    async with open_session(args.peer, "--peer", args) as session:
         peer_statuses = {unit.status.pair_name: unit.status for unit in await find_pairs(session, args.timeout_seconds)}
     return [replace(unit, peer=peer_statuses.get(unit.status.pair_name)) for unit in units]
 
@@ -498,7 +449,7 @@ def _validate_arguments(args: argparse.Namespace) -> None:
 async def _run_management(command: CliCommand, args: argparse.Namespace) -> int:
     """Run a management command. Progress goes to standard error, so that standard output has only the result."""
     request = ManagementRequest(command.name, command.build_request(args))
-    async with _open_session(args.array, "--array", args) as session:
+    async with open_session(args.array, "--array", args) as session:
         result = await run_command(session, request, args.timeout_seconds, lambda line: print(line, file=sys.stderr))
         _print_result(command, args, result)
         while command.name == "events" and args.follow:
@@ -519,7 +470,7 @@ async def _run(args: argparse.Namespace) -> int:
     url, flag = args.array, "--array"
     if args.verb == "resync" and args.swapp:
         url, flag = args.peer, "--peer"  # Figure 4: a swap resync succeeds only at the S-VOL
-    async with _open_session(url, flag, args) as session:
+    async with open_session(url, flag, args) as session:
         exit_code = await _COMMANDS.get(args.verb, _cmd_change_pair)(session, args)
         if args.json and args.verb in PAIR_LIST_VERBS:
             print(json.dumps([as_json(unit) for unit in await _find_selected(session, args)], indent=2))

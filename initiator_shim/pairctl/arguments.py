@@ -12,6 +12,7 @@ from initiator_shim.pairctl.display import STATES
 from initiator_shim.pairctl.exit_codes import EX_ENORMT, STATUS_CODE_VERBS, USER_ERROR
 from initiator_shim.pairctl.management.registry import add_commands
 from initiator_shim.pairctl.management.table import COMMANDS
+from initiator_shim.pairctl.profile import find_profile
 from storage_model import __version__
 from storage_model.errors import UserError
 from storage_model.pair.states import FenceLevel
@@ -19,6 +20,8 @@ from storage_model.process.locations import default_state_dir
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 
 _DEFAULT_ARRAY_URL = "iscsi://127.0.0.1:3260"
+FROM_PROFILE = "the profile's arrays"
+"""The default of --array if a profile applies."""
 ALIASES = {
     "display": ("status", "pairdisplay"),
     "create": ("paircreate",),
@@ -180,15 +183,22 @@ def parse_arguments(arguments: list[str], program: str = "pairctl") -> argparse.
 
 
 def _default_array_url(arguments: list[str]) -> str:
-    """Return the default for --array: $PAIRCTL_ARRAY_<instance>, else $PAIRCTL_ARRAY, else the local array.
+    """Return the default for --array: the first that applies of these sources.
+
+    They are --profile, $PAIRCTL_ARRAY_<instance>, $PAIRCTL_ARRAY, $PAIRCTL_PROFILE, the local state directory, the
+    default profile, and the loopback address.
 
     The CCI instance number comes from -I or $HORCMINST. In CCI it selects a file such as /etc/horcm0.conf.
     """
     instance = parse_instance(arguments) or os.environ.get("HORCMINST", "")
     state_dir = default_state_dir()
     is_local = "PAIRVOL_STATE_DIR" in os.environ or os.path.exists(state_dir / "config.d")
-    default = os.environ.get("PAIRCTL_ARRAY", str(state_dir) if is_local else _DEFAULT_ARRAY_URL)
-    return os.environ.get(f"PAIRCTL_ARRAY_{instance}", default)
+    if any(argument.partition("=")[0] == "--profile" for argument in arguments):
+        return FROM_PROFILE
+    default = str(state_dir) if is_local else _DEFAULT_ARRAY_URL
+    if os.environ.get("PAIRCTL_PROFILE") or (not is_local and os.path.exists(find_profile())):
+        default = FROM_PROFILE
+    return os.environ.get(f"PAIRCTL_ARRAY_{instance}", os.environ.get("PAIRCTL_ARRAY", default))
 
 
 def selected_name(args: argparse.Namespace) -> str:
@@ -394,14 +404,21 @@ def _parse_seconds(text: str) -> float:
 
 
 def _add_session_options(parser: argparse.ArgumentParser, array: str, timeout_seconds: float | str) -> None:
-    """Add --array and --timeout-seconds with the given defaults."""
+    """Add --array and --timeout-seconds with the given defaults, and --profile."""
     default = "" if array == argparse.SUPPRESS else " (default %(default)s)"
     parser.add_argument(
         "-a",
         "--array",
         default=array,
-        metavar="DIR|URL",
-        help=f"the array: its state directory on this machine, or iscsi://HOST:PORT[/IQN]{default}",
+        metavar="DIR|URL|SITE",
+        help=f"the array: its state directory, iscsi://HOST:PORT[/IQN], or a site of the profile{default}",
+    )
+    parser.add_argument(
+        "--profile",
+        default=array if array == argparse.SUPPRESS else None,
+        metavar="NAME|FILE",
+        help="read the arrays and accounts from ~/.config/pairvol/NAME.toml or FILE (default $PAIRCTL_PROFILE, or"
+        " the name pairctl)",
     )
     parser.add_argument(
         "--timeout-seconds",

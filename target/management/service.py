@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import os
+import uuid
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -11,6 +13,7 @@ from weakref import WeakKeyDictionary
 
 from storage_model.errors import CheckCondition, PairvolError, UserError
 from storage_model.protocol.management import (
+    FIND_ADMIN_SOCKET,
     MAX_REQUEST_BYTES,
     POLL_SECONDS,
     SERVICE_ACTION,
@@ -31,6 +34,7 @@ from target.management.context import LOCK, UNLOCK, Arguments, Command, Context
 from target.management.monitoring import keep_peer_events, record_health_changes
 from target.management.table import COMMANDS, PEER_STEPS
 from target.reload import Reloader
+from target.runtime.machine_identity import is_this_machine
 from target.scsi.check_condition import build_check_condition
 from target.scsi.unit.lun_mask import Privilege
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -78,6 +82,7 @@ class ManagementService:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_started = asyncio.Event()
         self._is_stopping = False
+        self._process_id = uuid.uuid4().hex
         array.set_management(self._execute_task, self._execute_call)
 
     def start(self) -> None:
@@ -140,6 +145,9 @@ class ManagementService:
 
     async def _run_job(self, job: _Job, request: ManagementRequest, connection: PortalConnection) -> None:
         try:
+            if request.command == FIND_ADMIN_SOCKET:
+                job.result = self._find_admin_socket(connection)
+                return
             command = self._authorize(request, connection)
             is_local = connection.local_user is not None
             context = self.new_context(connection.origin, is_local=is_local, progress=job.report)
@@ -153,6 +161,13 @@ class ManagementService:
             raise
         finally:
             job.has_news.set()
+
+    def _find_admin_socket(self, connection: PortalConnection) -> JsonObject:
+        """Return the state directory, and an ID by which ``pairctl`` recognizes this process on the admin socket."""
+        state_dir = self._array.config.state_dir
+        if state_dir is None or not (connection.local_user or is_this_machine(connection.host)):
+            raise UserError("the admin socket is not available to this session")
+        return {"state_dir": os.path.abspath(state_dir), "process_id": self._process_id}
 
     def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Command:
         """Return the requested command if the session may run it. Otherwise log the attempt and raise UserError."""

@@ -5,6 +5,7 @@ from target.management import (
     hosts,
     link,
     monitoring,
+    profile,
     rekey,
     site,
     volume_add,
@@ -20,6 +21,7 @@ COMMANDS: dict[str, Command] = {
     "link move": Command(link.move),
     "link reconnect": Command(link.reconnect),
     "link rekey": Command(rekey.rekey),
+    "profile": Command(profile.build_profile, local_only=True, is_read_only=True),
     "reload": Command(configuration.reload),
     "site replace": Command(site.replace_site, local_only=True),
     "volume add": Command(volume_add.add_volume),
@@ -35,6 +37,7 @@ PEER_STEPS: dict[str, Command] = {
     **link.STEPS,
     **rekey.STEPS,
     **volume_steps.STEPS,
+    "profile.read": Command(profile.read_account, is_read_only=True),
     **hosts.PEER_STEPS,
     **witness.STEPS,
 }

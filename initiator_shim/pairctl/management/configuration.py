@@ -1,4 +1,4 @@
-"""The commands ``pairctl reload`` and ``pairctl config show``. [IO]"""
+"""The commands ``pairctl reload``, ``pairctl config show`` and ``pairctl profile``. [IO]"""
 
 import tomli_w
 
@@ -23,4 +23,10 @@ def _format_config(document: JsonObject) -> str:
 COMMANDS = [
     CliCommand("reload", "apply the edited configuration files, and print the changes", _format_reload),
     CliCommand("config show", "print the configuration in effect, as TOML", _format_config),
+    CliCommand(
+        "profile",
+        "print a profile with the administrator's account, for pairctl on another machine",
+        _format_config,
+        epilog="Save the output there as ~/.config/pairvol/pairctl.toml, with mode 600.",
+    ),
 ]

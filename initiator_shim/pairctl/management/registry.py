@@ -45,7 +45,7 @@ def add_commands(verbs: Any, commands: list[CliCommand]) -> list[Any]:
         noun, _, verb = command.name.rpartition(" ")
         if noun not in nouns:
             group = verbs.add_parser(noun, help=NOUNS[noun], description=NOUNS[noun])
-            nouns[noun] = group.add_subparsers(required=True, metavar="COMMAND")
+            nouns[noun] = group.add_subparsers(required=True, metavar="COMMAND", help="one of these:")
         parser = nouns[noun].add_parser(
             verb,
             help=command.help,

@@ -1,0 +1,152 @@
+"""The session of ``pairctl``: on an admin socket, at a URL, or at one of the arrays of a profile. [IO]"""
+
+import argparse
+import os
+import secrets
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+
+from initiator_shim.chap_arguments import load_chap_credentials
+from initiator_shim.config import UnitUrl, parse_unit_url
+from initiator_shim.initiator.command_executor import parse_sense
+from initiator_shim.initiator.session_errors import CommandTimeout, SessionError, SessionLost
+from initiator_shim.initiator.task import ScsiOutcome
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import run_command
+from initiator_shim.pairctl.arguments import FROM_PROFILE
+from initiator_shim.pairctl.profile import Endpoint, find_profile, load_profile
+from storage_model.errors import PairvolError, UserError
+from storage_model.options.address import Address
+from storage_model.pair.states import Refusal
+from storage_model.process.locations import ADMIN_SOCKET
+from storage_model.protocol.management import FIND_ADMIN_SOCKET, ManagementRequest
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.volume import Buffer
+
+_ANY_SITE_VERBS = frozenset(
+    {"health", "status", "display", "watch", "wait", "evtwait", "events", "split", "resync", "volume list", "host list"}
+)
+"""The commands that mean the same at both sites, and so go to a profile's second array if the first is unreachable."""
+_ONE_SITE_VERBS = frozenset({"create", "takeover", "volchk", "curchk", "rate", "fault", "activate", "reload"})
+"""The commands whose meaning depends on the site. All others go to a profile's first array."""
+
+
+class _ArrayFailed(SessionError):
+    """A session error whose message includes the array's address."""
+
+
+class _AnonymousSession(IscsiSession):
+    """A session without an account. If it lacks the administrator role, it tries the array's admin socket instead.
+
+    The socket exists only on the array's machine, and its file mode decides who may use it.
+    """
+
+    _local: IscsiSession | None = None
+
+    async def execute(
+        self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
+    ) -> ScsiOutcome:
+        if self._local is None:
+            outcome = await super().execute(lun, cdb, data_out, data_in_length, timeout)
+            sense = parse_sense(outcome)
+            if sense is not None and sense.asc_ascq == Refusal.NOT_ADMIN.asc_ascq:
+                with suppress(PairvolError):
+                    await self._open_admin_socket(timeout)
+            if self._local is None:
+                return outcome
+        return await self._local.execute(lun, cdb, data_out, data_in_length, timeout)
+
+    async def _open_admin_socket(self, timeout: float) -> None:
+        request = ManagementRequest(FIND_ADMIN_SOCKET)
+        found = await run_command(self, request, timeout)
+        state_dir = str(found.get("state_dir"))
+        local = await _log_in(IscsiSession, _find_admin_socket(state_dir, ""), Endpoint(state_dir), timeout)
+        try:
+            if await run_command(local, request, timeout) == found:  # behind a tunnel, the path leads to another array
+                sys.stderr.write(f"pairctl: {Refusal.NOT_ADMIN.text}; using the admin socket in {state_dir}\n")
+                self._local = local
+        finally:
+            if self._local is None:
+                local.close()
+
+    async def logout(self, timeout: float = 2.0) -> None:
+        if self._local is not None:
+            await self._local.logout(timeout)
+        await super().logout(timeout)
+
+
+@asynccontextmanager
+async def open_session(array: str, flag: str, args: argparse.Namespace) -> AsyncIterator[IscsiSession]:
+    """Log in to ``array``, the value of the option ``flag``, and log out on exit.
+
+    A SessionError raised inside the block gets the array's address, because a command may use two sessions.
+    """
+    endpoints, chap = _select_endpoints(array, flag, args), load_chap_credentials(args)
+    for endpoint in endpoints:
+        is_url = "://" in endpoint.url
+        unit = parse_unit_url(endpoint.url, flag) if is_url else _find_admin_socket(endpoint.url, flag)
+        kind = IscsiSession if chap or endpoint.site or not is_url else _AnonymousSession
+        session = None
+        try:
+            session = await _log_in(kind, unit, replace(endpoint, chap=chap or endpoint.chap), args.timeout_seconds)
+            try:
+                yield session
+            finally:
+                await session.logout()
+        except _ArrayFailed:
+            raise  # from a nested session, and already has its address
+        except SessionError as error:
+            address = f"{unit.address.host}:{unit.address.port}" if is_url else unit.address.host
+            text = str(error) if address in str(error) else f"{address}: {error}"
+            text = f"{endpoint.site}: {text}" if endpoint.site else text
+            if session is not None or endpoint is endpoints[-1] or not isinstance(error, SessionLost | CommandTimeout):
+                raise _ArrayFailed(text) from None
+            sys.stderr.write(f"pairctl: {text}; trying the other site\n")
+        else:
+            return
+
+
+async def _log_in(kind: type[IscsiSession], unit: UnitUrl, endpoint: Endpoint, timeout: float) -> IscsiSession:
+    isid = b"\x80" + secrets.token_bytes(5)  # random, so that concurrent pairctl runs are distinct I_T nexuses
+    host, port = unit.address
+    return await kind.connect(host, port, unit.target_name, PAIRCTL_INITIATOR_NAME, isid, timeout, chap=endpoint.chap)
+
+
+def _select_endpoints(array: str, flag: str, args: argparse.Namespace) -> list[Endpoint]:
+    """Return the arrays to try, in order. ``array`` is a URL, a state directory, a profile's site or FROM_PROFILE."""
+    path = find_profile(args.profile)
+    if array == FROM_PROFILE:
+        endpoints = load_profile(path)
+        if len(endpoints) > 1 and _depends_on_site(args):
+            choices = " or ".join(f"-a {endpoint.site}" for endpoint in endpoints)
+            raise UserError(f"{args.verb} depends on the site at which it runs; select one with {choices}")
+        return endpoints if args.verb in _ANY_SITE_VERBS else endpoints[:1]
+    may_be_site = "/" not in array and not os.path.isdir(array) and os.path.exists(path)
+    if args.profile is None and not may_be_site:
+        return [Endpoint(array)]
+    endpoints = load_profile(path)
+    if not (named := [endpoint for endpoint in endpoints if array in (endpoint.site, endpoint.url)]):
+        sites = " or ".join(endpoint.site for endpoint in endpoints)
+        raise UserError(f"{flag} {array.rpartition('@')[2]}: profile {path} has no such site; use {sites}")
+    return named
+
+
+def _depends_on_site(args: argparse.Namespace) -> bool:
+    is_local_delete = args.verb in ("delete", "split") and args.force
+    return args.verb in _ONE_SITE_VERBS or is_local_delete or (args.verb == "resync" and args.swap)
+
+
+def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
+    """Return the address of the admin socket in ``state_dir``. Raises UserError if it is missing or inaccessible."""
+    path = os.path.abspath(os.path.join(state_dir, ADMIN_SOCKET))
+    try:
+        os.stat(path)
+    except PermissionError:
+        raise UserError(f"{path}: permission denied; run pairctl as root or as the array's user") from None
+    except OSError:
+        if not os.path.isdir(state_dir):
+            raise UserError(f"{flag} {state_dir}: expected iscsi://HOST:PORT[/TARGET] or a state directory") from None
+        raise UserError(f"no array is running on {state_dir}; start pairvol-array --state-dir {state_dir}") from None
+    return UnitUrl(Address(path, 0), None, None)

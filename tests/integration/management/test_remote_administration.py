@@ -1,0 +1,54 @@
+"""``pairctl`` at a portal: with the printed profile, and without an account."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_client import PairRefused, send_pair_control
+from initiator_shim.pairctl.connection import _AnonymousSession
+from scripts.harness.arrays import Array
+from scripts.harness.managed_sites import ManagedSites, run_module
+from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+
+PAIRCTL = "initiator_shim.pairctl"
+SET_FAULTS = PairControlOut(PairOut.SET_FAULTS)
+
+
+@pytest.mark.slow
+async def test_printed_profile_manages_both_sites_and_survives_the_loss_of_one(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        profile = tmp_path / "profile.toml"
+        profile.touch(0o600)
+        profile.write_text((await sites["berlin"].pairctl("profile")).output)
+        remote = PAIRCTL, "--profile", str(profile)
+        reloaded = await run_module(*remote, "-a", "paris", "reload")
+        assert reloaded.output.startswith("paris: configuration reloaded")
+        assert "run it on the array's machine" in (await run_module(*remote, "profile")).error
+        await sites["berlin"].kill()
+        listed = await run_module(*remote, "host", "list")
+        assert listed.status == 0 and "berlin: cannot connect" in listed.error and "paris" in listed.output
+
+
+async def test_admin_socket_replaces_a_missing_role_only_if_it_belongs_to_the_same_array(tmp_path: Path) -> None:
+    options = "--portal", "127.0.0.1:0", "--volume", "1MiB", "--allow-faults", "--access", "initiator=*"
+    array, other = (Array(tmp_path, *options, "--state-dir", str(tmp_path / name), name=name) for name in "ab")
+
+    async def set_faults(kind: type[IscsiSession]) -> None:
+        session = await kind.connect(*array.address, array.iqn, timeout=30)
+        try:
+            await send_pair_control(session, 0, SET_FAULTS, b"", 30)
+        finally:
+            await session.logout()
+
+    try:
+        await asyncio.gather(array.start(), other.start())
+        with pytest.raises(PairRefused, match="lacks admin = true"):
+            await set_faults(IscsiSession)
+        await set_faults(_AnonymousSession)
+        (tmp_path / "b/admin.sock").replace(tmp_path / "a/admin.sock")
+        with pytest.raises(PairRefused, match="lacks admin = true"):
+            await set_faults(_AnonymousSession)
+    finally:
+        await asyncio.gather(array.stop(), other.stop())
