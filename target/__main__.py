@@ -53,6 +53,7 @@ from target.reload import ConfigReader, Reloader
 from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import tune_gc, tune_malloc
 from target.runtime.signals import handle_signals
+from target.runtime.site_log import log_site_names
 from target.state.drop_in_store import DropInStore
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 
@@ -363,10 +364,10 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
             stopped.set_result(number)
 
     stop_handlers = {number: partial(stop, number) for number in (signal.SIGINT, signal.SIGTERM)}
-    with handle_signals({**stop_handlers, signal.SIGHUP: hang_up.set}):
+    array = Array(config)
+    with handle_signals({**stop_handlers, signal.SIGHUP: hang_up.set}), log_site_names(lambda: array.config.site_names):
         log_accept_failures(log)
         read_fault_files(config)  # validate before any file is created
-        array = Array(config)
         faults = FaultFileWatcher(array)
         reloader = Reloader(array, faults, reread)
         management = ManagementService(array, reloader)

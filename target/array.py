@@ -465,6 +465,7 @@ class Array:
         target = TargetDescription(config.iqn)
         self.portal = IscsiPortal(target, self._server, access=self._access, trace=config.trace)
         self._started_at, self._server.build_report = time.time(), self.report
+        self._server.get_site_names = lambda: self._config.site_names
         self._server.transports.append(self.portal)
         self._server.audit_pair_control = partial(self.command_log.begin_pair_control, self.portal)
         groups = all_portal_groups(config.portals, config.portal_groups)
@@ -486,12 +487,8 @@ class Array:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         assert self.portal is not None
         config = replace(self._config, volumes=(*self._config.volumes, *self._offline.current.volumes))
-        problems = self._offline.current.list_problems()
-        if self.peer is not None:
-            problems += (*self.peer.list_problems(), *self.witness.list_problems())
-        return build_array_report(
-            config, base_directory(config), self._started_at, self._server, self.portal, problems, nexus, self.peer
-        )
+        base, health = base_directory(config), self._health.evaluate
+        return build_array_report(config, base, self._started_at, self._server, self.portal, health, nexus, self.peer)
 
     @property
     def config(self) -> ArrayConfig:

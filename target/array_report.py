@@ -1,10 +1,11 @@
 """Construction of the array status report (LUs, sessions, problems), filtered by the requester's LUN mask. [IO]"""
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from storage_model import __version__
+from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport, SessionReport, UnitReport
 from target.configuration.config import ArrayConfig
@@ -22,7 +23,7 @@ def build_array_report(
     since: float,
     server: DeviceServer,
     portal: IscsiPortal,
-    problems: Iterable[str],
+    get_health: Callable[[Collection[int] | None], Health],
     nexus: ITNexus,
     peer: Peer | None,
 ) -> ArrayReport:
@@ -31,6 +32,7 @@ def build_array_report(
     ``base`` is the base directory of relative volume paths, and ``since`` the array's start time as a Unix timestamp.
     If LUN masking restricts the nexus, the report has only its visible LUs, its own initiator's sessions, and no
     array-wide problems. A host gets neither the sessions of other initiators nor the locations of backing stores.
+    ``get_health`` returns the health of the given LUNs, or of the whole array for None.
     """
     visible = server.visible_units(nexus)
     sees_all_luns = visible is server.logical_units
@@ -41,6 +43,7 @@ def build_array_report(
         lun: volume.remote_url or "memory" if volume.file is None else str(base / volume.file)
         for lun, volume in volumes.items()
     }
+    health = get_health(None if sees_all_sessions else visible.keys())
     return ArrayReport(
         config.iqn,
         config.serial,
@@ -64,9 +67,10 @@ def build_array_report(
             if (host := connection.nexus) is not None
             and (sees_all_sessions or host.initiator_name == nexus.initiator_name)
         ),
-        tuple(problems) if sees_all_luns else (),
+        health.list_causes() if sees_all_luns else (),
         peer.link.is_up if peer is not None and sees_all_luns else None,
         peer.missing_pairs if peer is not None and sees_all_luns else (),
+        health,
     )
 
 

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 import uuid
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
@@ -166,25 +166,6 @@ class Peer:
         self._published_facts = payload
         if payload and self._peer_pairs is not None:
             self.link.send(Frame(FrameType.HEALTH, payload=payload))
-
-    def list_problems(self) -> Iterator[str]:
-        """Yield a message for the operator about each problem with the link, the pairs or the witness."""
-        peer = self._config.peer_serial
-        if not self.link.is_up:
-            yield f"no link to array {peer}: {self.link.down_reason or 'it has not connected yet'}"
-        elif self._peer_pairs is not None and (missing := self.missing_pairs):
-            unmatched = ", ".join(sorted(self._peer_pairs.keys() - self.controls.keys()))
-            instead = f", but has {unmatched}; give each pair the same name on both arrays" if unmatched else ""
-            instead = (
-                instead or "; if it is configured there, run pairctl status at that array to see why it is offline"
-            )
-            yield f"array {peer} has no pair {', '.join(missing)}{instead}"
-        yield from filter(None, [self.link.probe.problem, self.first_contact.problem])
-        yield from self.replacement.list_problems()
-        problems = ((name, control.pair.handshake.problem) for name, control in self.controls.items())
-        yield from (f"{name}: {problem}" for name, problem in problems if problem)
-        yield from (f"{', '.join(group.replicas)}: {group.problem}" for group in self.groups if group.problem)
-        yield from self._failover.list_problems(peer)
 
     @property
     def certificates(self) -> Mapping[str, Sequence[bytes]]:

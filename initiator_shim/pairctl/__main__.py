@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -24,8 +25,8 @@ from initiator_shim.pairctl.display import (
     format_owners,
     format_pair_table,
     format_protection,
-    format_remarks,
     format_role_and_state,
+    format_table_notes,
     parse_state,
     select_by_name,
     select_group,
@@ -42,6 +43,7 @@ from initiator_shim.pairctl.exit_codes import (
     WAIT_TIMED_OUT,
     volchk_exit_code,
 )
+from initiator_shim.pairctl.health_view import format_findings, format_health, format_status
 from initiator_shim.pairctl.hints import general_hint
 from initiator_shim.pairctl.management.registry import CliCommand
 from initiator_shim.pairctl.operations import (
@@ -62,14 +64,16 @@ from initiator_shim.pairctl.takeover import format_takeover_outcomes
 from initiator_shim.pairctl.verify_and_rate import is_verifying, set_copy_rate, start_verify, verify_outcome
 from storage_model.errors import PairvolError, UserError
 from storage_model.fault import parse_fault
+from storage_model.health.evaluate import select_pairs
+from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, Refusal
-from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from storage_model.protocol.typed_json import decode_dataclass
 from storage_model.standards.scsi_sense import AscAscq
 
 _POLL_SECONDS = 0.2
@@ -79,6 +83,15 @@ _MIN_INTERVAL_SECONDS = 0.05
 
 def _print_error(text: str) -> None:
     print(f"pairctl: {text}", file=sys.stderr)
+
+
+def _name_sites(units: list[PairUnit], text: str) -> str:
+    return units[0].status.site_names.apply(text) if units else text
+
+
+def _error_printer(units: list[PairUnit]) -> Callable[[str], None]:
+    """Return a function that prints an error about ``units``, with the names of their sites."""
+    return lambda text: _print_error(_name_sites(units, text))
 
 
 def _select_units(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
@@ -96,22 +109,25 @@ async def _refresh_status(session: IscsiSession, units: list[PairUnit], args: ar
     return [replace(unit, status=await report_pair_status(session, unit.lun, seconds)) for unit in units]
 
 
-async def _fetch_report(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> ArrayReport | None:
-    """Query the array for its report, which has the link state and any problems, to show with the pair status.
-
-    The query is sent only if one of the pairs is disconnected, is unpaired or is stretched.
-    """
+async def _fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
+    """Return the array's problems if they can explain a failure: a pair is disconnected, unpaired or stretched."""
     for unit in units:
         status = unit.status
         if StatusFlag.LINK_UP not in status.flags or status.state is PairState.SMPL or status.is_stretched:
             with suppress(PairRefused):
-                return await report_array(session, unit.lun, args.timeout_seconds)
-    return None
+                return (await report_array(session, unit.lun, args.timeout_seconds)).problems
+    return ()
 
 
-async def _fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
-    report = await _fetch_report(session, units, args)
-    return () if report is None else report.problems
+async def _fetch_health(session: IscsiSession, args: argparse.Namespace) -> Health:
+    """Return the health that the array reports, limited to the selected pairs if the command line selects any."""
+    if luns := await report_luns(session, args.timeout_seconds):
+        health = (await report_array(session, min(luns), args.timeout_seconds)).health
+    else:
+        health = decode_dataclass(Health, await run_command(session, ManagementRequest("health", {})))
+    if not _has_selection(args):
+        return health
+    return select_pairs(health, (unit.status.pair_name for unit in await _find_selected(session, args)))
 
 
 def _has_selection(args: argparse.Namespace) -> bool:
@@ -124,9 +140,29 @@ async def _add_peer_status(units: list[PairUnit], args: argparse.Namespace) -> l
     return [replace(unit, peer=peer_statuses.get(unit.status.pair_name)) for unit in units]
 
 
+async def _find_shown(session: IscsiSession, args: argparse.Namespace) -> list[PairUnit]:
+    """Return the pairs that the command line selects, or all pairs if it selects none."""
+    units = await find_pairs(session, args.timeout_seconds)
+    return _select_units(units, args) if _has_selection(args) else units
+
+
+async def _cmd_health(session: IscsiSession, args: argparse.Namespace) -> int:
+    health = await _fetch_health(session, args)
+    print(json.dumps(health.as_json(), indent=2) if args.json else "\n".join(format_health(health)))
+    return health.level.number
+
+
+async def _cmd_status(session: IscsiSession, args: argparse.Namespace) -> int:
+    if args.json or args.cli or args.peer:
+        return await _cmd_display(session, args)
+    print("\n".join(format_status(await _fetch_health(session, args))))
+    if args.verbose:
+        _print_details(await _find_shown(session, args))
+    return OK
+
+
 async def _cmd_display(session: IscsiSession, args: argparse.Namespace) -> int:
-    all_units = await find_pairs(session, args.timeout_seconds)
-    units = _select_units(all_units, args) if _has_selection(args) else all_units
+    units = await _find_shown(session, args)
     if args.peer:
         units = await _add_peer_status(units, args)
     if args.json:
@@ -134,12 +170,16 @@ async def _cmd_display(session: IscsiSession, args: argparse.Namespace) -> int:
     elif args.cli:
         print(format_cli_table(units, args.columns, local=args.local), end="")
     else:
-        report = await _fetch_report(session, units, args)
-        problems = () if report is None else report.problems
-        remarks = format_remarks(units, all_units, peer_asked=bool(args.peer), report=report)
-        text = format_pair_table(units) + remarks + "".join(f"{line}\n" for line in problems)
-        print(text + (format_owners(units) + format_copy_details(units) if args.verbose else ""), end="")
+        notes = [_name_sites(units, line) for line in format_table_notes(units, peer_asked=bool(args.peer))]
+        notes += format_findings(await _fetch_health(session, args))
+        print(format_pair_table(units) + "".join(f"{line}\n" for line in notes), end="")
+        if args.verbose:
+            _print_details(units)
     return OK
+
+
+def _print_details(units: list[PairUnit]) -> None:
+    print(_name_sites(units, format_owners(units) + format_copy_details(units)), end="")
 
 
 async def _cmd_volchk(session: IscsiSession, args: argparse.Namespace) -> int:
@@ -192,8 +232,7 @@ async def _cmd_array(session: IscsiSession, args: argparse.Namespace) -> int:
 
 async def _cmd_watch(session: IscsiSession, args: argparse.Namespace) -> int:
     """Show copy and verify progress: redrawn in place on a terminal, otherwise one line for each change."""
-    all_units = await find_pairs(session, args.timeout_seconds)
-    units = _select_units(all_units, args) if _has_selection(args) else all_units
+    units = await _find_shown(session, args)
     progress, printed_lines, shown = CopyProgress(), 0, list[str]()
     loop = asyncio.get_running_loop()
     while True:
@@ -209,7 +248,7 @@ async def _cmd_watch(session: IscsiSession, args: argparse.Namespace) -> int:
             shown = lines
         if not is_copying_or_verifying(units) and not args.follow:
             for line in () if args.json else format_protection(units):
-                print(line)
+                print(_name_sites(units, line))
             return OK
         await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, args.interval))
         units = await _refresh_status(session, units, args)
@@ -225,7 +264,7 @@ async def _wait_until_protected(session: IscsiSession, args: argparse.Namespace)
             return WAIT_TIMED_OUT
         if loop.time() >= deadline:
             reasons = "; ".join((*format_protection(pending), *await _fetch_problems(session, pending, args)))
-            _print_error(f"{label}: timed out after {args.timeout:g} s; {reasons}")
+            _error_printer(units)(f"{label}: timed out after {args.timeout:g} s; {reasons}")
             return WAIT_TIMED_OUT
         await asyncio.sleep(min(_POLL_SECONDS, max(0.0, deadline - loop.time())))
         units = await _refresh_status(session, units, args)
@@ -267,10 +306,11 @@ async def _cmd_wait(session: IscsiSession, args: argparse.Namespace) -> int:
 
 async def _cmd_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
     units, command = await _find_selected(session, args), build_pair_command(args)
+    print_error = _error_printer(units)
     losses = await list_delete_losses(session, units, command, args.timeout_seconds)
-    exit_code = await change_pairs(session, units, command, args.verb, args.timeout_seconds, _print_error)
+    exit_code = await change_pairs(session, units, command, args.verb, args.timeout_seconds, print_error)
     for line in losses if exit_code == OK else ():
-        _print_error(line)
+        print_error(line)
     if exit_code == OK and args.json:
         units = await _refresh_status(session, units, args)
         while getattr(args, "wait", False) and is_copying_or_verifying(units):
@@ -291,7 +331,7 @@ async def _cmd_change_pair(session: IscsiSession, args: argparse.Namespace) -> i
 
 async def _cmd_verify(session: IscsiSession, args: argparse.Namespace) -> int:
     units = await _find_selected(session, args)
-    exit_code = await start_verify(session, units, args.timeout_seconds, _print_error)
+    exit_code = await start_verify(session, units, args.timeout_seconds, _error_printer(units))
     if exit_code != OK:
         return exit_code
     units = await _refresh_status(session, units, args)
@@ -310,7 +350,8 @@ async def _cmd_verify(session: IscsiSession, args: argparse.Namespace) -> int:
 
 async def _cmd_rate(session: IscsiSession, args: argparse.Namespace) -> int:
     rate = parse_copy_rate(args.rate, "RATE")
-    return await set_copy_rate(session, await _find_selected(session, args), rate, args.timeout_seconds, _print_error)
+    units = await _find_selected(session, args)
+    return await set_copy_rate(session, units, rate, args.timeout_seconds, _error_printer(units))
 
 
 def _encode_faults(args: argparse.Namespace) -> bytes:
@@ -354,7 +395,7 @@ async def _cmd_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
         session,
         units,
         args.timeout_seconds,
-        _print_error,
+        _error_printer(units),
         force=args.force,
         incomplete=args.incomplete,
         owner=_parse_owner(args.owner),
@@ -404,6 +445,8 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
 
 
 _COMMANDS = {
+    "health": _cmd_health,
+    "status": _cmd_status,
     "display": _cmd_display,
     "volchk": _cmd_volchk,
     "curchk": _cmd_curchk,
@@ -426,7 +469,7 @@ def _validate_arguments(args: argparse.Namespace) -> None:
     if args.verb == "fault":
         _encode_faults(args)
         return
-    if args.verb not in ("display", "watch") or _has_selection(args):
+    if args.verb not in ("health", "status", "display", "watch") or _has_selection(args):
         selected_name(args)
     if args.verb in ("wait", "evtwait") and not _waits_for_protection(args):
         parse_state(args.state)

@@ -23,7 +23,9 @@ _DEFAULT_ARRAY_URL = "iscsi://127.0.0.1:3260"
 FROM_PROFILE = "the profile's arrays"
 """The default of --array if a profile applies."""
 ALIASES = {
-    "display": ("status", "pairdisplay"),
+    "health": (),
+    "status": (),
+    "display": ("pairdisplay",),
     "create": ("paircreate",),
     "split": ("pairsplit",),
     "resync": ("pairresync",),
@@ -67,6 +69,16 @@ _FORCE_DELETE_HELP = (
     " unreachable, delete the pair on this array only. Drops the owner and all reservations, so that fenced hosts can"
     " write again; after the loss of a site or disk, use site replace or volume replace instead"
 )
+_HEALTH_EPILOG = """\
+exit status:
+  0  healthy
+  1  at risk: hosts are served, but redundancy is reduced or a failure is foreseeable
+  2  no service: hosts are refused at this site, a volume is served at neither site, or the array is unreachable
+"""
+_STATUS_EPILOG = """\
+The exit status does not depend on the health; use pairctl health for that. With --json, -CLI or --peer, the output is
+that of pairctl display.
+"""
 _VOLCHK_EPILOG = """\
 exit status:
   1  SMPL, 2  P-VOL, 3  S-VOL
@@ -228,7 +240,12 @@ def argument_parser(
     add_chap_arguments(parser)
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
     verbs = parser.add_subparsers(dest="verb", required=True, metavar="VERB")
-    _add_display(_add_verb(verbs, "display", "show the pairs of the array (pairdisplay)"))
+    health = _add_verb(verbs, "health", "report the problems of both sites, and the commands to run", _HEALTH_EPILOG)
+    health.add_argument("--json", action="store_true", help="print a JSON object")
+    _add_display(
+        _add_verb(verbs, "status", "show the sites, the witness, the volumes and their health", _STATUS_EPILOG)
+    )
+    _add_display(_add_verb(verbs, "display", "show the pairs of the array in CCI's table (pairdisplay)"))
     _add_state_change_verbs(verbs)
     _add_takeover(_add_verb(verbs, "takeover", "make this array's volume the P-VOL (horctakeover)", _TAKEOVER_EPILOG))
     volchk = _add_verb(verbs, "volchk", "report the role and state as the exit status (pairvolchk)", _VOLCHK_EPILOG)

@@ -51,6 +51,7 @@ def _per_second(now: tuple[int, int], before: tuple[int, int], seconds: float) -
 
 
 def format_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the heading and the rows as lines with left-aligned columns."""
     widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in (head, *rows)]
 

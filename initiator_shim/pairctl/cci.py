@@ -28,7 +28,7 @@ def translate_cci_options(arguments: Sequence[str], verb: str) -> list[str]:
     CCI's copy pace (``-c 15``) is dropped too. pairvol throttles by rate, set with ``copy_rate`` or ``pairctl rate``.
     """
     remaining = [argument for argument in arguments if not _INSTANCE_OPTION.fullmatch(argument)]
-    if verb == "display":
+    if verb in ("display", "status"):
         return [
             f"--columns={argument[2:]}" if _FORMAT_OPTION.fullmatch(argument) else argument for argument in remaining
         ]

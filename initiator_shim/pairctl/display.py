@@ -1,4 +1,4 @@
-"""Pair selection and output formatting for ``pairctl``: the status table, its remarks, and JSON.
+"""Pair selection and output formatting for ``pairctl``: the pair table and JSON.
 
 The table has the layout of CCI's ``pairdisplay``.
 """
@@ -6,21 +6,14 @@ The table has the layout of CCI's ``pairdisplay``.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from initiator_shim.pairctl.hints import (
-    data_hints,
-    format_suspended_since,
-    host_service_hints,
-    recovery_hints,
-    resync_hint,
-)
 from storage_model.errors import UserError
+from storage_model.health.report import list_names
 from storage_model.options.suggestion import did_you_mean
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
-from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_json import pair_as_json
-from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _HEADER = "(Port#,TID, LU),Seq#,LDEV#.P/S,Status,Fence, %,P-LDEV# M"
 STATES = {state.name: state for state in PairState} | {"SSUS": PairState.PSUS}
@@ -175,34 +168,15 @@ def format_role_and_state(status: PairStatus) -> str:
     return f"{status.role.label} {state_label(status.role, status.state)}"
 
 
-def format_remarks(
-    shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, peer_asked: bool, report: ArrayReport | None = None
-) -> str:
-    """Return the remarks to print below the pair table.
-
-    They describe the problems of each pair in ``shown``, and note if the peer's (R) lines were inferred instead of
-    queried. ``all_units`` holds all pairs of the array. If any of those is connected, the link is known to be up.
-    The array's ``report`` distinguishes a link loss from a pair that the peer lacks.
-    """
-    connected_peers = {unit.status.peer_serial for unit in all_units if _is_peer_connected(unit.status)}
-    lines = []
-    for unit in shown:
-        if peer_asked and unit.peer is None:
-            lines.append(f"{unit.status.pair_name}: the --peer array has no such pair")
-        elif not _is_peer_connected(unit.status):
-            lines.append(_disconnected_remark(unit, unit.status.peer_serial in connected_peers, report))
-        lines += host_service_hints(unit.status)
-        lines += _standalone_remarks(unit.status, unit.peer) + recovery_hints(unit.status) + data_hints(unit.status)
-        lines += [
-            _stale_lun_remark(replica)
-            for replica in (unit.status, unit.peer)
-            if replica is not None and replica.stale_lun_sessions
-        ]
-    lines += format_protection(shown)
-    if any(unit.peer is None for unit in shown):
-        hint = "" if peer_asked else "; use --peer to query the peer"
-        lines.append(f"(R) lines are inferred by array {shown[0].status.serial}{hint}")
-    return "".join(f"{line}\n" for line in lines)
+def format_table_notes(units: Sequence[PairUnit], *, peer_asked: bool) -> list[str]:
+    """Return the lines that say which (R) lines of the pair table were inferred instead of queried."""
+    inferred = [unit.status for unit in units if unit.peer is None]
+    if not inferred:
+        return []
+    note = f"(R) lines are inferred by array {inferred[0].serial}"
+    if not peer_asked:
+        return [f"{note}; use --peer to query the peer"]
+    return [f"{list_names([status.pair_name for status in inferred])}: the --peer array has no such pair", note]
 
 
 def format_protection(units: Sequence[PairUnit]) -> list[str]:
@@ -212,77 +186,9 @@ def format_protection(units: Sequence[PairUnit]) -> list[str]:
         if unit.status.protection is not Protection.NONE:
             names.setdefault(unit.status.protection, []).append(unit.status.pair_name)
     return [
-        f"{', '.join(pairs)}: {'protected' if each is Protection.PROTECTED else 'NOT PROTECTED'}: {each.text}"
+        f"{list_names(pairs)}: {'protected' if each is Protection.PROTECTED else 'NOT PROTECTED'}: {each.text}"
         for each, pairs in names.items()
     ]
-
-
-def _disconnected_remark(unit: PairUnit, link_up: bool, report: ArrayReport | None) -> str:
-    name, peer = unit.status.pair_name, unit.status.peer_serial
-    if unit.status.host_service is HostService.OFFLINE:
-        return f"{name}: offline: hosts are not served here until you fix the cause and reload the array"
-    if link_up or (report is not None and name in report.pairs_missing_at_peer):
-        if unit.peer:
-            return f"{name}: the pair is not yet connected at array {peer}"
-        return f"{name}: the pair is not configured at array {peer}, or is offline there"
-    down = f"the link to array {peer} is down{format_suspended_since(unit.status)}"
-    is_link_up = None if report is None else report.is_link_up
-    if is_link_up:
-        return f"{name}: the pair is not connected, although the link to array {peer} is up"
-    if unit.peer or is_link_up is not None:
-        return f"{name}: {down}"
-    return f"{name}: {down}, or the pair is not configured there"
-
-
-def _stale_lun_remark(replica: PairStatus) -> str:
-    """Return the remark that host sessions must rescan, because creating or deleting the pair changed the WWID."""
-    count = replica.stale_lun_sessions
-    sessions = "1 host session has" if count == 1 else f"{count} host sessions have"
-    return (
-        f"{replica.pair_name}: at array {replica.serial} {sessions} a stale LUN mapping (the WWID changed) and must"
-        " rescan. On Linux: echo 1 > /sys/block/sdX/device/delete, then iscsiadm -m session -R"
-    )
-
-
-def _standalone_remarks(status: PairStatus, peer: PairStatus | None) -> list[str]:
-    """Return a remark for each of these conditions of the pair: a superseded replica, and a split brain.
-
-    A replica is superseded if the other array took over without it. Both conditions last until a resync names its
-    source. If both arrays did a forced takeover, neither replica is superseded, and no resync can rejoin them.
-    """
-    flags, name = status.flags, status.pair_name
-    lines = []
-    if flags & StatusFlag.SUPERSEDED:
-        lines.append(f"{name}: superseded: array {status.peer_serial} took over without this replica")
-    if flags & StatusFlag.PEER_SUPERSEDED and not flags & StatusFlag.SPLIT_BRAIN:
-        lines.append(f"{name}: standalone: the replica at array {status.peer_serial} is superseded")
-    if flags & StatusFlag.SPLIT_BRAIN:
-        can_resync = any(each is not None and each.flags & _CAN_RESYNC_FLAGS for each in (status, peer))
-        lines.append(
-            f"{name}: SPLIT BRAIN: each replica has data that the other lacks: {_split_brain_hint(status, can_resync)}"
-        )
-    return lines
-
-
-_CAN_RESYNC_FLAGS = StatusFlag.LINK_UP | StatusFlag.SUPERSEDED
-
-
-def _split_brain_hint(status: PairStatus, can_resync: bool) -> str:
-    """Return the recovery steps for a split brain.
-
-    ``can_resync`` is True if a resync is known to work; the steps are then only that resync. Otherwise the peer may
-    also have been changed by force, which a disconnected array cannot detect. The steps then cover both cases: resync,
-    or delete the pair and create it again.
-    """
-    name, resync = status.pair_name, resync_hint(status)
-    if can_resync:
-        return resync
-    return (
-        f"if array {status.peer_serial} shows its replica as superseded, {resync} once the arrays reconnect; if it was"
-        f" also changed by force, run pairctl delete --force {name} on an array that has the pair (this deletes the"
-        f" pair and its reservations on both, and keeps the data), then pairctl create {name} --overwrite on the array"
-        " that has the good data"
-    )
 
 
 _ARBITER_DESCRIPTIONS = {
@@ -319,6 +225,8 @@ def as_json(unit: PairUnit) -> dict[str, object]:
     return {
         "lun": unit.lun,
         **pair_as_json(unit.status),
+        "site": unit.status.site or None,
+        "peer_site": unit.status.peer_site or None,
         "peer": pair_as_json(unit.peer) if unit.peer is not None else None,
     }
 

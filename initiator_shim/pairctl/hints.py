@@ -1,12 +1,11 @@
-"""Recovery hints: the next command to suggest after a rejected request or for a replica in an error state."""
+"""Recovery hints: the next command to suggest after a rejected request."""
 
 from datetime import datetime
 
 from storage_model.pair.change_log import describe_lost_record
-from storage_model.pair.extents import Extents
-from storage_model.pair.states import PairRole, PairState, Refusal
-from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, good_side, sides_needing_force
-from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from storage_model.pair.states import PairRole, Refusal
+from storage_model.protocol.pair_json import INCONSISTENT_SIDES, good_side, sides_needing_force
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _HINTS_BY_VERB = {
     ("create", Refusal.RECORD_LOST): (
@@ -51,7 +50,7 @@ _DEFAULT_HINTS = {
     Refusal.HAS_DATA: "; to discard that data, add --overwrite",
     Refusal.HAS_HOSTS: "; log them out (pairctl array lists them), or add --overwrite",
     Refusal.WRONG_DIRECTION: (
-        "; to copy in the other direction, run the same command at array {peer}. To discard the data, add --overwrite"
+        "; to copy in the other direction, run the same command at array {serial}. To discard the data, add --overwrite"
     ),
     Refusal.FENCES_DIFFER: "; choose one with --fence",
     Refusal.DISK_FAILED: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
@@ -60,13 +59,6 @@ _NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusa
 _ISOLATION_ADVICE = (
     "free space in that directory or repair its disk, and the array rejoins by itself; until then, use the peer"
 )
-_STALE_FLAGS = StatusFlag.STALE | StatusFlag.SUPERSEDED | StatusFlag.ROLLED_BACK
-_SERVICE_TEXTS = {
-    HostService.READ_ONLY: "hosts can only read here",
-    HostService.HELD: "hosts are not served here until the tiebreak is decided",
-    HostService.NONE: "hosts are not served here",
-}
-_MAX_SHOWN_EXTENTS = 8
 _SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
 
 
@@ -110,7 +102,8 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
     is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)
     if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
-        return hint.format(peer=status.peer_serial, name=name, volume=status.volume_name)
+        peer = status.peer_site or status.peer_serial
+        return hint.format(peer=peer, serial=status.peer_serial, name=name, volume=status.volume_name)
     valid = f"; only the {_SIDE_LABELS[good]} at {_site_of(status, good)} is a valid source" if good else ""
     link = "" if StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
     return f"{valid}; run {resync_hint(status, name)}{link}"
@@ -137,97 +130,3 @@ def format_suspended_since(status: PairStatus) -> str:
     if not status.suspended_at:
         return ""
     return f" since {datetime.fromtimestamp(status.suspended_at).isoformat(' ')}"
-
-
-def host_service_hints(status: PairStatus) -> list[str]:
-    """Return a line that says whether a disconnected replica serves hosts and, if it does not, how to take over."""
-    name, service, peer = status.pair_name, status.host_service, status.peer_serial
-    if status.flags & StatusFlag.LINK_UP or status.role is PairRole.SMPL or service is HostService.OFFLINE:
-        return []
-    if status.is_isolated:  # a takeover could not be saved
-        effect = _SERVICE_TEXTS.get(service, "replication has stopped")
-        return [f"{name}: {effect}, because {Refusal.ISOLATED.text}; {_ISOLATION_ADVICE}"]
-    if service is HostService.READ_WRITE:
-        return [f"{name}: hosts are served here"] if status.state is PairState.PSUE else []
-    own = "p" if status.role is PairRole.P_VOL else "s"
-    is_known_bad = status.flags & _STALE_FLAGS or own in sides_needing_force(status)
-    is_current = status.role is PairRole.P_VOL and service is HostService.READ_ONLY
-    risk = "" if is_known_bad or is_current else f"; this replica may be stale, if array {peer} has continued alone"
-    command = f"pairctl takeover {status.group_name or name} --force{' --incomplete' if is_known_bad else ''}"
-    return [f"{name}: {_SERVICE_TEXTS[service]}{risk}. If array {peer} is lost, fence its hosts and run {command}"]
-
-
-def recovery_hints(status: PairStatus) -> list[str]:
-    """Return one line for each problem of a suspended pair, such as a failed disk or a stale replica.
-
-    All lines that suggest a resync command suggest the same one.
-    """
-    name, flags, resync = status.pair_name, status.flags, resync_hint(status)
-    if status.role is PairRole.SMPL and flags & StatusFlag.ROLLED_BACK:
-        return [f"{name}: {describe_lost_record('it was created before', status.peer_serial)}"]
-    own, other = ("p", "s") if status.role is PairRole.P_VOL else ("s", "p")
-    lines = [
-        f"{name}: disk failed: the {_SIDE_LABELS[side]} at array {serial} has lost writes; fix the disk, then {resync}"
-        for flag, serial, side in (
-            (StatusFlag.DISK_FAILED, status.serial, own),
-            (StatusFlag.PEER_DISK_FAILED, status.peer_serial, other),
-        )
-        if flag & flags
-    ]
-    if lines and good_side(status):
-        site = status.serial if flags & StatusFlag.DISK_FAILED else status.peer_serial
-        lines.append(
-            f"{name}: to use a new disk instead, run pairctl volume replace {status.volume_name} --site {site}"
-        )
-    rolled_back = [
-        serial
-        for flag, serial in (
-            (StatusFlag.ROLLED_BACK, status.serial),
-            (StatusFlag.PEER_ROLLED_BACK, status.peer_serial),
-        )
-        if flag & flags
-    ]
-    if rolled_back:
-        arrays = " and array ".join(rolled_back)
-        lines.append(f"{name}: rolled back: array {arrays} has an earlier state and rejects host I/O; {resync}")
-    since = format_suspended_since(status)
-    is_split = status.state is PairState.PSUS
-    if flags & StatusFlag.STALE and not lines and not (is_split and flags & StatusFlag.LINK_UP):
-        outlook = "" if is_split else "; it resyncs when the arrays reconnect"
-        lines.append(
-            f"{name}: stale: this replica lacks writes that array {status.peer_serial} has acknowledged{since}"
-            f"{outlook}; takeover --force --incomplete would discard those writes"
-        )
-    if flags & StatusFlag.PEER_STALE and not lines and not is_split:
-        lines.append(
-            f"{name}: the replica at array {status.peer_serial} is stale: it lacks writes acknowledged here{since}; it"
-            " resyncs when the arrays reconnect"
-        )
-    for flag, side in INCONSISTENT_SIDES.items():
-        if flag & flags and not lines:
-            lines.append(
-                f"{name}: inconsistent: a copy was interrupted, and only the {_SIDE_LABELS[OTHER_SIDE[side]]} has"
-                f" complete data; {resync}"
-            )
-    return lines
-
-
-def data_hints(status: PairStatus) -> list[str]:
-    """Return a line for the blocks that a copy cannot read, and one for the regions that a verify found to differ."""
-    name, lines = status.pair_name, []
-    if status.unreadable:
-        lines.append(
-            f"{name}: unreadable: the copy source cannot read {_format_extents(status.unreadable)}; the pair reaches"
-            " PAIR once a host has rewritten these blocks or the disk is repaired"
-        )
-    if status.mismatches:
-        lines.append(
-            f"{name}: mismatch: verify found different data in {_format_extents(status.mismatches)}; to repair, run"
-            f" pairctl split {name}, then pairctl resync --good p {name} (or --good s, if the S-VOL is correct)"
-        )
-    return lines
-
-
-def _format_extents(extents: Extents) -> str:
-    shown = ", ".join(f"{end - start} bytes at offset {start}" for start, end in extents[:_MAX_SHOWN_EXTENTS])
-    return shown + (", and more (see --json)" if len(extents) > _MAX_SHOWN_EXTENTS else "")

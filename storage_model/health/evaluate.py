@@ -7,7 +7,13 @@ from storage_model.health.facts import Service, SiteFacts
 from storage_model.health.pair_findings import check_pair, check_protection
 from storage_model.health.report import Finding, Health, Kind, Level, SiteSummary, VolumeSummary, list_names
 from storage_model.health.service_findings import check_disks, check_service
-from storage_model.health.site_findings import check_link, check_pair_lists, check_site, check_witness
+from storage_model.health.site_findings import (
+    check_certificates,
+    check_link,
+    check_pair_lists,
+    check_site,
+    check_witness,
+)
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.protection import Protection
@@ -26,11 +32,9 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     """
     sites = [local] if peer is None else [local, peer]
     views = _build_views(local, peer, pairs)
-    found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites)]
-    found += (finding for site in sites for finding in check_site(site, now))
+    found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
+    found += (finding for site in sites for finding in check_site(site))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
-    if local.isolation:  # the peer is taking over, so this array must not
-        found = [replace(each, fixes=()) if each.kind is Kind.NOT_SERVED else each for each in found]
     findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
     findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
     health = Health(
@@ -44,19 +48,26 @@ def select_pairs(health: Health, pairs: Iterable[str]) -> Health:
     wanted = set(pairs)
     volumes = tuple(volume for volume in health.volumes if volume.pair in wanted)
     names, findings = {volume.name for volume in volumes}, []
+    hidden = _command_names(health.volumes) - _command_names(volumes)
     for finding in health.findings:
         if selected := tuple(name for name in finding.volumes if name in names):
-            findings.append(replace(finding, subject=list_names(selected), volumes=selected))
+            fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.command.split()[2:4]))
+            findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
         elif not finding.volumes:
             findings.append(finding)
     return _add_headline(Health(findings=tuple(findings), sites=health.sites, volumes=volumes))
 
 
+def _command_names(volumes: Iterable[VolumeSummary]) -> set[str]:
+    return {name for volume in volumes for name in (volume.name, volume.pair, volume.group)}
+
+
 def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
     remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
-    peer_name, is_link_up = ("", False) if local.link is None else (local.link.peer_name, local.link.is_up)
     return [
-        VolumeView(local.name, volume, pairs.get(volume.pair), peer_name, remote.get(volume.pair), is_link_up)
+        VolumeView(local.name, volume)
+        if local.link is None
+        else VolumeView(local.name, volume, pairs.get(volume.pair), local.link, remote.get(volume.pair))
         for volume in local.volumes
     ]
 

@@ -69,6 +69,10 @@ class LinkFacts:
     pairs_only_at_peer: tuple[str, ...] = ()
     rebuild_commands: tuple[str, ...] = ()
     """The commands that accept a peer that has lost its state, while such a peer tries to connect."""
+    retirement: str = ""
+    """A message for the operator if the peer has replaced this array with a new one."""
+    settings_problem: str = ""
+    """A message for the operator if the link is up, but a new connection with the current settings would fail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +110,7 @@ class FileSystemFacts:
 
 @dataclass(frozen=True, slots=True)
 class CertificateFacts:
-    """The end of validity of a certificate. ``name`` is its purpose, such as "link"."""
+    """The end of validity of a certificate. ``name`` is its label, such as "link certificate of berlin"."""
 
     name: str
     expires_at: float
@@ -137,6 +141,8 @@ class SiteFacts:
         pairs, link = {volume.pair for volume in volumes}, self.link
         if link is not None:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
-            link = replace(link, down_reason="", pairs_only_here=only_here, pairs_only_at_peer=(), rebuild_commands=())
+            link = LinkFacts(link.peer_name, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
         witness = replace(self.witness, reason="", endpoints=())
-        return SiteFacts(self.name, self.serial, tuple(replace(each, cause="") for each in volumes), link, witness)
+        visible = tuple(replace(each, cause="") for each in volumes)
+        isolation = self.isolation and "its state directory has failed"
+        return SiteFacts(self.name, self.serial, visible, link, witness, (), (), isolation, self.isolation_since)

@@ -5,9 +5,8 @@ from collections.abc import Iterator
 from storage_model.health.facts import Service
 from storage_model.health.report import Finding, Fix, Kind
 from storage_model.health.service_findings import suggest_replacement
-from storage_model.health.site_findings import site_argument
 from storage_model.health.volume_view import VolumeView
-from storage_model.options.sizes import format_bytes
+from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.extents import Extents
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
@@ -15,6 +14,7 @@ from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, sid
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _MAX_SHOWN_EXTENTS = 8
+_IF_SUSPENDED = "If it stays suspended"
 
 
 def check_pair(view: VolumeView) -> Iterator[Finding]:
@@ -26,8 +26,9 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
     if status.role is PairRole.SMPL:
         yield from _check_unpaired(view, status)
         return
-    damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
-    yield from damage or _check_suspension(view, status)
+    if not view.link.rebuild_commands:  # otherwise the rebuild is the repair
+        damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
+        yield from damage or _check_suspension(view, status)
     yield from _check_blocks(view, status)
     yield from _check_only_replica(view, status)
     if status.state is PairState.COPY and view.has(StatusFlag.LINK_UP):
@@ -37,7 +38,7 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
 def check_protection(view: VolumeView) -> Iterator[Finding]:
     """Yield a finding if a stretched pair in PAIR would not survive the loss of a site."""
     status = view.status
-    if status is None or status.state is not PairState.PAIR:
+    if status is None or status.state is not PairState.PAIR or not view.link.is_up:
         return
     if status.protection not in (Protection.NONE, Protection.PROTECTED):
         reason = status.protection.text.replace("this array", view.site).replace("the peer", view.peer)
@@ -49,7 +50,7 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
     if volume.peer_size_bytes not in (None, volume.size_bytes) and view.status and view.status.role != PairRole.SMPL:
         sizes = volume.size_bytes, volume.peer_size_bytes or 0
         text = f"{format_bytes(sizes[0])} at {view.site}, but {format_bytes(sizes[1])} at {view.peer}"
-        fix = Fix("To complete the growth", f"pairctl volume grow {volume.name} {max(sizes)}")
+        fix = Fix("To complete the growth", f"pairctl volume grow {volume.name} {format_exact_size(max(sizes))}")
         yield view.report(Kind.SIZES_DIFFER, f"the sizes differ: {text}", "", fix)
     elif volume.mismatch:
         detail = "they cannot be mirrored until both arrays are configured with the same value"
@@ -59,14 +60,17 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
 def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     if view.has(StatusFlag.ROLLED_BACK):
         text = f"{view.site} has no record of the pair, but it was created before"
-        fix = Fix(f"At {view.peer}", f"pairctl site replace {site_argument(view.site)}")
+        fix = Fix(f"For the command that rebuilds it, run at {view.peer}", "pairctl health")
         if view.has(StatusFlag.LINK_UP):
-            fix = Fix(f"If {view.peer} has the data, run there", f"pairctl create {status.pair_name}")
+            fix = Fix(f"If the pair was deleted at {view.peer}, run there", f"pairctl create {status.pair_name}")
         yield view.report(Kind.ROLLED_BACK, text, "", fix, site=view.site)
         return
-    fixes = [Fix("At the site that has the data", f"pairctl create {status.pair_name}")]
-    is_possible = view.has(StatusFlag.LINK_UP) and not view.volume.mismatch
-    yield view.report(Kind.NOT_CREATED, "not replicated: the pair has not been created", "", *fixes * is_possible)
+    text = "not replicated: the pair has not been created"
+    if view.has(StatusFlag.LINK_UP) and not view.volume.mismatch:
+        fix = Fix("At the site that has the data", f"pairctl create {status.pair_name}")
+        yield view.report(Kind.NOT_CREATED, text, "if pairctl volume add was interrupted, repeat it", fix)
+    else:
+        yield view.report(Kind.NOT_CREATED, text)
 
 
 def _site_of(view: VolumeView, side: str) -> str:
@@ -76,12 +80,15 @@ def _site_of(view: VolumeView, side: str) -> str:
 
 
 def _command_name(status: PairStatus) -> str:
-    """Return the name by which to address the pair. The stretched pairs of a group change state only together."""
+    """Return the name by which to address the pair. The stretched pairs of a group fail over together."""
     return (status.is_stretched and status.group_name) or status.pair_name
 
 
-def suggest_resync(view: VolumeView, condition: str = "") -> tuple[Fix, ...]:
-    """Return a resync command for each replica that is a reasonable source. It has --force only if all need it."""
+def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> tuple[Fix, ...]:
+    """Return a resync command for each reasonable source, or only for the site ``source``.
+
+    The commands have --force only if the array accepts neither source without it.
+    """
     status = view.status
     assert status is not None
     sides = [side for side in OTHER_SIDE if side not in sides_needing_force(status)]
@@ -94,6 +101,7 @@ def suggest_resync(view: VolumeView, condition: str = "") -> tuple[Fix, ...]:
             f"pairctl resync {_command_name(status)} --good {side}{force}",
         )
         for side in sides
+        if source in ("", _site_of(view, side))
     )
 
 
@@ -103,7 +111,10 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
         return
     fixes, name = suggest_resync(view), status.pair_name
     if not view.has(StatusFlag.LINK_UP | StatusFlag.SUPERSEDED):
-        condition = "If both sites were promoted by force, stop the hosts and run at the site whose data you keep"
+        condition = (
+            "If both sites were promoted by force, stop the hosts, which lose their reservations, and run at the site"
+            " whose data you keep"
+        )
         fixes += (Fix(condition, f"pairctl delete {name} --force && pairctl create {name} --overwrite"),)
     yield view.report(Kind.SPLIT_BRAIN, "SPLIT BRAIN: each replica has data that the other lacks", "", *fixes)
 
@@ -129,7 +140,6 @@ def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
 def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     """Yield the most specific finding for a suspended pair whose replicas are undamaged."""
     since, is_connected = status.suspended_at or None, view.has(StatusFlag.LINK_UP)
-    fixes = suggest_resync(view, "If it stays suspended") if is_connected else ()
     outlook = "" if is_connected or status.state is PairState.PSUS else "it resyncs when the sites reconnect"
     inconsistent = [_site_of(view, side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
@@ -139,15 +149,17 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
             yield view.report(Kind.SPLIT, "split: writes are not replicated", "", fix)
     elif inconsistent:
         text = f"inconsistent: the copy to {inconsistent[0]} was interrupted"
-        yield view.report(Kind.INCONSISTENT, text, outlook, *fixes, site=inconsistent[0])
+        yield view.report(Kind.INCONSISTENT, text, "", *suggest_resync(view), site=inconsistent[0])
     elif is_stale_here or view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED):
         stale, current = (view.site, view.peer) if is_stale_here else (view.peer, view.site)
         text = f"stale: the replica at {stale} lacks writes that {current} has acknowledged"
         if view.has(StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED):
             text = f"superseded: {current} took over without the replica at {stale}"
-        fixes = tuple(fix for fix in fixes if fix.condition.endswith(current))
+        fixes = suggest_resync(view, _IF_SUSPENDED, current) if is_connected else ()
         yield view.report(Kind.STALE, text, outlook, *fixes, site=stale, since=since)
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):
+        source = "" if view.has(StatusFlag.S_VOL_WRITABLE) else _site_of(view, "p")
+        fixes = suggest_resync(view, _IF_SUSPENDED, source) if is_connected else ()
         yield view.report(Kind.SUSPENDED, "replication is suspended", outlook, *fixes, since=since)
 
 

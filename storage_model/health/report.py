@@ -42,6 +42,8 @@ class Kind(StrEnum):
     OFFLINE = "offline"
     NOT_SERVED = "not_served"
     SPLIT_BRAIN = "split_brain"
+    RETIRED = "retired"
+    PEER_LOST_STATE = "peer_lost_state"
     LINK_DOWN = "link_down"
     DISK_FAILED = "disk_failed"
     DISK_STALLED = "disk_stalled"
@@ -57,6 +59,7 @@ class Kind(StrEnum):
     SUSPENDED = "suspended"
     SPLIT = "split"
     COPYING = "copying"
+    LINK_SETTINGS = "link_settings"
     WITNESS_UNUSABLE = "witness_unusable"
     WITNESS_ENDPOINT = "witness_endpoint"
     NOT_PROTECTED = "not_protected"
@@ -65,6 +68,22 @@ class Kind(StrEnum):
     DISK_SLOW = "disk_slow"
     LOW_SPACE = "low_space"
     CERTIFICATE = "certificate"
+
+
+_CAUSES = frozenset(
+    {
+        Kind.ISOLATED,
+        Kind.OFFLINE,
+        Kind.RETIRED,
+        Kind.PEER_LOST_STATE,
+        Kind.LINK_DOWN,
+        Kind.LINK_SETTINGS,
+        Kind.ONE_SITE_ONLY,
+        Kind.SETTINGS_DIFFER,
+        Kind.WITNESS_UNUSABLE,
+        Kind.WITNESS_ENDPOINT,
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +163,10 @@ class Health:
     def format_headline(self, since: str = "") -> str:
         """Return the health in one line. ``since`` is the formatted time, if it is to be shown."""
         return self.title + (since and f" since {since}") + (self.summary and f": {self.summary}")
+
+    def list_causes(self) -> tuple[str, ...]:
+        """Return a sentence for each finding that the status of a pair does not show, such as a dead link."""
+        return tuple(f"{each.subject}: {each.describe()}" for each in self.findings if each.kind in _CAUSES)
 
     def as_json(self) -> dict[str, Any]:
         """Return the object that ``pairctl health --json`` prints: the fields, and ``headline``."""

@@ -12,7 +12,7 @@ from storage_model.protocol.pair_status import HostService, StatusFlag
 
 _REFUSALS = {
     Service.READ_ONLY: "hosts can only read",
-    Service.HELD: "host I/O is held",
+    Service.HELD: "hosts are waiting",
     Service.REFUSED: "hosts are refused",
     Service.OFFLINE: "offline",
 }
@@ -25,7 +25,7 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
     volume, peer_service = view.volume, view.peer_service
     if volume.service in _REFUSALS:
         yield _report_refusal(view, view.site, volume, Level.NO_SERVICE, *_suggest_takeover(view))
-    elif volume.service is Service.STANDBY and _is_p_vol_missing(view):
+    elif volume.service is Service.STANDBY and _is_peer_missing(view):
         assert view.status is not None
         is_readable = view.status.host_service is not HostService.NONE
         yield view.report(
@@ -35,15 +35,16 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
             *_suggest_takeover(view),
             site=view.site,
             since=view.status.suspended_at or None,
-            level=Level.AT_RISK if is_readable and not view.is_link_up else Level.NO_SERVICE,
+            level=Level.AT_RISK if is_readable and not view.link.is_up else Level.NO_SERVICE,
         )
     if view.remote is not None and peer_service in _REFUSALS:
         level = Level.AT_RISK if volume.service is Service.READ_WRITE else Level.NO_SERVICE
         yield _report_refusal(view, view.peer, view.remote, level)
 
 
-def _is_p_vol_missing(view: VolumeView) -> bool:
-    return not view.is_link_up or view.peer_service is Service.OFFLINE
+def _is_peer_missing(view: VolumeView) -> bool:
+    """Return True if the link is down, or the peer does not have the pair, for example because it is offline."""
+    return not view.link.is_up or view.volume.pair in view.link.pairs_only_here
 
 
 def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
@@ -51,7 +52,7 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
     if volume.service is Service.OFFLINE:
         kind, fixes = Kind.OFFLINE, (Fix(f"After fixing the cause, at {site}", "pairctl reload"),)
         fixes += suggest_replacement(view, site) if volume.pair else ()
-    elif fixes:
+    elif volume is view.volume:
         detail = (detail + _describe_risk(view)).removeprefix("; ")
     text = f"{_REFUSALS[volume.service]} at {site}"
     return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
@@ -65,6 +66,8 @@ def _is_known_bad(view: VolumeView) -> bool:
 
 def _describe_risk(view: VolumeView) -> str:
     """Return the clause that warns of lost writes after a forced takeover, if the array cannot rule them out."""
+    if view.status is None or view.status.role is PairRole.SMPL or view.has(StatusFlag.LINK_UP):
+        return ""
     if _is_known_bad(view) or view.volume.service is Service.READ_ONLY:
         return ""
     return f"; this replica may be stale, if {view.peer} has continued alone"
@@ -72,10 +75,12 @@ def _describe_risk(view: VolumeView) -> str:
 
 def _suggest_takeover(view: VolumeView) -> tuple[Fix, ...]:
     status = view.status
-    if status is None or status.role is PairRole.SMPL or not _is_p_vol_missing(view):
+    if status is None or status.role is PairRole.SMPL or not _is_peer_missing(view):
         return ()
+    if view.link.rebuild_commands or view.link.retirement or status.is_isolated:
+        return ()  # a takeover is not needed, or would be wrong
     command = f"pairctl takeover {status.group_name or status.pair_name} --force"
-    condition = f"If the volume at {view.peer} is lost" if view.is_link_up else f"If {view.peer} is certainly off"
+    condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
     if _is_known_bad(view):
         return (Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete"),)
     return (Fix(condition, command),)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from storage_model.health.facts import EndpointFacts, FileSystemFacts, Service, SiteFacts
+from storage_model.health.facts import CertificateFacts, EndpointFacts, FileSystemFacts, Service, SiteFacts
 from storage_model.health.report import Finding, Fix, Kind, list_names
 from storage_model.options.sizes import format_bytes
 
@@ -12,6 +12,8 @@ STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
 CERTIFICATE_WARNING_DAYS = 30
 _SECONDS_PER_DAY = 86400
 _REPLACE_WITNESS = Fix("If the witness is lost for good", "pairctl witness set URL")
+_REKEY = Fix("If pairvol has generated the certificate", "pairctl link rekey")
+_RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairctl reload")
 
 
 def site_argument(name: str) -> str:
@@ -19,8 +21,8 @@ def site_argument(name: str) -> str:
     return name.removeprefix("array ")
 
 
-def check_site(site: SiteFacts, now: float) -> Iterator[Finding]:
-    """Yield the problems of one site's state directory, stored pairs, file systems and certificates."""
+def check_site(site: SiteFacts) -> Iterator[Finding]:
+    """Yield the problems of one site's state directory, stored pairs, file systems and link settings."""
     name = site.name
     if site.isolation:
         detail = f"{site.isolation}; repair or free its file system, and do not force a takeover at {name}"
@@ -30,16 +32,23 @@ def check_site(site: SiteFacts, now: float) -> Iterator[Finding]:
     for each in filter(_is_low_on_space, site.file_systems):
         text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
         yield Finding(Kind.LOW_SPACE, name, text, "free space there, or writes will fail", site=name)
-    for certificate in site.certificates:
+    if site.link is not None and site.link.settings_problem:
+        yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
+
+
+def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:
+    """Yield a finding for each certificate that expires soon. One that both sites depend on is reported once."""
+    users: dict[CertificateFacts, str] = {}
+    for site in sites:
+        for certificate in site.certificates:
+            users.setdefault(certificate, site.name)
+    for certificate, name in users.items():
         days = (certificate.expires_at - now) / _SECONDS_PER_DAY
-        if days < CERTIFICATE_WARNING_DAYS:
-            text = "has expired" if days <= 0 else f"expires in {days:.0f} days" if days >= 2 else "expires in a day"
-            is_link = certificate.name.startswith("link")
-            fixes = (Fix("To renew it", "pairctl link rekey" if is_link else "pairctl reload"),)
-            detail = "" if is_link else "replace its file first"
-            yield Finding(
-                Kind.CERTIFICATE, name, f"the {certificate.name} certificate {text}", detail, site=name, fixes=fixes
-            )
+        if days >= CERTIFICATE_WARNING_DAYS:
+            continue
+        text = "has expired" if days <= 0 else f"expires in {days:.0f} days" if days >= 2 else "expires within 2 days"
+        fixes = (_REKEY, _RELOAD_CERTIFICATE) if certificate.name.startswith("link") else (_RELOAD_CERTIFICATE,)
+        yield Finding(Kind.CERTIFICATE, name, f"the {certificate.name} {text}", site=name, fixes=fixes)
 
 
 def _is_low_on_space(file_system: FileSystemFacts) -> bool:
@@ -54,11 +63,14 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     if link is None or link.is_up or local.isolation:
         return
     peer = link.peer_name
+    if link.retirement:
+        yield Finding(Kind.RETIRED, local.name, link.retirement, site=local.name)
+        return
     if link.rebuild_commands:
         rebuilds = tuple(Fix(f"To rebuild it from {local.name}", command) for command in link.rebuild_commands)
         text = "its state directory was lost or replaced"
         detail = "a rebuild keeps the WWIDs and reservations"
-        yield Finding(Kind.LINK_DOWN, peer, text, detail, link.since, site=peer, fixes=rebuilds)
+        yield Finding(Kind.PEER_LOST_STATE, peer, text, detail, site=peer, fixes=rebuilds)
         return
     is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
     detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
@@ -79,8 +91,8 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
         yield Finding(
             kind,
             "witness",
-            text + (only_at and f" (seen from {only_at})"),
-            detail,
+            text,
+            "; ".join(filter(None, (only_at and f"seen from {only_at}", detail))),
             min(filter(None, times.values()), default=None),
             site=only_at,
             fixes=(_REPLACE_WITNESS,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
@@ -98,7 +110,7 @@ def _list_witness_problems(site: SiteFacts) -> Iterator[tuple[Kind, str, str, fl
     if witness.reason and failed and len(failed) == len(witness.endpoints):
         yield from ((Kind.WITNESS_UNUSABLE, _describe_failure(each), "", each.since) for each in failed)
     elif witness.reason:
-        yield Kind.WITNESS_UNUSABLE, "cannot be used", witness.reason.partition(": ")[2], witness.since
+        yield Kind.WITNESS_UNUSABLE, "cannot be used", witness.reason, witness.since
 
 
 def _describe_failure(endpoint: EndpointFacts) -> str:

@@ -2,10 +2,12 @@
 
 from dataclasses import dataclass
 
-from storage_model.health.facts import Service, VolumeFacts
+from storage_model.health.facts import LinkFacts, Service, VolumeFacts
 from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+_NO_LINK = LinkFacts("", "", is_up=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,9 +20,13 @@ class VolumeView:
     site: str
     volume: VolumeFacts
     status: PairStatus | None = None
-    peer: str = ""
+    link: LinkFacts = _NO_LINK
     remote: VolumeFacts | None = None
-    is_link_up: bool = False
+
+    @property
+    def peer(self) -> str:
+        """The name of the other site."""
+        return self.link.peer_name
 
     def has(self, flags: StatusFlag) -> bool:
         """Return True if the pair's status has any of ``flags``."""

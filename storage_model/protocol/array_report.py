@@ -1,15 +1,15 @@
-"""REPORT ARRAY parameter data: an array's identity, volumes and sessions, as UTF-8 JSON."""
+"""REPORT ARRAY parameter data: an array's identity, volumes, sessions and health, as UTF-8 JSON."""
 
 import json
-from dataclasses import asdict, dataclass, fields
-from typing import Any, TypeVar
+from dataclasses import dataclass, field
+from typing import Any
 
+from storage_model.health.report import Health
+from storage_model.protocol.typed_json import decode_dataclass, encode_dataclass
 from storage_model.volume import Buffer
 
 MAX_REPORT_BYTES = 8 << 20
 """Size limit of a report; enough for 4096 volumes and 4096 sessions."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,30 +57,23 @@ class ArrayReport:
     units: tuple[UnitReport, ...]
     sessions: tuple[SessionReport, ...]
     problems: tuple[str, ...] = ()
-    """Problems with the connection to the peer or the witness, one sentence each."""
+    """The findings of ``health`` that can explain why a pair command fails, one sentence each."""
     is_link_up: bool | None = None
     """Whether the replication link is up. None if the array has no peer, or the requester sees only some LUNs."""
     pairs_missing_at_peer: tuple[str, ...] = ()
+    health: Health = field(default_factory=Health)
 
     def encode(self) -> bytes:
-        return json.dumps(self.as_json()).encode()
+        return encode_dataclass(self)
 
     def as_json(self) -> dict[str, Any]:
         """Return the report as a JSON object, in the form that ``pairctl array --json`` prints."""
-        return asdict(self)
+        return dict(json.loads(self.encode()))
 
     @classmethod
     def decode(cls, data: Buffer) -> "ArrayReport":
         """Parse a report, ignoring keys added by later versions. Raises ValueError if it is malformed."""
         try:
-            values = json.loads(bytes(data))
-            units = tuple(_from_known_fields(UnitReport, unit) for unit in values.pop("units"))
-            sessions = tuple(_from_known_fields(SessionReport, session) for session in values.pop("sessions"))
-            lists = {name: tuple(values[name]) for name in ("problems", "pairs_missing_at_peer")}
-            return _from_known_fields(cls, values | lists | {"units": units, "sessions": sessions})
-        except (KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise ValueError(f"malformed array report: {error!r}") from None
-
-
-def _from_known_fields(kind: type[T], values: dict[str, Any]) -> T:
-    return kind(**{field.name: values[field.name] for field in fields(kind)})  # type: ignore[arg-type]
+            return decode_dataclass(cls, json.loads(bytes(data)))
+        except (ValueError, RecursionError) as error:
+            raise ValueError(f"malformed array report: {error}") from None

@@ -9,6 +9,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.extents import Extents, decode_extents
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
+from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 
 
@@ -110,6 +111,7 @@ _STATUS = c.Struct(
     "unreadable" / _EXTENTS,
     "mismatches" / _EXTENTS,
     "protection" / c.Byte,
+    "sites" / c.GreedyRange(c.PascalString(c.Byte, "utf8")),
 )
 
 
@@ -163,12 +165,20 @@ class PairStatus:
     unreadable: Extents = ()
     mismatches: Extents = ()
     protection: Protection = Protection.NONE
+    site: str = ""
+    peer_site: str = ""
+
+    @property
+    def site_names(self) -> SiteNames:
+        """The configured names of both sites."""
+        return SiteNames(self.serial, self.site, self.peer_serial, self.peer_site)
 
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""
         owner = self.owner or ITNexus("", bytes(6), 0)
         fields = {name: getattr(self, name) for name in self.__slots__ if name != "owner"}
         fields.update(owner_isid=owner.isid, owner_target_port=owner.target_port, owner_name=owner.initiator_name)
+        fields["sites"] = [self.site, self.peer_site] if self.site or self.peer_site else []
         data = bytes(_STATUS.build({"length": 0, **fields}))
         return (len(data) - 4).to_bytes(4, "big") + data[4:]
 
@@ -183,6 +193,7 @@ class PairStatus:
                 else None
             )
             plain = {name: fields[name] for name in cls.__slots__ if name not in _CONVERTED_FIELDS}
+            site, peer_site = (list(fields.sites) + [""] * 2)[:2]
             return cls(
                 role=PairRole(fields.role),
                 state=PairState(fields.state),
@@ -193,6 +204,8 @@ class PairStatus:
                 host_service=HostService(fields.host_service),
                 protection=Protection(fields.protection),
                 owner=owner,
+                site=site,
+                peer_site=peer_site,
                 unreadable=decode_extents(fields.unreadable),
                 mismatches=decode_extents(fields.mismatches),
                 **plain,
@@ -202,5 +215,5 @@ class PairStatus:
 
 
 _CONVERTED_FIELDS = frozenset(
-    "role state fence flags verify arbiter host_service protection owner unreadable mismatches".split()
+    "role state fence flags verify arbiter host_service protection owner unreadable mismatches site peer_site".split()
 )

@@ -13,6 +13,7 @@ from storage_model.options.address import Address
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, Broker, parse_broker
 from storage_model.options.sizes import parse_copy_rate, parse_size
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
+from storage_model.site_names import SiteNames
 from target.configuration.access import NO_AUTH, AccessConfig, check_luns, parse_access, parse_discovery
 from target.configuration.drop_ins import Document
 from target.configuration.pairs import PairConfig, parse_pairs
@@ -82,6 +83,12 @@ class ArrayConfig:
         """The name of the peer for messages: its site, or else ``array SERIAL``."""
         link = self.remote_copy
         return "the peer" if link is None else link.peer_site or f"array {link.peer_serial}"
+
+    @property
+    def site_names(self) -> SiteNames:
+        """The configured names of both sites."""
+        link = self.remote_copy
+        return SiteNames(self.serial, self.site, *(() if link is None else (link.peer_serial, link.peer_site)))
 
     def is_paired(self, volume: VolumeConfig) -> bool:
         """Return True if ``volume`` belongs to a configured pair."""

@@ -41,7 +41,7 @@ A group's tasks end with ``PairGroup.stop``, because a reload can remove its las
 """
 
 from asyncio import Task, create_task, gather
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from types import MappingProxyType
 from typing import Protocol
@@ -142,13 +142,6 @@ class FailoverMonitor:
         return assess_protection(
             group, has_witness=self._witness.is_responding, has_peer_witness=self._is_witness_responding_at_peer
         )
-
-    def list_problems(self, peer_serial: str) -> Iterator[str]:
-        """Yield a message for the operator if either array cannot use the witness."""
-        if self._witness.unusable_reason:
-            yield self._witness.unusable_reason
-        elif self._witness.generation and not self._witness.is_usable_by_peer and self._link.is_up:
-            yield f"array {peer_serial} cannot use the witness; run pairctl status on that array for the cause"
 
     async def _heartbeat_loop(self) -> None:
         while True:

@@ -7,8 +7,9 @@ import asyncio
 import json
 import logging
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
+from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
@@ -42,7 +43,7 @@ from target.offline_volumes import OfflineSet
 from target.pairs.control import PairControl
 from target.peer import Peer
 from target.remote_copy.replica import Replica
-from target.remote_copy.status_report import get_host_service
+from target.remote_copy.status_report import build_pair_status, get_host_service
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.file_volume import FileVolume
@@ -77,6 +78,8 @@ class ObservedArray(Protocol):
 
     @property
     def volumes(self) -> Mapping[str, BackingStore]: ...
+
+    def list_certificates(self) -> list[tuple[str, datetime]]: ...
 
 
 class HealthMonitor:
@@ -116,8 +119,13 @@ class HealthMonitor:
             local = local.restrict_to([volume for volume in local.volumes if volume.lun in luns])
             pairs = {volume.pair for volume in local.volumes if volume.pair}
             peer = peer and peer.restrict_to([volume for volume in peer.volumes if volume.pair in pairs])
-        statuses = filter(None, (_get_status(self._array.units[volume.lun]) for volume in local.volumes))
-        return evaluate_health(local, peer, {status.pair_name: status for status in statuses}, time.time())
+        return evaluate_health(local, peer, {status.pair_name: status for status in self._list_statuses()}, time.time())
+
+    def _list_statuses(self) -> Iterator[PairStatus]:
+        yield from (unit.offline.status for unit in self._array.units.values() if unit.offline and unit.offline.status)
+        for group in [] if self._array.peer is None else self._array.peer.groups:
+            protection = group.replicas.get_protection()  # once, because it examines every pair of the group
+            yield from (build_pair_status(replica, protection) for replica in group.replicas.values())
 
     def _decode_peer_facts(self) -> SiteFacts | None:
         peer = self._array.peer
@@ -176,7 +184,7 @@ class HealthMonitor:
             facts,
             link=self._observe_link(peer, now),
             witness=self._observe_witness(peer, now),
-            certificates=self._list_certificates(peer),
+            certificates=tuple(self._list_certificates()),
             isolation=peer.isolation_reason,
             isolation_since=self._history.since("isolation", bool(peer.isolation_reason), now),
         )
@@ -193,6 +201,7 @@ class HealthMonitor:
             disk = DiskState.FAILED
         stored = unit.offline and unit.offline.status
         pair = control.replica.identity.name if control else stored.pair_name if stored else ""
+        mismatch = "" if control is None else control.pair.handshake.difference
         advertised = control and control.pair.handshake.peer_pair
         return VolumeFacts(
             name,
@@ -201,11 +210,11 @@ class HealthMonitor:
             pair,
             service,
             self._history.since(("service", name), service, now),
-            cause,
+            cause and self._array.config.site_names.apply(cause),
             disk,
             self._history.since(("disk", name), disk, now),
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
-            mismatch="" if control is None else control.pair.handshake.difference,
+            mismatch=mismatch and self._array.config.site_names.apply(mismatch),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             stale_lun_sessions=_count_stale_hosts(unit),
         )
@@ -222,16 +231,19 @@ class HealthMonitor:
         return service, "" if service is Service.READ_WRITE else control.group.problem
 
     def _observe_link(self, peer: Peer, now: float) -> LinkFacts:
-        link = peer.link
+        link, config = peer.link, self._array.config
+        name_sites = config.site_names.apply
         return LinkFacts(
-            self._array.config.peer_site_name,
+            config.peer_site_name,
             link.hello.peer_serial,
             link.is_up,
             self._history.since("link", link.is_up, now),
-            link.down_reason,
-            peer.missing_pairs,
-            peer.pairs_only_at_peer,
+            down_reason=name_sites(link.down_reason),
+            pairs_only_here=peer.missing_pairs,
+            pairs_only_at_peer=peer.pairs_only_at_peer,
             rebuild_commands=peer.replacement.list_rebuild_commands(),
+            retirement=name_sites(peer.replacement.retirement),
+            settings_problem=name_sites(link.probe.problem),
         )
 
     def _observe_witness(self, peer: Peer, now: float) -> WitnessFacts:
@@ -241,10 +253,16 @@ class HealthMonitor:
         )
         is_needed = any(replica.identity.is_stretched for replica in peer.replicas)
         since = self._history.since("witness", peer.is_witness_responding, now)
-        return WitnessFacts(is_needed, peer.is_witness_responding, peer.witness_unusable_reason, since, endpoints)
+        reason = peer.witness_unusable_reason.removeprefix("witness: ").removeprefix("the witness cannot be used: ")
+        return WitnessFacts(
+            is_needed, peer.is_witness_responding, self._array.config.site_names.apply(reason), since, endpoints
+        )
 
-    def _list_certificates(self, peer: Peer) -> tuple[CertificateFacts, ...]:
-        return ()
+    def _list_certificates(self) -> Iterator[CertificateFacts]:
+        config = self._array.config
+        for label, expiry in self._array.list_certificates():
+            name = label.replace("this array", config.site_name).replace("the peer", config.peer_site_name)
+            yield CertificateFacts(name, expiry.timestamp())
 
 
 def _count_stale_hosts(unit: LogicalUnit) -> int:
@@ -260,9 +278,3 @@ def _get_service(replica: Replica) -> Service:
     if replica.is_connected and replica.is_in_doubt and not replica.is_rolled_back:
         return Service.READ_WRITE  # commands only wait for the pair change to end
     return _SERVICES[service]
-
-
-def _get_status(unit: LogicalUnit) -> PairStatus | None:
-    if unit.pair is not None:
-        return unit.pair.status()
-    return None if unit.offline is None else unit.offline.status

@@ -34,13 +34,13 @@ from storage_model.protocol.link_frames import (
     answers_frame,
     decode_numbers,
 )
+from storage_model.site_names import PEER_REFUSES
 from storage_model.volume import Buffer
 from target.link.authentication import ConnectionKeys, derive_connection_keys
 
 _MAX_REASON_LENGTH = 300
 _MIN_HELLO_BYTES = 32 << 10
 """HELLO is padded to this length, so that the link does not come up on a path that drops full-size packets."""
-_PEER_REFUSES = "the peer refuses the link: "
 _FAST_PATH_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED, FrameType.FORWARD_WRITES, FrameType.ANSWER)
 _NONCE = re.compile("[0-9a-f]{64}")
 
@@ -156,7 +156,7 @@ class LinkProtocol:
         if frame.type is FrameType.REFUSED:
             self._has_failed = True
             reason = bytes(frame.payload[: 4 * _MAX_REASON_LENGTH]).decode(errors="replace")
-            return [LinkFailed(_PEER_REFUSES + sanitize_reason(reason))]
+            return [LinkFailed(PEER_REFUSES + sanitize_reason(reason))]
         if self._peer is None:
             return self._receive_hello(frame)
         if not self._is_established:
@@ -247,7 +247,7 @@ class LinkProtocol:
             if not refusing.accepts(refused):
                 self._has_sent_hello = True  # do not discard it
                 reason = self._fail(_describe_refusal(refusing, refused)).reason
-                return LinkFailed(_PEER_REFUSES + reason if refusing is peer else reason, peer)
+                return LinkFailed(PEER_REFUSES + reason if refusing is peer else reason, peer)
         self._is_established = True
         self._stream.max_payload_length = MAX_PAYLOAD_LENGTH
         self._stream.can_preallocate = True  # before the handshake, an announced length allocates no memory

@@ -1,4 +1,4 @@
-"""The command ``events``, the tasks that add health changes and the peer's events to it, and their steps. [IO]"""
+"""The commands ``events`` and ``health``, and the tasks that record health changes and the peer's events. [IO]"""
 
 import asyncio
 import logging
@@ -105,3 +105,8 @@ async def read_events(context: Context, arguments: Arguments) -> JsonObject:
 async def read_report(context: Context, arguments: Arguments) -> JsonObject:
     """Return this array's volumes and sessions, for the peer's web UI."""
     return {"array": report_array(context.array)}
+
+
+async def report_health(context: Context, arguments: Arguments) -> JsonObject:
+    """Return the health of both sites, for an array that has no logical unit to receive REPORT ARRAY."""
+    return context.array.health().as_json()

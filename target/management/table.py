@@ -18,6 +18,7 @@ from target.management.context import Command
 COMMANDS: dict[str, Command] = {
     "config show": Command(configuration.show_config, is_read_only=True),
     "events": Command(monitoring.list_events, is_read_only=True),
+    "health": Command(monitoring.report_health, is_read_only=True),
     "link move": Command(link.move),
     "link reconnect": Command(link.reconnect),
     "link rekey": Command(rekey.rekey),

@@ -10,7 +10,7 @@ The survivor takes three durable steps, which it repeats from the start after a 
 
 import logging
 from asyncio import Lock
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair
@@ -107,15 +107,10 @@ class Replacement:
         if hello.is_blank and hello.identity not in self.retired_peers:
             self._candidate_seen_at = self._clock()
 
-    def list_problems(self) -> Iterator[str]:
-        """Yield a message for the operator if this array is retired, or if an empty peer waits to be accepted."""
-        if self._is_retired:
-            yield self._describe_retirement()
-        if commands := self.list_rebuild_commands():
-            yield (
-                f"array {self._serials[1]} has lost its state; to rebuild it from this array, keeping WWIDs and"
-                f" reservations, run {', and '.join(commands)}"
-            )
+    @property
+    def retirement(self) -> str:
+        """A message for the operator if the peer has replaced this array; otherwise empty."""
+        return self._describe_retirement() if self._is_retired else ""
 
     def list_rebuild_commands(self) -> tuple[str, ...]:
         """Return the resync command for each group or pair if an empty peer waits to be accepted."""

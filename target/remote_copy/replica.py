@@ -282,13 +282,16 @@ class Replica:
     @property
     def protection(self) -> Protection:
         """Whether a failover of this pair would succeed now, or else the reason why not."""
+        return self.derive_protection(self.group.get_protection())
+
+    def derive_protection(self, of_group: Protection) -> Protection:
+        """Return :attr:`protection`, given that of the group, which takes a pass over all its pairs."""
         if not self.record.committed.is_joining:
-            return Protection.NONE if self.role is PairRole.SMPL else self.group.get_protection()
+            return Protection.NONE if self.role is PairRole.SMPL else of_group
         if not self.is_connected:
             return Protection.DISCONNECTED
         if self.state is not PairState.PAIR:
             return Protection.NOT_IN_SYNC
-        of_group = self.group.get_protection()
         return Protection.ARBITER_PENDING if of_group is Protection.PROTECTED else of_group
 
     @property

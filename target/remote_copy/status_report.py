@@ -4,6 +4,7 @@ from typing import TypedDict
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import count_bytes
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState, Side
 from storage_model.protocol.copy_report import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
@@ -21,8 +22,8 @@ class _ProgressFields(TypedDict, total=False):
     verify_busy_bytes: int
 
 
-def build_pair_status(replica: Replica) -> PairStatus:
-    """Return the data that REPORT PAIR STATUS reports for ``replica``."""
+def build_pair_status(replica: Replica, of_group: Protection | None = None) -> PairStatus:
+    """Return the data that REPORT PAIR STATUS reports for ``replica``. ``of_group`` is its group's protection."""
     identity, committed, owner = replica.identity, replica.record.committed, replica.quorum_owner
     flags = StatusFlag.CONFIGURED
     broken = replica.state in (PairState.PSUS, PairState.PSUE) and not committed.superseded
@@ -73,7 +74,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
         suspended_at=replica.record.suspended_at,
         copy_rate=replica.copy.throttle.bytes_per_second,
         arbiter=replica.current.arbiter if committed.arbiter else Arbiter.NONE,  # not one that is only prepared
-        protection=replica.protection,
+        protection=replica.protection if of_group is None else replica.derive_protection(of_group),
         is_stretched=identity.is_stretched,
         host_service=get_host_service(replica),
         is_isolated=replica.group.is_isolated,

@@ -19,6 +19,7 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.management import MANAGEMENT_LUN
 from storage_model.protocol.unit_frames import UnitChange
+from storage_model.site_names import SiteNames
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -97,6 +98,7 @@ class DeviceServer:
         self.fault_timer: CallLater | None = None
         self.audit_pair_control: PairControlAudit = lambda nexus, lu, command: lambda error: None
         self.manage: Callable[[ScsiTask], TaskResult] | None = None  # executes the commands for the management LUN
+        self.get_site_names: Callable[[], SiteNames] = SiteNames
         self.build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport(
             target_iqn, "", "", 0, 0, (), ()
         )

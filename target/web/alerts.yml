@@ -8,6 +8,20 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Array {{ $labels.instance }} is unreachable"
+      - alert: PairvolNoService
+        expr: pairvol_health_level == 2
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Array {{ $labels.instance }} reports that hosts are refused"
+          description: "Run pairctl health for the cause and the recovery command."
+      - alert: PairvolAtRisk
+        expr: pairvol_health_level == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Array {{ $labels.instance }} serves hosts, but is at risk"
+          description: "Run pairctl health for the cause and the recovery command."
       - alert: PairvolLinkDown
         expr: pairvol_link_up == 0
         for: 30s
@@ -60,3 +74,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Array {{ $labels.instance }} cannot use the witness endpoint {{ $labels.endpoint }}"
+      - alert: PairvolDiskSlow
+        expr: pairvol_health_findings{kind=~"disk_slow|disk_stalled"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Array {{ $labels.instance }} or its peer has a disk problem: {{ $labels.kind }}"
+          description: "pairctl health names the site and the volumes."
+      - alert: PairvolLowSpace
+        expr: pairvol_health_findings{kind="low_space"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Array {{ $labels.instance }} or its peer is running out of space"
+          description: "pairctl health names the site and the file system."
+      - alert: PairvolCertificateExpiring
+        expr: pairvol_health_findings{kind="certificate"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of array {{ $labels.instance }}, its peer or the witness expires within 30 days"
+          description: "pairctl health names the certificate and the command that renews it."

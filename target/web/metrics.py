@@ -1,5 +1,6 @@
 """Prometheus metrics for an array. [IO]"""
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import accumulate
 from typing import Any
@@ -14,7 +15,9 @@ from prometheus_client.metrics_core import (
 )
 from prometheus_client.registry import Collector
 
+from storage_model.health.report import Health, Kind
 from storage_model.pair.states import PairState
+from storage_model.protocol.typed_json import decode_dataclass
 from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
 from target.scsi.unit.logical_unit import LogicalUnit
 
@@ -67,6 +70,31 @@ def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) 
     return generate_latest(registry)
 
 
+def _collect_health(health: Health) -> Iterator[Metric]:
+    yield GaugeMetricFamily(
+        "pairvol_health_level",
+        "0 healthy, 1 at risk, 2 no service: the exit status of pairctl health.",
+        health.level.number,
+    )
+    findings = GaugeMetricFamily(
+        "pairvol_health_findings", "Findings of pairctl health, for both sites, by kind.", labels=["kind"]
+    )
+    counts = Counter(finding.kind for finding in health.findings)
+    for kind in Kind:
+        findings.add_metric([kind.value], counts[kind])
+    free = GaugeMetricFamily(
+        "pairvol_free_bytes", "Free space of a file system with volume files or the state directory.", labels=["path"]
+    )
+    expiry = GaugeMetricFamily(
+        "pairvol_certificate_expiry_time_seconds", "Unix time at which a certificate expires.", labels=["certificate"]
+    )
+    for file_system in health.sites[0].file_systems:
+        free.add_metric([file_system.path], file_system.free_bytes)
+    for certificate in health.sites[0].certificates:
+        expiry.add_metric([certificate.name], certificate.expires_at)
+    yield from (findings, free, expiry)
+
+
 class _Collector(Collector):
     def __init__(self, status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> None:
         self._units = units
@@ -80,6 +108,7 @@ class _Collector(Collector):
             {key: array[key] for key in ("name", "serial", "version")},
         )
         yield GaugeMetricFamily("pairvol_start_time_seconds", "Unix time at which the array started.", array["since"])
+        yield from _collect_health(decode_dataclass(Health, self._status["health"]))
         yield from self._collect_volumes(array["units"])
         yield from self._collect_commands(array["units"])
         sessions = GaugeMetricFamily("pairvol_sessions", "Logged-in iSCSI sessions.", labels=["portal_group"])

@@ -12,8 +12,8 @@ _UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
 
 
 def report_array(array: Array) -> dict[str, Any]:
-    """Return all volumes and sessions of the array, in the form of ``pairctl array --json``."""
-    return array.report(_UNRESTRICTED_NEXUS).as_json()
+    """Return all volumes and sessions of the array, in the form of ``pairctl array --json`` without the health."""
+    return {key: value for key, value in array.report(_UNRESTRICTED_NEXUS).as_json().items() if key != "health"}
 
 
 def build_status(array: Array) -> dict[str, Any]:
@@ -33,7 +33,7 @@ def build_status(array: Array) -> dict[str, Any]:
         "link": link,
         "witness": {
             "usable": array.peer is not None and array.peer.is_witness_responding,
-            "endpoints": array.witness.endpoint_states,
+            "endpoints": {url: not error for url, error in array.witness.endpoint_errors.items() if error is not None},
         },
         "pairs": pairs,
         "now": time.time(),

@@ -59,10 +59,6 @@ class Cluster:
         self._probe_key = key
         self._is_check_due.set()
 
-    def list_problems(self) -> list[str]:
-        """Return a message for each endpoint that fails while others work."""
-        return [_describe_failure(member) for member in self._failed_members()]
-
     async def close(self) -> None:
         """Stop the checks, and close all connections."""
         await self._tasks.stop()

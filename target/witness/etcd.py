@@ -56,15 +56,6 @@ class Etcd:
         await self._creates.stop()
         await self._cluster.close()
 
-    def list_problems(self) -> list[str]:
-        """Return a message for each endpoint that fails while others work."""
-        return self._cluster.list_problems()
-
-    @property
-    def endpoint_states(self) -> dict[str, bool]:
-        """Whether the last request succeeded, by the URL of each endpoint that has been tried."""
-        return {member.endpoint.url: not member.error for member in self._cluster.members if member.error is not None}
-
     @property
     def endpoint_errors(self) -> dict[str, str | None]:
         """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""

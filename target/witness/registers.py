@@ -78,11 +78,6 @@ class WitnessClient(KeyValueStore, Protocol):
     """A ``KeyValueStore`` together with the state of its connections."""
 
     @property
-    def endpoint_states(self) -> dict[str, bool]:
-        """Whether the last request succeeded, by the URL of each endpoint that has been tried."""
-        ...
-
-    @property
     def endpoint_errors(self) -> dict[str, str | None]:
         """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
         ...
@@ -90,10 +85,6 @@ class WitnessClient(KeyValueStore, Protocol):
     @property
     def certificates(self) -> Mapping[str, Sequence[bytes]]:
         """The certificates on which the connections depend, in DER format, by label."""
-        ...
-
-    def list_problems(self) -> list[str]:
-        """Return a message for each endpoint that fails while others work."""
         ...
 
     async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
@@ -110,12 +101,8 @@ class NoWitness:
 
     def __init__(self, reason: str = "the configuration has no [witness]") -> None:
         self._reason = reason
-        self.endpoint_states: dict[str, bool] = {}
         self.endpoint_errors: dict[str, str | None] = {}
         self.certificates: Mapping[str, Sequence[bytes]] = {}
-
-    def list_problems(self) -> list[str]:
-        return []
 
     async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
         return {}

@@ -26,11 +26,6 @@ class ReplaceableWitness:
         self._close_if_unused(old)
 
     @property
-    def endpoint_states(self) -> dict[str, bool]:
-        """Whether the last request succeeded, by the URL of each endpoint that has been tried."""
-        return self._client.endpoint_states
-
-    @property
     def endpoint_errors(self) -> dict[str, str | None]:
         """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
         return self._client.endpoint_errors
@@ -39,10 +34,6 @@ class ReplaceableWitness:
     def certificates(self) -> Mapping[str, Sequence[bytes]]:
         """The certificates on which the connections depend, in DER format, by label."""
         return self._client.certificates
-
-    def list_problems(self) -> list[str]:
-        """Return a message for each endpoint that fails while others work."""
-        return self._client.list_problems()
 
     async def close(self) -> None:
         """Cancel the requests in flight, and close the connections."""

@@ -18,7 +18,9 @@ _UNREACHABLE = 242
 _TAKEOVER_SUCCEEDED = (0, 1, 2, 4)
 _PROTECTED = "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues"
 _ADVISED_OPTION = re.compile(r"\buse (?:takeover )?(--force|--incomplete)\b")
-_ADVISED_RESYNC = re.compile(r"resync --good [ps](?: --force)?")
+_ADVISED_RESYNC = re.compile(
+    r"^(?!If it stays suspended).*pairctl resync \S+ (--good [ps](?: --force)?)$", re.MULTILINE
+)
 
 
 @dataclass(frozen=True)
@@ -95,21 +97,20 @@ class PairctlOperator:
     async def repair(self, array: SimulatedArray) -> None:
         """Do what the array's status advises, and create or resync the pairs that were deleted or split."""
         for name in self.names:
-            text = (await self.run(array, f"status {name}")).text
-            if rebuild := re.search(rf"pairctl (resync {name} --good [ps])", text):
+            text = (await self.run(array, f"display {name}")).text
+            if rebuild := re.search(r"^To rebuild .*: pairctl (resync .*)", text, re.MULTILINE):
                 await self.run(array, rebuild[1])
             elif advice := _ADVISED_RESYNC.search(text):
-                await self._resync(array, name, advice[0], text)
+                await self._resync(array, name, advice[1], text)
             elif re.search(r"\(L\).*SMPL", text):
                 await self._for_each_pair(array, "create", name, "--overwrite")
             elif re.search(r"\(L\).*P-VOL PSUS", text):
                 await self._for_each_pair(array, "resync", name)
 
-    async def _resync(self, array: SimulatedArray, name: str, advice: str, text: str) -> None:
-        if "SPLIT BRAIN" in text or "--force" in advice:
+    async def _resync(self, array: SimulatedArray, name: str, options: str, text: str) -> None:
+        if "SPLIT BRAIN" in text or "--force" in options:
             self._oracle.excuse("pairctl has announced that the resync discards data")
-        options = advice.removeprefix("resync ")
-        if "also changed by force" in text:
+        if "both sites were promoted by force" in text:
             await self.insist(array, "delete", name)
         else:
             await self._for_each_pair(array, "resync", name, options)

@@ -81,8 +81,13 @@ def _metrics() -> str:
     """Return a table of the metrics that a running array with pairs exports."""
     with TemporaryDirectory() as directory, closing(ArrayPair(Path(directory))) as pair:
         array = pair.a.array
-        array.witness.endpoint_states["http://192.0.2.9:2379"] = True  # a family shows its labels only in a sample
-        text = pair.a.thread.call(lambda: render_metrics(build_status(array), array.units)).decode()
+        array.witness.endpoint_errors["http://192.0.2.9:2379"] = ""  # a family shows its labels only in a sample
+        status = pair.a.thread.call(lambda: build_status(array))
+        status["health"]["sites"][0] |= {
+            "file_systems": [{"path": "/", "total_bytes": 1, "free_bytes": 1}],
+            "certificates": [{"name": "link", "expires_at": 0}],
+        }
+        text = pair.a.thread.call(lambda: render_metrics(status, array.units)).decode()
     rows = []
     for family in text_string_to_metric_families(text):
         name = f"{family.name}_total" if family.type == "counter" else family.name

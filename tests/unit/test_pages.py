@@ -11,6 +11,8 @@ import pytest
 
 from initiator_shim.pairctl.arguments import ALIASES
 from initiator_shim.pairctl.display import PairUnit, as_json
+from initiator_shim.pairctl.management.table import COMMANDS
+from storage_model.health.report import Kind
 from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.options.sizes import parse_size
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
@@ -163,6 +165,11 @@ def test_metrics_page_lists_every_alert() -> None:
     assert [alert.strip("`") for alert, *_ in rows] == alerts
 
 
+def test_health_page_lists_every_kind_of_finding() -> None:
+    rows = page("target/docs/health.md").table("kind", "meaning")
+    assert sorted(code for kinds, _ in rows for code in _CODE.findall(kinds)) == sorted(Kind)
+
+
 def test_wire_formats_list_every_service_action() -> None:
     rows = {(f"{verb:02X}h", verb.name.replace("_", " ")) for verb in PairOut}
     assert {row[:2] for row in WIRE_FORMATS.table("service action", "command", "notes")} == rows
@@ -175,7 +182,8 @@ def test_wire_formats_list_every_frame_type() -> None:
 
 def test_pairctl_reference_lists_every_command() -> None:
     rows = PAIRCTL.table("command", "CCI name", "effect")
-    assert {code.split()[0] for command, *_ in rows for code in _CODE.findall(command)} == {*ALIASES, "status"}
+    listed = {code.split()[0] for command, *_ in rows for code in _CODE.findall(command)}
+    assert listed - {command.name.split()[0] for command in COMMANDS} == set(ALIASES)
 
 
 def test_pairctl_reference_lists_every_json_key_once() -> None:

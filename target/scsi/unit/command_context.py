@@ -7,6 +7,7 @@ from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut
+from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_pages import Designator
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState
@@ -73,6 +74,11 @@ class CommandServer(Protocol):
 
     def is_local_host(self, nexus: ITNexus) -> bool | None:
         """Return whether the host of the nexus is at this array's site, or None if that is not configured."""
+        ...
+
+    @property
+    def get_site_names(self) -> Callable[[], SiteNames]:
+        """A function that returns the configured names of both sites."""
         ...
 
     @property

@@ -197,9 +197,7 @@ async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tm
 
         await wait_until(superseded, what="array B to be superseded")
         _, output, _ = await pairctl(b, "display", "data0")
-        assert (
-            "data0: superseded: array 30095 took over without this replica" in output and "data0: SPLIT BRAIN" in output
-        )
+        assert "SPLIT BRAIN" in output and "keep the data of array 30095: pairctl resync data0 --good p" in output
         status, _, error = await pairctl(b, "takeover", "data0")
         assert (status, "specify the resync source" in error) == (225, True)
         assert (await pairctl(a, "resync", "data0", "--good", "p"))[0] == 0
@@ -280,24 +278,21 @@ async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
         assert (await pairctl(arrays.a.port, "split", "nope"))[::2] == (
             2, "pairctl: no pair or group nope at this array (pairs: data0)\n",
         )  # fmt: skip
-        status, output, _ = await pairctl(arrays.a.port, "status")
-        assert output.splitlines()[3:] == ["(R) lines are inferred by array 30095; use --peer to query the peer"]
+        status, output, _ = await pairctl(arrays.a.port, "display")
+        assert output.splitlines()[3] == "(R) lines are inferred by array 30095; use --peer to query the peer"
         await arrays.create()
         await arrays.cut()
         await arrays.a.until(0, PairState.PSUE)
-        status, output, _ = await pairctl(arrays.a.port, "status")
+        status, output, _ = await pairctl(arrays.a.port, "display")
         assert status == 0
         assert output.splitlines()[2].split()[4:6] == ["-.S-VOL", "----"]
-        down = r"data0: the link to array 30096 is down since 20\d\d-\d\d-\d\d \d\d:\d\d:\d\d"
-        assert re.fullmatch(down, output.splitlines()[3])
+        down = r"array 30096 +no answer since [-\d ]*\d\d:\d\d:\d\d; it may be down, or cut off \(.+\)"
+        assert re.fullmatch(down, output.splitlines()[4])
         peer = f"iscsi://127.0.0.1:{arrays.b.port}"
         _, output, _ = await pairctl(arrays.a.port, "status", "--peer", peer)
-        link_line, service, cause = output.splitlines()[3:]
-        assert service.startswith("data0: hosts are served here")
-        assert cause.startswith("no link to array 30096: ")
-        assert re.fullmatch(down, link_line)
+        assert re.fullmatch(down, output.splitlines()[3]) and "array 30095 has the only current replica" in output
         status, output, error = await pairctl(arrays.a.port, "resync", "data0")
-        assert (status, output, error.partition("pairctl: no link to array 30096: ")[0]) == (
+        assert (status, output, error.partition("pairctl: array 30096: no answer")[0]) == (
             228, "",
             "pairctl: resync data0: 228 invalid state: the pair is suspended by an error (PSUE): specify the resync"
             " source; run pairctl resync --good p data0 (keep the data of array 30095) or pairctl resync --good s data0"
@@ -319,7 +314,8 @@ async def test_create_reports_a_pair_name_mismatch_between_sites(tmp_path: Path)
         await arrays.b.start()
         await wait_until(lambda: "not configured at the peer" in arrays.a.log, what="the handshake")
         status, _, error = await pairctl(arrays.a.port, "create", "data0")
-        assert status != 0 and "array 30096 has no pair data0, but has disk0" in error
+        assert status != 0 and "data0: the pair is configured at array 30095, but not at array 30096" in error
+        assert "disk0: the pair is configured at array 30096" in error and "the same name at both sites" in error
         assert PAIRCTL_INITIATOR_NAME not in arrays.a.log, "pairctl logins are not logged: monitors poll"
 
 

@@ -131,7 +131,7 @@ def test_unsafe_or_incomplete_http_options_are_rejected() -> None:
 async def test_alert_rules_and_dashboard_queries_run_in_prometheus(
     tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
-    """Every query must succeed, and all but the alert, pair and link queries must return data."""
+    """Every query must succeed. Those that apply to a healthy array with volumes in memory must return data."""
     rules = subprocess.run([require_tool("promtool"), "check", "rules", WEB / "alerts.yml"], timeout=30)
     assert rules.returncode == 0
     panels = json.loads((WEB / "dashboard.json").read_text())["panels"]
@@ -171,7 +171,7 @@ async def test_alert_rules_and_dashboard_queries_run_in_prometheus(
             await wait_until(has_samples, within=20, what="two scrapes")
             for query in (*queries, *alerts):
                 found = await run_query(query)
-                assert found or "pair_" in query or "link_" in query or query in alerts, query
+                assert found or re.search("pair_|link_|findings|free|certificate", query) or query in alerts, query
         finally:
             prometheus.terminate()
             await prometheus.wait()

@@ -152,10 +152,9 @@ async def test_failed_endpoint_is_replaced_and_reported(
         proxy.cut(mode)
         await wait_until(is_readable, what="a read through the other endpoint")
         await wait_until(lambda: f"endpoint {url} has failed" in caplog.text, what="the log line")
-        await wait_until(lambda: url in "".join(store.list_problems()), what="the report")
-        assert not store.endpoint_states[url]
+        await wait_until(lambda: store.endpoint_errors[url], what="the report")
         proxy.restore()
-        await wait_until(lambda: all(store.endpoint_states.values()), what="the recovery")
+        await wait_until(lambda: not any(store.endpoint_errors.values()), what="the recovery")
 
     for proxy in proxies:  # one of them is the active member
         await fail_and_restore(proxy)

@@ -56,13 +56,13 @@ async def until_status_contains(array: ArrayUnderTest, text: str) -> None:
 async def test_both_arrays_report_the_tiebreak_result(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await arrays.a.kill()
-        await until_status_contains(arrays.b, "data0: this array is standalone: it won the tiebreak at the witness")
+        await until_status_contains(arrays.b, "superseded: array 30096 took over without the replica at array 30095")
         await arrays.b.kill()
         await witness.kill()
         await arrays.a.start()
-        await until_status_contains(arrays.a, "data0: host I/O is held until")
+        await until_status_contains(arrays.a, "host I/O is held until")
         await witness.start()
-        await until_status_contains(arrays.a, "data0: array 30096 won the tiebreak at the witness")
+        await until_status_contains(arrays.a, "array 30096 won the tiebreak at the witness")
         status, _, warning = await pairctl(arrays.a.port, *FORCED_TAKEOVER)
         assert status == TakeoverResult.PVOL_PSUE and "this replica may be stale" in warning, "no write of B is known"
         assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
@@ -81,7 +81,7 @@ async def test_lost_path_to_the_witness_ends_the_protection_at_both_arrays(tmp_p
             assert (await pairctl(arrays.b.port, "wait", "data0", "protected"))[0] == 0
             assert 'pairvol_pair_protected{pair="data0"} 1.0' in await read_metrics()
             witness.paths[1].cut(CutMode.RESET)
-            await until_status_contains(arrays.a, "data0: NOT PROTECTED: the peer cannot use the witness")
+            await until_status_contains(arrays.a, "the loss of a site; array 30096 cannot use the witness")
             status, _, error = await pairctl(arrays.b.port, "wait", "data0", "protected", "--timeout", "0")
             assert status == 3 and "this array cannot use the witness" in error
             metrics = await read_metrics()
@@ -94,7 +94,7 @@ async def test_forced_takeover_ends_the_wait_for_the_witness(tmp_path: Path) -> 
     async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await witness.kill()
         await arrays.b.kill()
-        await until_status_contains(arrays.a, "data0: host I/O is held until")
+        await until_status_contains(arrays.a, "host I/O is held until")
         assert (await pairctl(arrays.a.port, *FORCED_TAKEOVER))[0] == TakeoverResult.PVOL_PSUE
         assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
 
@@ -111,8 +111,8 @@ async def test_unusable_witness_is_logged_once_and_io_continues(
         stretched(tmp_path, (witness.urls[0] * full, witness.urls[1]), Arbiter.P_VOL) as arrays,
     ):
         await until_status_contains(arrays.a, why)
-        await until_status_contains(arrays.a, "data0: NOT PROTECTED: this array cannot use the witness")
-        await until_status_contains(arrays.b, why if full else "array 30095 cannot use the witness")
+        await until_status_contains(arrays.a, "the loss of a site; array 30095 cannot use the witness")
+        await until_status_contains(arrays.b, why if full else f"seen from array 30095; the configuration {why}")
         assert (await arrays.b.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
         await arrays.b.kill()
         assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from initiator_shim.pairctl.hints import host_service_hints, recovery_hints
 from scripts.harness.waiting import wait_until
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from target.pairs import auto_resync
+from tests.support.health import health_text
 from tests.support.pair_in_memory import Site, is_type, refusal
 from tests.support.stretched_in_memory import Registers, Stretched, read, write
 
@@ -31,8 +31,7 @@ async def pair() -> AsyncIterator[Stretched]:
 
 
 def remarks(site: Site) -> str:
-    status = site.control.status()
-    return "\n".join(host_service_hints(status) + recovery_hints(status))
+    return health_text(site.control.status())
 
 
 async def lose_tiebreak(pair: Stretched) -> None:
@@ -51,11 +50,11 @@ async def test_s_vol_without_witness_and_peer_only_may_be_stale(
     await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B suspended")
     assert "may be stale" in caplog.text and "STALE" not in caplog.text
     assert StatusFlag.STALE not in pair.b.control.status().flags
-    assert "hosts are not served here; this replica may be stale" in remarks(pair.b)
+    assert remarks(pair.b).startswith("NO SERVICE at array 30096") and "may be stale" in remarks(pair.b)
     assert remarks(pair.b).endswith("pairctl takeover qgrp --force")
     await pair.b.do(PairVerb.TAKEOVER)
     assert pair.b.replica.wwid == WWID and await write(pair.b, 1, "b")
-    assert remarks(pair.b) == "quorum0: hosts are served here"
+    assert remarks(pair.b).startswith("AT RISK") and "takeover" not in remarks(pair.b)
 
 
 @pytest.mark.parametrize("incomplete", [False, True])

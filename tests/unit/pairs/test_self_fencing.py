@@ -7,7 +7,6 @@ from itertools import pairwise
 
 import pytest
 
-from initiator_shim.pairctl.hints import host_service_hints
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, SLOW_STATE_SAVE_TICKS, STATE_SAVE_TIMEOUT_TICKS
@@ -17,6 +16,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.failover.self_fencing import SelfFencing
 from target.runtime.state_watchdog import StateWatchdog
+from tests.support.health import health_text, suggested_commands
 from tests.support.pair_in_memory import Site, block
 from tests.support.stretched_in_memory import Registers, Stretched, execute, read, sleep, stretched_pair, try_on, write
 
@@ -198,7 +198,7 @@ async def test_operator_of_an_isolated_array_is_sent_to_the_state_directory(pair
     pair.b.disk.fails = MediumFailure("ENOSPC")
     await execute(pair.b, *_REGISTER)
     await wait_until(lambda: pair.fencing[pair.b].reason, what="the isolation")
-    (hint,) = host_service_hints(pair.b.control.status())
-    assert "cannot write to its state directory" in hint and "takeover" not in hint
+    status = pair.b.control.status()
+    assert "state directory" in health_text(status) and not suggested_commands(status)
     outcome = await execute(pair.b, PairControlOut(PairOut.TAKEOVER, PairOption.FORCE).encode().hex())
     assert decode_sense(outcome.sense).asc_ascq == Refusal.ISOLATED.asc_ascq

@@ -5,13 +5,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from initiator_shim.pairctl.hints import recovery_hints
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import Buffer, MediumFailure, NotReady, ReplicationRefused, VolumeError
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.support.group_in_memory import Group
+from tests.support.health import health_text, suggested_commands
 from tests.support.pair_in_memory import BLOCK, Pair, Site, block, refusal
 from tests.support.volatile_volume import VolatileVolume
 
@@ -340,7 +340,7 @@ async def test_replica_recovers_when_lost_ranges_are_rewritten(pair: LosingPair,
     await pair.quiet()
     for site in (pair.a, pair.b):
         assert not site.replica.record.disk_failed and not site.disk.record.disk_failed
-        assert not recovery_hints(site.control.status())
+        assert "disk failed" not in health_text(site.control.status())
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
     assert await pair.a.medium(7) == await pair.b.medium(7) == "anew"
@@ -406,10 +406,10 @@ async def test_recovery_hint_works_if_only_consistent_replica_lost_writes(
     pair.volumes["a"].bad = False
     await pair.quiet()
     for site in (pair.a, pair.b):
-        (line,) = recovery_hints(site.control.status())
-        assert "fix the disk, then pairctl resync --good p --force" in line
+        (command,) = suggested_commands(site.control.status())
+        assert "disk failed" in health_text(site.control.status()) and command.endswith("--good p --force")
     for side in (Side.P_VOL, Side.S_VOL):
         assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=side)) in (Refusal.STALE, Refusal.INCONSISTENT)
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.until(PairState.PAIR)
-    assert not recovery_hints(pair.a.control.status())
+    assert health_text(pair.a.control.status()).startswith("HEALTHY")

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from initiator_shim.pairctl.hints import data_hints
 from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import MAX_EXTENTS
@@ -13,6 +12,7 @@ from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.volume import MediumFailure, NotReady
 from target.remote_copy.unreadable import SKIP_BYTES
+from tests.support.health import health_text
 from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, refusal
 from tests.support.stretched_in_memory import Registers, Stretched
 
@@ -59,7 +59,7 @@ async def test_all_other_blocks_are_copied_and_both_arrays_name_the_bad_one(pair
     for site in (pair.a, pair.b):
         status = PairStatus.decode(site.control.status().encode())
         assert (status.state, status.differing_bytes) == (PairState.COPY, REGION_BYTES)
-        assert f"4096 bytes at offset {BAD};" in data_hints(status)[0]
+        assert f"4096 bytes at offset {BAD};" in health_text(status)
 
 
 @COPIES

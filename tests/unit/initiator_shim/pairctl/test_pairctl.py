@@ -15,14 +15,14 @@ from initiator_shim.pairctl.display import (
     as_json,
     format_owners,
     format_pair_table,
-    format_remarks,
+    format_table_notes,
     is_in_target_state,
     parse_state,
     select_by_name,
     select_group,
 )
 from initiator_shim.pairctl.exit_codes import refusal_exit_code, volchk_exit_code
-from initiator_shim.pairctl.hints import recovery_hints, refusal_hint
+from initiator_shim.pairctl.hints import refusal_hint
 from initiator_shim.pairctl.progress import (
     CopyProgress,
     format_copy_details,
@@ -42,9 +42,9 @@ from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
-from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
+from tests.support.health import health_text, suggested_commands
 from tests.support.pair_statuses import LINKED, P_VOL
 
 OWNER = ITNexus("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"))
@@ -90,53 +90,21 @@ def test_peer_state_is_not_inferred_while_the_link_is_down() -> None:
 
 
 IMPLIED = "(R) lines are inferred by array 30095"
-DOWN = "quorum0: the link to array 30096 is down"
-MISSING = "is not configured at array 30096, or is offline there"
-SERVED = "quorum0: hosts are served here"
 
 
 @pytest.mark.parametrize(
-    ("unit", "others", "peer_asked", "lines"),
+    ("units", "peer_asked", "lines"),
     [
-        (PairUnit(1, P_VOL), [], False, [f"{IMPLIED}; use --peer to query the peer"]),
-        (PairUnit(1, P_VOL, S_VOL), [], True, []),
-        (PairUnit(1, P_VOL), [], True, ["quorum0: the --peer array has no such pair", IMPLIED]),
-        (
-            PairUnit(1, DISCONNECTED), [], False,
-            [f"{DOWN}, or the pair is not configured there", SERVED, f"{IMPLIED}; use --peer to query the peer"],
-        ),
-        (PairUnit(1, DISCONNECTED, S_VOL), [], True, [DOWN, SERVED]),
-        (
-            PairUnit(1, DISCONNECTED), [PairUnit(2, P_VOL)], False,
-            [f"quorum0: the pair {MISSING}", SERVED, f"{IMPLIED}; use --peer to query the peer"],
-        ),
-        (
-            PairUnit(1, DISCONNECTED, S_VOL), [PairUnit(2, P_VOL)], True,
-            ["quorum0: the pair is not yet connected at array 30096", SERVED],
-        ),
+        ([], False, []),
+        ([PairUnit(1, P_VOL), PairUnit(2, P_VOL)], False, [f"{IMPLIED}; use --peer to query the peer"]),
+        ([PairUnit(1, P_VOL, S_VOL)], True, []),
+        ([PairUnit(1, P_VOL)], True, ["quorum0: the --peer array has no such pair", IMPLIED]),
     ],
-)  # fmt: skip
-def test_remarks_explain_inferred_or_missing_peer_status(
-    unit: PairUnit, others: list[PairUnit], peer_asked: bool, lines: list[str]
+)
+def test_notes_explain_inferred_or_missing_peer_status(
+    units: list[PairUnit], peer_asked: bool, lines: list[str]
 ) -> None:
-    assert format_remarks([unit], [unit, *others], peer_asked=peer_asked).splitlines() == lines
-
-
-def test_reported_link_state_distinguishes_link_loss_from_missing_pair() -> None:
-    units = [PairUnit(1, DISCONNECTED)]
-    missing_remark, up_remark = MISSING, "although the link to array 30096 is up"
-    for is_link_up, missing, remark in ((False, (), DOWN), (True, ("quorum0",), missing_remark), (True, (), up_remark)):
-        report = ArrayReport("", "", "", 0, 0, (), (), (), is_link_up, missing)
-        assert format_remarks(units, units, peer_asked=False, report=report).splitlines()[0].endswith(remark)
-
-
-def test_no_remarks_on_no_pairs() -> None:
-    assert format_remarks([], [], peer_asked=False) == ""
-
-
-def test_remark_on_inferred_lines_is_printed_once() -> None:
-    units = [PairUnit(1, P_VOL), PairUnit(2, P_VOL)]
-    assert format_remarks(units, units, peer_asked=False).count("\n") == 1
+    assert format_table_notes(units, peer_asked=peer_asked) == lines
 
 
 REFUSALS_WITHOUT_HINT = (
@@ -177,12 +145,7 @@ def test_hint_names_the_complete_replica_after_an_interrupted_copy() -> None:
         hint = refusal_hint("resync", refusal, INTERRUPTED_COPY)
         assert hint == ONLY_S_VOL
     assert "specify the resync source" not in Refusal.INCONSISTENT.text
-    assert format_remarks(
-        [PairUnit(1, INTERRUPTED_COPY)], [PairUnit(1, INTERRUPTED_COPY)], peer_asked=False
-    ).splitlines()[0] == (
-        "quorum0: inconsistent: a copy was interrupted, and only the S-VOL has complete data;"
-        " pairctl resync --good s quorum0"
-    )
+    assert suggested_commands(INTERRUPTED_COPY) == ["pairctl resync quorum0 --good s"]
 
 
 @pytest.mark.parametrize(
@@ -198,8 +161,8 @@ def test_rolled_back_replica_is_reported_with_the_resync_command(
     status: PairStatus, flag: StatusFlag, side: str, serial: str
 ) -> None:
     unit = PairUnit(1, replace(status, flags=status.flags | flag))
-    line, *_ = format_remarks([unit], [unit], peer_asked=False).splitlines()
-    assert f"rolled back: array {serial} has an earlier state" in line and line.endswith(f"--good {side} quorum0")
+    assert f"rolled back: array {serial} has an earlier state" in health_text(unit.status)
+    assert suggested_commands(unit.status) == [f"pairctl resync quorum0 --good {side}"]
     assert as_json(unit)["good_side"] == side
 
 
@@ -354,7 +317,7 @@ def test_program_name_can_select_the_verb() -> None:
     assert parse_arguments(["-g", "g", "-S"], "/usr/bin/pairsplit").verb == "split"
     assert parse_arguments(["pairvolchk", "p", "-ss"], "pairctl").with_state
     assert parse_arguments(["p"], "horctakeover").verb == "takeover"
-    assert parse_arguments(["status"], "/opt/pairctl.py").verb == "display"
+    assert parse_arguments(["status"], "/opt/pairctl.py").verb == "status"
 
 
 def test_g_and_d_options_select_a_group_or_a_pair() -> None:
@@ -444,61 +407,47 @@ RESYNC = (
     " pairctl resync --good s quorum0 (keep the data of array 30096)"
 )
 ONLY_S_VOL = "; only the S-VOL at array 30096 is a valid source; run pairctl resync --good s quorum0"
-EITHER_BY_FORCE = RESYNC.replace(" quorum0", " --force quorum0").removeprefix("pairctl ")
+EITHER = ["pairctl resync quorum0 --good p", "pairctl resync quorum0 --good s"]
+EITHER_BY_FORCE = [f"{command} --force" for command in EITHER]
 
 
-def test_superseded_replica_and_split_brain_are_reported() -> None:
+def test_split_brain_is_reported_with_the_data_that_each_command_keeps() -> None:
     superseded = replace(S_VOL, flags=S_VOL.flags | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
-    text = format_remarks([PairUnit(1, superseded, P_VOL)], [], peer_asked=True)
-    assert text == (
-        "quorum0: superseded: array 30095 took over without this replica\n"
-        f"quorum0: SPLIT BRAIN: each replica has data that the other lacks: {RESYNC}\n"
-    )
+    assert health_text(superseded).splitlines()[1:] == [
+        "  quorum    SPLIT BRAIN: each replica has data that the other lacks",
+        "  To keep the data of array 30095: pairctl resync quorum0 --good p",
+        "  To keep the data of array 30096: pairctl resync quorum0 --good s",
+    ]
     assert as_json(PairUnit(1, superseded))["split_brain"] is True
 
 
-def test_stale_lun_sessions_are_reported_for_their_array() -> None:
-    text = format_remarks([PairUnit(1, P_VOL, replace(S_VOL, stale_lun_sessions=2))], [], peer_asked=True)
-    assert text.startswith(f"quorum0: at array {S_VOL.serial} 2 host sessions have a stale LUN mapping")
-    text = format_remarks([PairUnit(1, replace(P_VOL, stale_lun_sessions=1), S_VOL)], [], peer_asked=True)
-    assert text.startswith(f"quorum0: at array {P_VOL.serial} 1 host session has a stale LUN mapping")
-
-
-def test_failed_disk_is_reported_with_the_resync_command() -> None:
-    lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.DISK_FAILED)
-    text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
-    advice = "has lost writes; fix the disk, then pairctl resync --good"
-    new_disk = "quorum0: to use a new disk instead, run pairctl volume replace quorum --site"
-    assert text.splitlines() == [
-        f"quorum0: disk failed: the S-VOL at array {S_VOL.serial} {advice} p quorum0",
-        f"{new_disk} {S_VOL.serial}",
+@pytest.mark.parametrize(
+    ("flag", "serial", "source"), [(StatusFlag.DISK_FAILED, "30096", "p"), (StatusFlag.PEER_DISK_FAILED, "30095", "s")]
+)
+def test_failed_disk_is_reported_with_the_repairs(flag: StatusFlag, serial: str, source: str) -> None:
+    lost = replace(S_VOL, flags=S_VOL.flags | flag)
+    assert f"disk failed: the replica at array {serial} has lost writes" in health_text(lost)
+    assert suggested_commands(lost) == [
+        f"pairctl resync quorum0 --good {source}",
+        f"pairctl volume replace quorum --site {serial}",
     ]
-    assert as_json(PairUnit(1, lost))["disk_failed"] is True
-    lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.PEER_DISK_FAILED)
-    text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
-    assert text.splitlines() == [
-        f"quorum0: disk failed: the P-VOL at array {P_VOL.serial} {advice} s quorum0",
-        f"{new_disk} {S_VOL.peer_serial}",
-    ]
+    assert as_json(PairUnit(1, lost))["disk_failed"] is (flag is StatusFlag.DISK_FAILED)
 
 
 @pytest.mark.parametrize(
-    ("flags", "command"),
+    ("flags", "commands"),
     [
-        (StatusFlag.DISK_FAILED | StatusFlag.P_VOL_INCONSISTENT, "resync --good s"),
-        (
-            StatusFlag.DISK_FAILED | StatusFlag.S_VOL_INCONSISTENT,
-            "resync --good p --force quorum0, because only the P-VOL",
-        ),
+        (StatusFlag.DISK_FAILED | StatusFlag.P_VOL_INCONSISTENT, EITHER[1:]),
+        (StatusFlag.DISK_FAILED | StatusFlag.S_VOL_INCONSISTENT, EITHER_BY_FORCE[:1]),
         (StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK, EITHER_BY_FORCE),
         (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED, EITHER_BY_FORCE),
-        (StatusFlag.DISK_FAILED | StatusFlag.ROLLED_BACK, "resync --good s"),
+        (StatusFlag.DISK_FAILED | StatusFlag.ROLLED_BACK, EITHER[1:]),
     ],
 )
-def test_hints_for_combined_faults_agree_on_one_resync_command(flags: StatusFlag, command: str) -> None:
-    status = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | flags)
-    commands = {line[line.index("resync") :] for line in recovery_hints(status) if "new disk" not in line}
-    assert len(commands) == 1 and commands.pop().startswith(command)
+def test_findings_for_combined_faults_agree_on_the_resync_source(flags: StatusFlag, commands: list[str]) -> None:
+    suggested = suggested_commands(replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | flags))
+    assert [command for command in suggested if "resync" in command] == commands
+    assert any("replace" in command for command in suggested) is ("--force" not in commands[0])
 
 
 def test_hint_names_a_valid_source_after_a_disk_failure() -> None:
@@ -513,13 +462,11 @@ def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
     partitioned = replace(
         DISCONNECTED, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
     )
-    for peer in (None, partitioned):
-        text = format_remarks([PairUnit(1, partitioned, peer)], [], peer_asked=True)
-        assert "reservations on both, and keeps the data), then pairctl create quorum0 --overwrite" in text
-        assert f"if array 30096 shows its replica as superseded, {RESYNC} once the arrays reconnect" in text
+    recreate = "pairctl delete quorum0 --force && pairctl create quorum0 --overwrite"
+    assert suggested_commands(partitioned)[:3] == [*EITHER, recreate]
+    assert "Once array 30096 is connected, to keep the data of array 30095" in health_text(partitioned)
     superseded = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
-    text = format_remarks([PairUnit(1, partitioned, superseded)], [], peer_asked=True)
-    assert text.endswith(f"lacks: {RESYNC}\n") and "standalone" not in text
+    assert recreate not in suggested_commands(superseded)
 
 
 @pytest.mark.parametrize("verb", ["delete", "split"])
