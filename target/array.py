@@ -48,7 +48,7 @@ from target.configuration.reload import (
 )
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.secret_digests import digest_secrets
-from target.configuration.volume_files import base_directory, check_no_misplaced_files
+from target.configuration.volume_files import base_directory, check_no_misplaced_files, paired_files
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.health.monitor import HealthMonitor
@@ -96,12 +96,6 @@ START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after 
 
 def _make_throttle(bytes_per_second: int) -> Throttle:
     return Throttle(bytes_per_second, time.monotonic, asyncio.sleep)
-
-
-def _paired_files(config: ArrayConfig) -> dict[str, Path]:
-    """Return the path of each file-backed replica, by pair name."""
-    files = {volume.name: volume.file for volume in config.volumes}
-    return {pair.name: base_directory(config) / file for pair in config.pairs if (file := files[pair.volume])}
 
 
 class StagedVolume(NamedTuple):
@@ -259,7 +253,7 @@ class Array:
         self._config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
         self._sanitize_store = SanitizeStore(self._store, config.background_rate)
         self.served_files = ServedFiles(self._store, base_directory(config))
-        self._offline = OfflineVolumes(self._store, self.served_files, self._backends, self._open_volume)
+        self._offline = OfflineVolumes(self._store, self.served_files, self._backends, self.open_volume)
 
     async def _start_volumes(self) -> None:
         """Open the volumes and start their pairs. Offline volumes are removed from the configuration in effect."""
@@ -283,7 +277,7 @@ class Array:
     async def _load_history(self, config: ArrayConfig) -> None:
         """Load the stored pairs, and find those whose files have changed since they were last served."""
         assert self._store is not None and self._pair_factory is not None and self._offline_changes is not None
-        files = _paired_files(config)
+        files = paired_files(config)
         touched = {pair.name for pair in config.pairs if pair.volume in self._offline.touched}
         untouched = {name: file for name, file in files.items() if name not in touched}
         self._changed_offline = (self._changed_offline & touched) | await self._offline_changes.find_changed(untouched)
@@ -440,7 +434,7 @@ class Array:
             await control.start()
             self._publish(control.replica)
 
-    async def _open_volume(self, config: VolumeConfig, array: ArrayConfig) -> BackingStore:
+    async def open_volume(self, config: VolumeConfig, array: ArrayConfig) -> BackingStore:
         """Open a backing store, and check it against the stored pairs. Raises UserError, VolumeError or OSError."""
         assert self._pair_factory is not None
         for pair in (pair for pair in array.pairs if pair.volume == config.name):
@@ -500,6 +494,23 @@ class Array:
         """The open backing stores, by volume name."""
         return self._volumes
 
+    @property
+    def metadata(self) -> MetadataStore:
+        """The metadata store of the running array."""
+        assert self._store is not None
+        return self._store
+
+    def set_store(self, config: VolumeConfig, store: BackingStore) -> None:
+        """Give a paired LU a new replica on ``store``. The old replica must have been abandoned. Raises UserError."""
+        assert self._pair_factory is not None
+        pair = next(pair for pair in self._config.pairs if pair.volume == config.name)
+        unit, volume_id = self.units[config.lun], get_volume_id(store)
+        self._pair_factory.close_bitmap(pair.name)
+        self._volumes[config.name], unit.identity = store, UnitIdentity(self.metadata.wwid_for(volume_id))
+        unit.aptpl.store = VolumeReservationStore(self.metadata, volume_id)
+        self.attach_pairs([pair], {config.name: unit})
+        self._attach_unit(unit, config, volume_id)
+
     def set_config(self, config: ArrayConfig) -> None:
         """Replace the configuration that :attr:`config` returns. The caller applies the changes to the array."""
         self._config, self.history.site = config, config.site_name
@@ -516,7 +527,7 @@ class Array:
         opened: dict[str, BackingStore] = {}
         try:
             for volume in added:
-                opened[volume.name] = await self._open_volume(volume, config)
+                opened[volume.name] = await self.open_volume(volume, config)
             check_unique_wwids((*self._volumes.values(), *opened.values()), self._store)
             check_sizes(config, {**retained_sizes, **{name: volume.size_bytes for name, volume in opened.items()}})
             ids = {name: get_volume_id(volume) for name, volume in opened.items()}
@@ -632,7 +643,7 @@ class Array:
             self._store.record_clean_shutdown()
         if self._offline_changes is not None:
             files, replicas = (
-                _paired_files(self._config),
+                paired_files(self._config),
                 (replica for replica in self._replicas() if replica.role is not PairRole.SMPL),
             )
             clean = (replica.identity.name for replica in replicas if replica.identity.volume_name in closed)

@@ -77,6 +77,10 @@ def _may_have_lost_writes(replica: Replica) -> bool:
     return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
 
 
+def _replace_command(array: ArrayConfig, pair: PairConfig) -> str:
+    return f"pairctl volume replace {pair.volume} --site {array.site or array.serial}"
+
+
 def _make_identity(array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str) -> PairIdentity:
     assert array.remote_copy is not None
     return PairIdentity(
@@ -139,12 +143,11 @@ class PairFactory:
         if stored is not None and not path.exists() and not is_missing_device(path):
             raise UserError(
                 f"volume file {path} is missing, but pair {pair.name} is {record.state.name}: restore it, or mount its"
-                f" file system. If it is lost, create an empty one (truncate -s {stored.parameters.size_bytes} {path}),"
-                " reload, and resync it from the peer as pairctl status shows"
+                f" file system. If it is lost, rebuild it from the peer: {_replace_command(array, pair)}"
             )
-        self._check_not_truncated(path, pair, record, array.serial)
+        self._check_not_truncated(path, pair, record, array)
 
-    def _check_not_truncated(self, path: Path, pair: PairConfig, record: PairRecord, serial: str) -> None:
+    def _check_not_truncated(self, path: Path, pair: PairConfig, record: PairRecord, array: ArrayConfig) -> None:
         """Raise UserError if a replica's file is smaller than when the pair was created.
 
         Also persists that the replica is rolled back, because the lost part would read as zeros if an operator extended
@@ -157,12 +160,13 @@ class PairFactory:
         if not 0 < size < expected or read_volume_id(path) not in (None, stored.parameters.volume):
             return  # an empty file gets a new volume ID; another pair's file is rejected later
         if pair.name not in self._changed_offline:  # otherwise the offline-change record covers it
-            self._store.save_pair_parameters(pair.name, stored.parameters, with_rolled_back(record, serial).rolled_back)
+            self._store.save_pair_parameters(
+                pair.name, stored.parameters, with_rolled_back(record, array.serial).rolled_back
+            )
         raise UserError(
             f"volume file {path}: it has {size} bytes, but pair {pair.name} was created with {expected} bytes: the rest"
-            " of its data is lost. Restore the complete file. Alternatively, to resync from the peer, extend the file:"
-            f" truncate -s {expected} {path} (the replica then rejects host I/O until you choose the resync source;"
-            " see pairctl status)"
+            " of its data is lost. Restore the complete file. Alternatively, rebuild it from the peer:"
+            f" {_replace_command(array, pair)}"
         )
 
     def build(
@@ -271,7 +275,7 @@ class PairFactory:
         parameters = configured_parameters(array, pair, config, persistent_volume_id(volume), volume.size_bytes)
         stored = self._stored_pairs.get(pair.name)
         is_replaced = stored is not None and stored.parameters.volume not in ("", parameters.volume)
-        if is_replaced or pair.name in self._changed_offline:
+        if (is_replaced or pair.name in self._changed_offline) and array.serial not in record.rolled_back:
             record = with_rolled_back(record, array.serial)
             log.error(
                 "pair %s: %s %s; the replica rejects host I/O until you choose the resync source (see pairctl status)",

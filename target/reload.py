@@ -10,7 +10,7 @@ An offline volume is not part of the configuration in effect, so a reload that f
 import asyncio
 import copy
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -46,6 +46,7 @@ _UnitsByVolume = Mapping[str, LogicalUnit]
 
 ConfigReader = Callable[[Mapping[str, Document]], ArrayConfig]
 """A function that reads the configuration file, and merges the given drop-ins and the options. Raises UserError."""
+Preparation = Callable[[ArrayConfig], Awaitable[None]]
 
 
 class DropIns:
@@ -111,16 +112,16 @@ class Reloader:
             return str(error)
         return None
 
-    async def apply(self, changes: DropInChanges) -> list[str]:
+    async def apply(self, changes: DropInChanges, prepare: Preparation | None = None) -> list[str]:
         """Make ``changes`` to the drop-ins and reload. Return one line for each setting that has changed.
 
         The drop-ins are written before they take effect, so a restart after a crash completes the change. If the reload
-        fails, they are restored. Raises UserError.
+        fails, they are restored. ``prepare`` receives the validated configuration before either. Raises UserError.
         """
         async with self._lock:
             before, digests = self.config, self._array.secret_digests
             try:
-                await self._apply(changes)
+                await self._apply(changes, prepare)
             except (UserError, VolumeError, OSError) as error:
                 prefix = "" if changes else "configuration not reloaded (the old one remains in effect): "
                 raise UserError(f"{prefix}{error}") from None
@@ -134,12 +135,14 @@ class Reloader:
             ]
             return await self._threads.run(partial(describe_changes, before, self.config)) + reread
 
-    async def _apply(self, changes: DropInChanges) -> None:
+    async def _apply(self, changes: DropInChanges, prepare: Preparation | None) -> None:
         drop_ins = self.drop_ins if changes else self._drop_ins
         old = {} if drop_ins is None else await self._threads.run(drop_ins.store.read_all)
         new = {name: document for name, document in {**old, **changes}.items() if document is not None}
         config = await self._threads.run(partial(self._read_config, new))
         read_fault_files(config)
+        if prepare is not None:
+            await prepare(config)
         try:
             await self._write(changes)
             await reload_array(self._array, config)

@@ -162,7 +162,8 @@ def check_backing_store(
         ):
             raise UserError(
                 f"{where} has {size_bytes} bytes, but pair {name} was created with {original.size_bytes}; restore the"
-                " complete original file, or use an empty one of that size"
+                f" complete original file, or run pairctl volume replace {volume.name}"
+                f" --site {config.site or config.serial}"
             )
     for other_name, other in stored_pairs.items():
         if volume_id and other.parameters.volume == volume_id and other_name != name:

@@ -10,6 +10,7 @@ from target.management import (
     site,
     volume_add,
     volume_remove,
+    volume_replace,
     volume_steps,
     witness,
 )
@@ -28,6 +29,7 @@ COMMANDS: dict[str, Command] = {
     "volume add": Command(volume_add.add_volume),
     "volume list": Command(volume_remove.list_volumes, is_read_only=True),
     "volume remove": Command(volume_remove.remove_volume),
+    "volume replace": Command(volume_replace.replace_volume),
     **hosts.COMMANDS,
     "witness set": Command(witness.set_witness, local_only=True),
 }
@@ -37,6 +39,8 @@ PEER_STEPS: dict[str, Command] = {
     "events.read": Command(monitoring.read_events, is_read_only=True),
     **link.STEPS,
     **rekey.STEPS,
+    "volume.check_source": Command(volume_replace.check_source, is_read_only=True),
+    "volume.replace": Command(volume_replace.replace_for_peer),
     **volume_steps.STEPS,
     "profile.read": Command(profile.read_account, is_read_only=True),
     **hosts.PEER_STEPS,

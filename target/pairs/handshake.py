@@ -70,6 +70,13 @@ class Handshake:
         self.peer_pair = None
         self._replica.peer.on_disconnected()
 
+    def continue_from(self, before: "Handshake") -> None:
+        """Move the connection from the predecessor ``before`` to this replica, without a new handshake."""
+        peer = before._replica.peer
+        self.peer_pair, self._peer_epoch = before.peer_pair, before._peer_epoch
+        self._replica.peer.on_connected(peer.pair, PairState.PSUE if peer.is_suspended else PairState.PAIR)
+        before.on_link_down()
+
     def check_connected(self) -> None:
         """Raise PairRefused, with the most specific reason, unless the pair is connected."""
         replica = self._replica

@@ -109,6 +109,12 @@ class ReplicaGroup(dict[str, Replica]):
         """The replicas that fail over together: all except those that are unpaired (SMPL) or still joining."""
         return [replica for replica in self.values() if replica.is_member]
 
+    def make_detached(self, replica: Replica) -> "ReplicaGroup":
+        """Return a group without a tiebreak that has only ``replica``, which a successor is about to replace here."""
+        group = ReplicaGroup(self._store, self._now, self._listener)
+        group.add(replica)
+        return group
+
     def records(self, pairs: Collection[str]) -> dict[str, PairRecord]:
         """Return the current records of ``pairs``, in lock order."""
         return {pair: replica.record for pair, replica in self.items() if pair in pairs}

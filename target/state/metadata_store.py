@@ -400,6 +400,11 @@ class MetadataStore:
         """
         return self._wwids.get(volume_id, volume_id)
 
+    async def save_wwid(self, volume_id: str, wwid: str) -> None:
+        """Durably set the result of :meth:`wwid_for`. Raises MediumFailure."""
+        await self._execute("a WWID", "INSERT OR REPLACE INTO retained_wwid VALUES (?, ?)", (volume_id, wwid))
+        self._wwids[volume_id] = wwid
+
     async def save_pairs(self, records: Mapping[str, PairRecord]) -> None:
         """Durably store pair records in one atomic transaction.
 

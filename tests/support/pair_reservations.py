@@ -29,3 +29,16 @@ async def equal_tables(arrays: PairOfArrays, lun: int = 0) -> tuple[int, set[tup
         found.append((generation, {(status.key, status.holder) for status in descriptors}))
     assert found[0] == found[1]
     return found[0]
+
+
+async def register_and_reserve(array: ArrayUnderTest, lun: int = 0) -> None:
+    """Let the array's session register, and reserve the volume as ``fence_scsi`` does."""
+    for action, keys in ((REGISTER_AND_IGNORE, (0, 1)), (RESERVE, (1, 0))):
+        cdb = bytes((0x5F, action, WRITE_EXCLUSIVE_REGISTRANTS_ONLY, 0, 0, 0, 0, 0, 24, 0))
+        parameters = b"".join(key.to_bytes(8, "big") for key in keys) + bytes(8)
+        assert (await array.execute(lun, cdb, parameters)).status == GOOD
+
+
+async def read_wwid(array: ArrayUnderTest, lun: int = 0) -> bytes:
+    """Return the unit serial number page."""
+    return bytes((await array.execute(lun, bytes.fromhex("12018000ff00"), b"", 255)).data_in)

@@ -1,10 +1,11 @@
 """The management commands of ``pairctl``, in the order of ``--help``. [IO]"""
 
-from initiator_shim.pairctl.management import configuration, events, hosts, link, site, volumes, witness
+from initiator_shim.pairctl.management import configuration, events, hosts, link, site, volume_replace, volumes, witness
 
 COMMANDS = [
     *events.COMMANDS,
     *volumes.COMMANDS,
+    *volume_replace.COMMANDS,
     *site.COMMANDS,
     *link.COMMANDS,
     *witness.COMMANDS,

@@ -29,11 +29,11 @@ class Aptpl:
     def __init__(self, reservation: Reservation, store: ReservationStore | None = None) -> None:
         self.lock = Lock()
         self._reservation = reservation
-        self._store = store
+        self.store = store
 
     @property
     def is_supported(self) -> bool:
-        return self._store is not None
+        return self.store is not None
 
     async def apply(self, state: PersistentReservation) -> None:
         """Persist ``state`` if APTPL requires it, then make it current. The caller holds ``lock``.
@@ -41,8 +41,8 @@ class Aptpl:
         Raises ``MediumFailure``, in which case the old state remains current.
         """
         old = self._reservation.persistent
-        if self._store is not None and (old.aptpl or state.aptpl) and not _is_same_record(old, state):
-            await self._store.save(state if state.aptpl else None)
+        if self.store is not None and (old.aptpl or state.aptpl) and not _is_same_record(old, state):
+            await self.store.save(state if state.aptpl else None)
         self._reservation.apply(state)
 
 

@@ -1,5 +1,6 @@
 """An array that has lost its state directory, a volume file or a bitmap must not be trusted as a replica."""
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -14,6 +15,8 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.link.proxy import CutMode
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload
+from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
+from tests.support.pairctl import pairctl
 
 DATA = PairSpec("data", size="2MiB")
 NEEDS_OPERATOR = (2, 0x0403)
@@ -40,6 +43,45 @@ async def test_array_without_its_state_directory_is_rejected_until_the_pair_is_d
         await arrays.a.until(0, PairState.PAIR)
         assert arrays.a.file("data")[7 * BLOCK : 8 * BLOCK] == RECORD
         assert arrays.equal()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost_site", ["a", "b"])
+async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: Path, lost_site: str) -> None:
+    async with pair_of_arrays(tmp_path, DATA) as arrays:
+        lost, survivor, good = (arrays.a, arrays.b, "s") if lost_site == "a" else (arrays.b, arrays.a, "p")
+        await arrays.create()
+        await arrays.a.write(0, 7, RECORD)
+        await register_and_reserve(survivor)
+        before = await equal_tables(arrays), await read_wwid(survivor)
+        await lost.kill()
+        assert (await pairctl(survivor.port, "resync", "data", "--good", good))[0] != 0
+        shutil.rmtree(lost.state)
+        await lost.start()
+        assert sense_of(await lost.read(0, 7)) == NEEDS_OPERATOR
+
+        async def is_advised() -> bool:
+            return f"pairctl resync data --good {good}" in (await pairctl(survivor.port, "status"))[1]
+
+        await wait_until(is_advised, what="the command in the status")
+        assert (await pairctl(survivor.port, "resync", "data", "--good", good, "--wait"))[0] == 0
+        await arrays.mirroring()
+        assert (await lost.read(0, 7)).data_in == RECORD, "a session that never read the interim WWID continues"
+        assert (await equal_tables(arrays), await read_wwid(lost)) == before
+
+
+@pytest.mark.slow
+async def test_wait_fails_if_the_link_is_lost_and_forced_delete_names_what_it_drops(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data", copy_rate="64KiB")) as arrays:
+        await arrays.a.write(0, 0, b"x" * (1 << 20))
+        await arrays.a.write(0, 2048, b"x" * (1 << 20))
+        create = asyncio.create_task(pairctl(arrays.a.port, "create", "data", "--wait"))
+        await arrays.a.until(0, PairState.COPY)
+        await arrays.cut()
+        assert (await create)[0] == 234
+        await register_and_reserve(arrays.a)
+        status, _, error = await pairctl(arrays.a.port, "delete", "data", "--force")
+        assert status == 0 and "dropped the reservation state" in error
 
 
 @pytest.mark.slow

@@ -1,10 +1,8 @@
 """Detection of restored backups, replaced or truncated volume files, and edited pair configuration."""
 
 import os
-import re
 import shutil
 import sqlite3
-import subprocess
 from contextlib import closing
 from pathlib import Path
 
@@ -167,8 +165,8 @@ async def test_truncated_and_extended_volume_is_marked_rolled_back(tmp_path: Pat
         assert (
             "it has 1048576 bytes, but pair data was created with 4194304 bytes: the rest of its data is lost" in line
         )
-        (repair_command,) = re.findall("truncate -s [0-9]+ [^ ;]+", line)
-        subprocess.run(repair_command.split(), check=True)
+        assert "rebuild it from the peer: pairctl volume replace data --site" in line
+        os.truncate(volume, 4 << 20)
         await arrays.a.start()
         await arrays.linked()
         assert sense_of(await arrays.a.read(0, 8000)) == MANUAL_INTERVENTION_REQUIRED

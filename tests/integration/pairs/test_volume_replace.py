@@ -1,0 +1,186 @@
+"""``volume replace`` gives a replica a new backing store online, and keeps the WWID and the reservations."""
+
+import asyncio
+import os
+import random
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.configuration import PairSpec
+from scripts.harness.sites import SERIALS
+from scripts.harness.waiting import wait_until
+from storage_model.errors import PairvolError, UserError
+from storage_model.pair.states import Arbiter, PairState
+from storage_model.protocol.management import JsonObject
+from storage_model.protocol.pair_cdb import PairOption, PairOut
+from storage_model.standards.scsi_task import ScsiStatus
+from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.management import local_pairctl, manage
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
+from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
+
+RECORD = b"precious".ljust(BLOCK, b".")
+
+
+async def replace(at: ArrayUnderTest, site: ArrayUnderTest, name: str = "data", **options: object) -> JsonObject:
+    return await manage(at.state, "volume replace", name=name, site=SERIALS[site.site], **options)
+
+
+async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:
+    """Write as Linux does, which retries BUSY, TASK SET FULL and ALUA transition."""
+
+    async def is_written() -> bool:
+        outcome = await array.write(lun, lba, data)
+        assert outcome.status != ScsiStatus.CHECK_CONDITION or sense_of(outcome) == (2, 0x040A)
+        return outcome.status == ScsiStatus.GOOD
+
+    await wait_until(is_written, within=60, what=f"a write at array {array.site}")
+
+
+@asynccontextmanager
+async def writing(*paths: tuple[ArrayUnderTest, int]) -> AsyncIterator[None]:
+    """Write numbered records through each (array, LUN) during the block, and read them back afterwards."""
+    stop = asyncio.Event()
+
+    async def keep_writing(array: ArrayUnderTest, lun: int, first: int) -> None:
+        written: dict[int, bytes] = {}
+        for number in range(1 << 30):
+            lba, data = first + number % 100, b"%08d" % number * 64
+            await write(array, lun, lba, data)
+            written[lba] = data
+            if stop.is_set():
+                break
+        assert {lba: bytes((await array.read(lun, lba)).data_in) for lba in written} == written
+
+    tasks = [asyncio.create_task(keep_writing(*path, 1000 * (number + 1))) for number, path in enumerate(paths)]
+    try:
+        yield
+    finally:
+        stop.set()
+        await asyncio.gather(*tasks)
+
+
+async def until_failover_ready(arrays: PairOfArrays) -> None:
+    async def has_arbiter() -> bool:
+        return all([(await array.status(0)).arbiter is not Arbiter.NONE for array in (arrays.a, arrays.b)])
+
+    await wait_until(has_arbiter, within=60, what="an arbiter")
+
+
+@pytest.mark.parametrize("is_stretched", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: Path, is_stretched: bool) -> None:
+    fence = "never" if is_stretched else "data"
+    specs = [PairSpec(name, group="db", fence=fence, stretched=is_stretched) for name in ("data", "log")]
+    async with pair_of_arrays(tmp_path, *specs) as arrays:
+        a, b = arrays.a, arrays.b
+        await a.control(0, PairOut.CREATE, PairOption.GROUP)
+        await (until_failover_ready(arrays) if is_stretched else arrays.mirroring())
+        await write(a, 0, 7, RECORD)
+        await register_and_reserve(a)
+        before = await equal_tables(arrays), await read_wwid(a)
+        async with writing((a, 0), (a, 1), *[(b, 1)] * is_stretched):
+            for site in (a, b):
+                assert (await replace(b, site))["state"] == "PAIR"
+                await arrays.mirroring(1)
+        assert (await equal_tables(arrays), await read_wwid(a)) == before and await read_wwid(b) == before[1]
+        new = [(array.state / "data.2.img").read_bytes() for array in (a, b)]
+        assert new[0] == new[1] and RECORD in new[0] and RECORD in a.file("data") and arrays.equal(1)
+        assert not (await replace(a, b))["is_changed"]
+        assert "Traceback" not in a.log + b.log
+
+
+@pytest.mark.slow
+async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        a, b, file = arrays.a, arrays.b, tmp_path / "new.img"
+        with pytest.raises(UserError, match="has not been created"):
+            await replace(a, a)
+        await arrays.create()
+        await a.control(0, PairOut.SPLIT)
+        await write(a, 0, 7, RECORD)
+        file.write_bytes(b"x" * (4 << 20))
+        for at, site, options, message in (
+            (b, a, {}, "only current replica"),
+            (a, b, {"file": str(file)}, "run the command on the machine of that site"),
+            (b, b, {"file": str(file)}, "add --overwrite"),
+            (b, b, {"file": str(a.state / "data.vol"), "overwrite": True}, "in use"),
+        ):
+            with pytest.raises(UserError, match=message):
+                await replace(at, site, **options)
+        assert (await b.status(0)).state is PairState.PSUS and not list(tmp_path.rglob("data.2.img"))
+        arguments = "volume", "replace", "data", "--site", SERIALS["b"], "--file", str(file), "--overwrite"
+        assert "data.vol is no longer used, and was not erased" in (await local_pairctl(b.state, *arguments)).output
+        await b.stop()
+        await b.start()
+        await arrays.mirroring()
+        await write(a, 0, 8, RECORD)
+        assert file.read_bytes() == a.file("data")
+
+
+@pytest.mark.slow
+async def test_missing_p_vol_files_of_an_offline_group_are_rebuilt(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data", group="db"), PairSpec("log", group="db")) as arrays:
+        a, b = arrays.a, arrays.b
+        await a.control(0, PairOut.CREATE, PairOption.GROUP)
+        for lun in (0, 1):
+            await arrays.mirroring(lun)
+            await write(a, lun, 7, RECORD)
+        await a.kill()
+        for name in ("data", "log"):
+            (a.state / f"{name}.vol").unlink()
+        await a.start()
+        assert f"pairctl volume replace data --site {SERIALS['a']}" in a.log
+        await wait_until(lambda: "is up" in a.log.rpartition("is missing")[2], what="the link")
+        with pytest.raises(UserError, match="replace that one next"):
+            await replace(b, a)
+        await replace(b, a, "log")
+        for lun in (0, 1):
+            await arrays.mirroring(lun)
+            assert (await a.read(lun, 7)).data_in == RECORD
+
+
+@pytest.mark.parametrize(("hung", "is_stretched"), [("b", True), ("a", False)])
+async def test_stalled_disk_is_replaced_while_its_io_hangs(
+    hung: str, is_stretched: bool, disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    (state := tmp_path / f"state-{hung}").mkdir()
+    (disk / "data.vol").write_bytes(bytes(4 << 20))
+    (state / "data.vol").symlink_to(disk / "data.vol")
+    async with pair_of_arrays(tmp_path, PairSpec("data", stretched=is_stretched)) as arrays:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        await (until_failover_ready(arrays) if is_stretched else arrays.mirroring())
+        await write(a, 0, 7, RECORD)
+        with frozen(require_tool("fsfreeze"), disk):
+            stuck = asyncio.create_task(write(a, 0, 64, PAGE))
+            await (stuck if is_stretched else asyncio.wait([stuck], timeout=0.5))
+            assert (await replace(b, a if hung == "a" else b))["state"] == "PAIR"
+            await write(a, 0, 8, RECORD)
+        await stuck
+        await write(a, 0, 9, RECORD)
+        await arrays.mirroring()
+        assert (state / "data.2.img").read_bytes() == (b if hung == "a" else a).file("data")
+        assert bytes((await a.read(0, 7, 3)).data_in) == 3 * RECORD and "Traceback" not in a.log + b.log
+
+
+@pytest.mark.slow
+async def test_repeated_command_completes_after_a_kill(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        await write(a, 0, 7, RECORD)
+        for turn in range(int(os.environ.get("PAIRVOL_KILLS", "2"))):
+            site, victim, file = (a, b)[turn % 2], random.choice((a, b)), str(tmp_path / f"{turn}.img")
+            command = asyncio.create_task(replace(site, site, file=file))
+            await asyncio.sleep(random.uniform(0, 0.1))
+            await victim.kill()
+            await victim.start()
+            await arrays.linked()
+            with suppress(PairvolError):
+                await command
+            assert (await replace(site, site, file=file))["state"] == "PAIR"
+            await arrays.mirroring()
+            assert RECORD in Path(file).read_bytes()
