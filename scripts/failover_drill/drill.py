@@ -24,7 +24,7 @@ from scripts.harness.broker import BrokerKind
 from scripts.harness.witness import WitnessKind
 from storage_model.errors import PairvolError
 from storage_model.pair.states import PairState
-from storage_model.protocol.pair_cdb import PairOut
+from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.link.proxy import CutMode
 
 _START_LEAD = 0.1
@@ -205,7 +205,8 @@ class Drill:
         pairs = (QUORUM, *data_pairs)
         for pair in pairs:
             await self._until("the replication link is up", _link_up, pair)
-            await self.stage.views[pair.home].pair_control(pair.lun, PairOut.CREATE)
+            # OVERWRITE, because the hosts are already logged in to the volumes that become S-VOLs.
+            await self.stage.views[pair.home].pair_control(pair.lun, PairOut.CREATE, PairOption.OVERWRITE)
         for pair in pairs:
             await self._until_state(PairState.PAIR, pair)
         await self.stage.views[QUORUM.home].pair_control(QUORUM.lun, PairOut.SPLIT)
