@@ -60,6 +60,7 @@ from target.link.certificates import list_expiry_dates
 from target.link.rpc import RpcHandler, reject_call
 from target.offline_volumes import OfflineSet, OfflineVolumes
 from target.pair_factory import PairFactory
+from target.pairs.control import PairControl
 from target.pairs.first_contact import Hold
 from target.peer import Peer
 from target.remote_copy.paired_volume import PairedVolume
@@ -440,13 +441,26 @@ class Array:
         for pair in (pair for pair in array.pairs if pair.volume == config.name):
             self._pair_factory.check_file(array, config, pair)
         self.served_files.check(config, self._config.volumes)
-        volume = await self._backends.open(config, array)
+        volume = await self._backends.open(config, array, self.served_files.size_before_growth(config))
         try:
             check_backing_store(array, config, persistent_volume_id(volume), volume.size_bytes, self._stored_pairs)
         except UserError:
             await volume.close()
             raise
         return volume
+
+    async def grow_volume(self, config: VolumeConfig, size_bytes: int) -> None:
+        """Enlarge a served volume. If it is paired, the pair follows once both volumes have grown. Raises UserError."""
+        unit, volume = self.units[config.lun], self._volumes[config.name]
+        if isinstance(unit.pair, PairControl):
+            assert self.peer is not None and self._pair_factory is not None
+            await self._pair_factory.reserve_bitmap(unit.pair.replica.identity.name, size_bytes)
+            await unit.pair.growth.grow_volume(lambda: volume.grow(size_bytes))
+            self.peer.advertise((), ())
+        else:
+            await volume.grow(size_bytes)
+            unit.on_capacity_changed()
+        log.info("volume %s has grown to %d bytes", config.name, size_bytes)
 
     def _select_throttle(self, copy_rate: int | None) -> Throttle:
         """Return a new throttle for ``copy_rate`` bytes per second, or the array's shared throttle if it is None."""

@@ -1,6 +1,8 @@
 """Opening of backing stores (memory, file, block device, NBD, Ceph RBD), and operations common to all of them. [IO]"""
 
 import asyncio
+import logging
+from dataclasses import replace
 from pathlib import Path
 from typing import TypeAlias
 
@@ -27,6 +29,8 @@ from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, NetworkVolume
 from target.volumes.unflushed_writes import UnflushedWrites
 from target.volumes.volume_identity import generate_volume_id
 
+log = logging.getLogger("pairvol.array")
+
 BackingStore: TypeAlias = FileVolume | MemoryVolume | NbdVolume | RbdVolume
 
 
@@ -38,8 +42,13 @@ class Backends:
         self._lost_writes: dict[Path, UnflushedWrites] = {}
         self._gateways: dict[BackingStore, Gateway] = {}
 
-    async def open(self, config: VolumeConfig, array: ArrayConfig) -> BackingStore:
-        """Open the backing store of a volume, creating its file if necessary. Raises UserError."""
+    async def open(self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None = None) -> BackingStore:
+        """Open the backing store of a volume, creating its file if necessary. Raises UserError.
+
+        If ``old_size_bytes`` is given, the file has that size and is extended to the configured one.
+        """
+        if old_size_bytes is not None:
+            return await self._open_and_grow(config, array, old_size_bytes)
         if (
             config.remote_url is not None
             and [each.remote_url for each in array.volumes if each.ceph_conf == config.ceph_conf].count(
@@ -59,6 +68,17 @@ class Backends:
         if config.encrypted:
             self._keys[config.name] = MemoryKey()
         return MemoryVolume(config.size_bytes, config.block_length)
+
+    async def _open_and_grow(self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int) -> FileVolume:
+        assert config.file is not None and config.size_bytes is not None
+        volume = self._open_file(replace(config, size_bytes=old_size_bytes), base_directory(array) / config.file)
+        try:
+            await volume.grow(config.size_bytes)
+        except UserError as error:
+            log.error("volume %s: %s; it keeps its size of %d bytes", config.name, error, old_size_bytes)
+        else:
+            log.info("volume %s has grown to %d bytes", config.name, config.size_bytes)
+        return volume
 
     def _open_file(self, config: VolumeConfig, path: Path) -> FileVolume:
         if config.encrypted and is_block_device(path):

@@ -100,8 +100,9 @@ async def _check_volumes(config: ArrayConfig, store: MetadataStore, is_running: 
         served.check(volume, config.volumes)
         entry = served.find(volume)
         is_served = is_running and entry is not None and entry.is_configured
-        volume_id, size_bytes = await _probe_volume(config, volume, is_served=is_served)
-        sizes[volume.name] = size_bytes or 0
+        on_disk = replace(volume, size_bytes=served.size_before_growth(volume) or volume.size_bytes)
+        volume_id, size_bytes = await _probe_volume(config, on_disk, is_served=is_served)
+        sizes[volume.name] = volume.size_bytes or size_bytes or 0
         if size_bytes is not None:
             check_backing_store(config, volume, volume_id, size_bytes, stored)
         if volume_id and volume.file is not None:

@@ -12,7 +12,7 @@ from storage_model.pair.change_log import describe_lost_record
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import PairRecord, with_rolled_back
 from storage_model.pair.replica_state import PairIdentity
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.volume import Volume
 from target.backends import (
@@ -24,7 +24,6 @@ from target.configuration.pair_parameters import (
     PairParameters,
     StoredPair,
     configured_parameters,
-    first_new_region,
 )
 from target.configuration.pairs import PairConfig
 from target.configuration.volume_files import base_directory
@@ -188,18 +187,16 @@ class PairFactory:
         wwid = unit.identity.serial
         assert self._state_dir
         identity = _make_identity(array, config, pair, wwid)
-        bitmap = DirtyBitmap(volume.size_bytes)
         file = BitmapFile(self._state_dir / f"{pair.name}.bitmap", self._store.watchdog)
         self._bitmaps[pair.name] = file
         record = reset_if_other_volume(self._store.load_pair(pair.name), array.serial, wwid)
         record, parameters = self._verify_backing_store(array, config, pair, volume, record)
         record = self._check_marker(identity, volume, record)
         paired = record.state is not PairState.SMPL
-        p_vol = record.committed.role_at(array.serial) is PairRole.P_VOL
-        new_from = first_new_region(self._stored_pairs.get(pair.name), parameters, p_vol=p_vol)
-        if not file.load(bitmap, paired=paired, new_from=new_from) and paired:
+        bitmap = DirtyBitmap(record.required_bytes or volume.size_bytes)
+        if not file.load(bitmap, paired=paired) and paired:
             log.warning("pair %s: dirty bitmap is missing; the next resync copies the whole volume", pair.name)
-        # Save the new size only after the added regions are marked dirty.
+        file.reserve(volume.size_bytes)
         self._store.save_pair_parameters(pair.name, parameters, record.rolled_back)
         dirty_regions = DirtyRegions(bitmap, file)
         group = self._find_or_create_group(pair.group, peer)
@@ -212,6 +209,7 @@ class PairFactory:
             on_changed=self._on_replica_changed,
             on_access_changed=lambda: announce_changes(self._server, unit),
             on_wwid_changed=lambda: self._announce_wwid(unit, replica),
+            on_resized=unit.on_capacity_changed,
         )
         replica: Replica = Replica(
             identity,
@@ -286,6 +284,10 @@ class PairFactory:
                 else "was modified or restored from a backup while the array was stopped",
             )
         return record, parameters
+
+    async def reserve_bitmap(self, pair_name: str, size_bytes: int) -> None:
+        """Extend a pair's bitmap file before its volume grows to ``size_bytes``. Raises UserError."""
+        await self._bitmaps[pair_name].reserve_in_thread(size_bytes)
 
     def close_bitmap(self, pair_name: str) -> None:
         """Close the bitmap file of a pair that has been detached."""

@@ -374,6 +374,17 @@ class Peer:
         self._generations.on_link_up(hello)
         self.publish_facts(self._published_facts)
 
+    def _on_pairs_advertised(self, pairs: Mapping[str, AdvertisedPair], changed: Collection[str]) -> None:
+        """Handle a PAIRS frame. A pair that is not among the ``changed`` ones stays connected, but may have grown."""
+        before, self._peer_pairs = self._peer_pairs or {}, pairs
+        self._handshake_task = asyncio.create_task(self._restart_handshakes(changed))
+        for name, control in self.controls.items():
+            if name in changed or name not in pairs or pairs[name] == before.get(name):
+                continue
+            control.growth.on_peer_resized(pairs[name])
+            if control.pair.handshake.reject_reason:  # the peer's volume may have been too small
+                self.advertise([name], [control.replica.identity.group])
+
     async def _restart_handshakes(self, changed: Collection[str]) -> None:
         """Repeat the handshake for each pair that the peer has reconfigured.
 
@@ -427,8 +438,7 @@ class Peer:
             await self._generations.receive(frame)
         elif frame.type is FrameType.PAIRS:
             advertised, changed = decode_pairs(frame.payload)
-            self._peer_pairs = {pair.name: pair for pair in advertised}
-            self._handshake_task = asyncio.create_task(self._restart_handshakes(changed))
+            self._on_pairs_advertised({pair.name: pair for pair in advertised}, changed)
         elif control := self._by_ldev.get(frame.pair):
             await control.receive(frame)
         else:

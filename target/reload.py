@@ -185,7 +185,7 @@ async def reload_array(array: Array, config: ArrayConfig) -> None:
     volumes = volume_changes(old, config)
     sizes = {volume.name: _new_size_bytes(array, volume, config.source) for volume in volumes.retained}
     growing = [volume for volume in volumes.retained if sizes[volume.name] != array.volumes[volume.name].size_bytes]
-    pairs = pair_changes(old, config, {volume.name for volume in growing})
+    pairs = pair_changes(old, config)
     async with changing_connections(array, config), array.stage_volumes(config, volumes.added, sizes) as staged:
         units = {volume.config.name: volume.unit for volume in staged}
         units |= {volume.name: array.units[volume.lun] for volume in old.volumes}
@@ -213,9 +213,8 @@ async def _change_pairs(
     """Apply the pair changes and the volume growth of a reload.
 
     The steps are: detach the removed pairs, grow volumes to ``sizes``, make ``new`` the array's configuration, and
-    attach the added pairs. The pair of a growing volume is detached and attached again. The affected logical units
-    accept no commands during these steps, so hosts retry. On failure, restores the old pairs and raises UserError or
-    VolumeError.
+    attach the added pairs. The logical units of these pairs accept no commands during these steps, so hosts retry.
+    Growth alone does not interrupt a pair. On failure, restores the old pairs and raises UserError or VolumeError.
     """
     old, peer = array.config, array.peer
     changed = {pair.name: units[pair.volume] for pair in (*pairs.removed, *pairs.added)}
@@ -235,7 +234,7 @@ async def _change_pairs(
             array.detach_pair(units[pair.volume], pair)
         try:
             for volume, size_bytes in sizes.items():
-                await _grow_volume(array, volume, size_bytes)
+                await array.grow_volume(volume, size_bytes)
             array.set_config(new)
             array.attach_pairs(pairs.added, units)
             attached = pairs.added
@@ -277,29 +276,23 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
     """Raise UserError unless the reload can safely detach and attach the affected pairs.
 
     A pair to detach must be SMPL, with no state change in progress or in doubt, and its disk must not be stalled. No
-    affected volume may have reservations or registrations. Growth is an exception: a data volume may grow while it is
-    paired or reserved.
+    affected volume may have reservations or registrations.
     """
     for pair in pairs.removed:
         assert array.peer is not None
         replica = array.peer.controls[pair.name].replica
-        grows = pair.name in pairs.growing and not replica.identity.is_quorum
-        if replica.role is not PairRole.SMPL and not grows:
+        if replica.role is not PairRole.SMPL:
             raise UserError(
-                f"{source}: pair {pair.name} is in state {replica.state.name}, so its settings, its group and the size"
-                f" of a quorum volume cannot change; run pairctl delete {pair.name}, reload, and create the pair again"
+                f"{source}: pair {pair.name} is in state {replica.state.name}, so its settings and its group cannot"
+                f" change; run pairctl delete {pair.name}, reload, and create the pair again"
             )
-        if (
-            replica.saving.pending_epoch is not None
-            or replica.change_lock.locked()
-            or (replica.is_in_doubt and not grows)
-        ):
+        if replica.change_lock.locked() or not replica.has_nothing_prepared:
             raise UserError(
                 f"{source}: pair {pair.name} has a state change in progress or in doubt; reload again when it has"
                 " completed and the peer is connected"
             )
     for pair in (*pairs.removed, *pairs.added):
-        if pair.name not in pairs.growing and units[pair.volume].reservation.is_in_use:
+        if units[pair.volume].reservation.is_in_use:
             raise UserError(
                 f"{source}: pair {pair.name} cannot change while hosts have reserved volume {pair.volume} or are"
                 " registered with it"
@@ -312,12 +305,6 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
             )
     if stalled := [pair.volume for pair in pairs.removed if is_stalled(array.volumes[pair.volume])]:
         raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled; reload again when it has recovered")
-
-
-async def _grow_volume(array: Array, config: VolumeConfig, size_bytes: int) -> None:
-    await array.volumes[config.name].grow(size_bytes)
-    array.units[config.lun].on_capacity_changed()
-    log.info("volume %s has grown to %d bytes", config.name, size_bytes)
 
 
 def _restore_pairs(

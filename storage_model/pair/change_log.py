@@ -73,6 +73,8 @@ def _epoch_cause(before: PairRecord, new: PairEpoch) -> str:
         return f"{'automatic' if is_automatic else 'forced'} takeover by array {new.p_serial}"
     if old.state is PairState.SMPL:
         return "the pair was created"
+    if new.size_bytes > old.size_bytes and new.epoch == old.epoch + 1:
+        return f"the pair has grown from {old.size_bytes} to {new.size_bytes} bytes"
     if new.owner is not None and new.owner != old.owner:
         return "a host won the quorum volume"
     if new.owner is None and old.owner is not None:

@@ -2,13 +2,22 @@
 
 A region's bit is set before a write can make the replicas differ, and cleared once they are known to be equal. This
 module is only the data structure; ``target.remote_copy.dirty_regions`` saves its pages.
+
+Each page is one integer. Empty pages are absent and full pages share one object, so the time and memory that a long run
+of equal bits takes do not depend on the bits. A 10 TiB volume has 168 million regions, but only 40,960 pages.
 """
 
+import zlib
 from collections.abc import Iterable, Iterator
 
 REGION_BYTES = 64 * 1024
 PAGE_BYTES = 512
 """The bitmap is saved in pages: one page covers 4,096 regions, 256 MiB of volume."""
+
+_PAGE_REGIONS = PAGE_BYTES * 8
+_FULL = (1 << _PAGE_REGIONS) - 1
+_EMPTY_BYTES, _FULL_BYTES = bytes(PAGE_BYTES), b"\xff" * PAGE_BYTES
+_EMPTY_TAG, _FULL_TAG, _MIXED_TAG = b"\0", b"\1", b"\2"
 
 
 class DirtyBitmap:
@@ -17,12 +26,11 @@ class DirtyBitmap:
     Region ``r`` is bit ``r & 7`` of byte ``r >> 3``. It covers ``REGION_BYTES`` bytes from offset ``r * REGION_BYTES``.
     """
 
-    __slots__ = ("_bits", "_count", "_unsaved", "region_count")
+    __slots__ = ("_count", "_pages", "_unsaved", "region_count")
 
     def __init__(self, size_bytes: int) -> None:
         self.region_count = -(-size_bytes // REGION_BYTES)
-        page_count = -(-self.region_count // (PAGE_BYTES * 8))
-        self._bits = bytearray(page_count * PAGE_BYTES)
+        self._pages: dict[int, int] = {}
         self._count = 0
         self._unsaved: set[int] = set()
 
@@ -31,7 +39,13 @@ class DirtyBitmap:
         return self._count
 
     def __contains__(self, region: int) -> bool:
-        return bool(self._bits[region >> 3] & (1 << (region & 7)))
+        return bool(self._pages.get(region // _PAGE_REGIONS, 0) >> region % _PAGE_REGIONS & 1)
+
+    def __iter__(self) -> Iterator[int]:
+        run = self.next_run(0)
+        while run:
+            yield from run
+            run = self.next_run(run.stop)
 
     @staticmethod
     def regions(offset_bytes: int, length_bytes: int) -> range:
@@ -40,101 +54,163 @@ class DirtyBitmap:
             return range(0)
         return range(offset_bytes // REGION_BYTES, (offset_bytes + length_bytes - 1) // REGION_BYTES + 1)
 
+    @property
+    def page_count(self) -> int:
+        """The number of pages that cover the volume."""
+        return -(-self.region_count // _PAGE_REGIONS)
+
+    def copy(self) -> "DirtyBitmap":
+        """Return a bitmap with the same bits and no unsaved pages."""
+        other = DirtyBitmap(self.region_count * REGION_BYTES)
+        other._pages, other._count = self._pages.copy(), self._count
+        return other
+
+    def resize(self, size_bytes: int) -> None:
+        """Cover a volume of ``size_bytes``. Added regions are clean."""
+        region_count = -(-size_bytes // REGION_BYTES)
+        self.clear_range(range(region_count, self.region_count))
+        self.region_count = region_count
+
     def set_dirty(self, region: int) -> bool:
         """Set the bit of ``region``. Return True if it was clear."""
-        byte, bit = region >> 3, 1 << (region & 7)
-        if self._bits[byte] & bit:
+        page, bit = region // _PAGE_REGIONS, 1 << region % _PAGE_REGIONS
+        bits = self._pages.get(page, 0)
+        if bits & bit:
             return False
-        self._bits[byte] |= bit
+        self._pages[page] = bits | bit
         self._count += 1
-        self._unsaved.add(byte // PAGE_BYTES)
+        self._unsaved.add(page)
         return True
 
     def clear(self, region: int) -> bool:
         """Clear the bit of ``region``. Return True if it was set."""
-        byte, bit = region >> 3, 1 << (region & 7)
-        if not self._bits[byte] & bit:
+        page, bit = region // _PAGE_REGIONS, 1 << region % _PAGE_REGIONS
+        bits = self._pages.get(page, 0)
+        if not bits & bit:
             return False
-        self._bits[byte] &= ~bit
+        if bits == bit:
+            del self._pages[page]
+        else:
+            self._pages[page] = bits ^ bit
         self._count -= 1
-        self._unsaved.add(byte // PAGE_BYTES)
+        self._unsaved.add(page)
         return True
+
+    def set_range(self, regions: range) -> None:
+        """Set the bits of the adjacent ``regions``."""
+        self._set_bits(_masks(regions))
+
+    def clear_range(self, regions: range) -> None:
+        """Clear the bits of the adjacent ``regions``."""
+        self._clear_bits(_masks(regions))
 
     def set_all_dirty(self) -> None:
         """Set every region's bit."""
-        self._replace(((1 << self.region_count) - 1).to_bytes(len(self._bits), "little"))
-
-    def set_dirty_from(self, region: int) -> None:
-        """Set the bits of ``region`` and of all later regions."""
-        new = (1 << self.region_count) - (1 << min(region, self.region_count))
-        self._replace((int.from_bytes(self._bits, "little") | new).to_bytes(len(self._bits), "little"))
+        self.set_range(range(self.region_count))
 
     def clear_all(self) -> None:
         """Clear every region's bit."""
-        self._replace(bytes(len(self._bits)))
+        self._unsaved.update(self._pages)
+        self._pages, self._count = {}, 0
 
-    def union(self, bits: bytes) -> None:
-        """Set all bits that are set in ``bits``, the :meth:`to_bytes` of another bitmap.
+    def union(self, other: "DirtyBitmap") -> None:
+        """Set all bits that are set in ``other``, which must not be larger."""
+        self._set_bits(other._pages.items())
 
-        Raises ValueError if the sizes differ.
-        """
-        if len(bits) != len(self._bits):
-            raise ValueError(
-                f"a bitmap of {len(bits)} bytes has the wrong size: this volume's dirty bitmap needs"
-                f" {len(self._bits)} bytes"
-            )
-        merged = int.from_bytes(self._bits, "little") | int.from_bytes(bits, "little")
-        self._replace(merged.to_bytes(len(self._bits), "little"))
+    def subtract(self, other: "DirtyBitmap") -> None:
+        """Clear all bits that are set in ``other``."""
+        self._clear_bits(other._pages.items())
+
+    def _set_bits(self, masks: Iterable[tuple[int, int]]) -> None:
+        for page, mask in masks:
+            bits = self._pages.get(page, 0)
+            if added := mask & ~bits if bits else mask:
+                self._pages[page] = mask if mask is _FULL else bits | mask
+                self._count += _count_bits(added)
+                self._unsaved.add(page)
+
+    def _clear_bits(self, masks: Iterable[tuple[int, int]]) -> None:
+        for page, mask in masks:
+            bits = self._pages.get(page, 0)
+            if removed := bits if mask is _FULL else bits & mask:
+                if removed == bits:
+                    del self._pages[page]
+                else:
+                    self._pages[page] = bits ^ removed
+                self._count -= _count_bits(removed)
+                self._unsaved.add(page)
+
+    def next_dirty(self, start: int, stop: int | None = None) -> int | None:
+        """Return the first dirty region at or after ``start`` and before ``stop``, or None."""
+        stop = self.region_count if stop is None else stop
+        first = start // _PAGE_REGIONS
+        for page in filter(self._pages.__contains__, range(first, -(-stop // _PAGE_REGIONS))):
+            skipped = start % _PAGE_REGIONS if page == first else 0
+            if bits := self._pages[page] >> skipped:
+                region = page * _PAGE_REGIONS + skipped + _lowest_bit(bits)
+                return region if region < stop else None
+        return None
+
+    def next_run(self, start: int, max_regions: int | None = None) -> range:
+        """Return the first adjacent dirty regions at or after ``start``, at most ``max_regions``. Empty if none."""
+        first = self.next_dirty(start)
+        if first is None:
+            return range(0)
+        end, limit = first, self.region_count if max_regions is None else first + max_regions
+        while end < limit:
+            bits, skipped = self._pages.get(end // _PAGE_REGIONS, 0), end % _PAGE_REGIONS
+            length = _PAGE_REGIONS - skipped if bits is _FULL else _lowest_bit(~(bits >> skipped))
+            end += length
+            if skipped + length < _PAGE_REGIONS:
+                break
+        return range(first, min(end, limit))
 
     def to_bytes(self) -> bytes:
         """Return the bitmap as a whole number of pages."""
-        return bytes(self._bits)
+        return b"".join(map(self._page_bytes, range(self.page_count)))
 
     def load(self, bits: bytes) -> None:
-        """Replace the bitmap with stored ``bits`` and treat all pages as saved.
+        """Replace the bitmap with stored ``bits`` and treat all pages as saved. Bits beyond the volume are ignored.
 
-        Raises ValueError if the sizes differ.
+        Raises ValueError if ``bits`` is too short.
         """
-        if len(bits) != len(self._bits):
-            raise ValueError(
-                f"a bitmap of {len(bits)} bytes has the wrong size: this volume's dirty bitmap needs"
-                f" {len(self._bits)} bytes"
-            )
-        self._replace(bits)
+        needed = self.page_count * PAGE_BYTES
+        if len(bits) < needed:
+            raise ValueError(f"a bitmap of {len(bits)} bytes is too short: this volume needs {needed} bytes")
+        self.clear_all()
+        used = (page for page in range(self.page_count) if not bits.startswith(_EMPTY_BYTES, page * PAGE_BYTES))
+        self._set_bits((page, _parse_page(bits, page * PAGE_BYTES)) for page in used)
+        self._clear_padding()
         self._unsaved.clear()
 
-    def next_dirty(self, start: int) -> int | None:
-        """Return the first dirty region at or after ``start``, or None."""
-        region = start
-        while region < self.region_count:
-            if not region & 7:
-                region = self._skip_clear_bytes(region)
-                if region >= self.region_count:
-                    return None
-            if region in self:
-                return region
-            region += 1
-        return None
+    def _clear_padding(self) -> None:
+        self.clear_range(range(self.region_count, self.page_count * _PAGE_REGIONS))
 
-    def _skip_clear_bytes(self, region: int) -> int:
-        byte = region >> 3
-        rest = memoryview(self._bits)[byte : byte + PAGE_BYTES]
-        while len(rest) and not any(rest):
-            byte += len(rest)
-            rest = memoryview(self._bits)[byte : byte + PAGE_BYTES]
-        while byte < len(self._bits) and not self._bits[byte]:
-            byte += 1
-        return byte << 3
+    def compress(self) -> bytes:
+        """Return the bitmap for the link: with zlib, a tag for each page, and the bits of each partly dirty page."""
+        parts = [_EMPTY_TAG] * (max(self._pages, default=-1) + 1)
+        for page, bits in self._pages.items():
+            parts[page] = _FULL_TAG if bits is _FULL or bits == _FULL else _MIXED_TAG + self._page_bytes(page)
+        return zlib.compress(b"".join(parts), 1)
 
-    def __iter__(self) -> Iterator[int]:
-        region = self.next_dirty(0)
-        while region is not None:
-            yield region
-            region = self.next_dirty(region + 1)
+    @classmethod
+    def decompress(cls, compressed: bytes, size_bytes: int) -> "DirtyBitmap":
+        """Parse the output of :meth:`compress`. Bits beyond ``size_bytes`` are ignored. Raises ValueError."""
+        bitmap, stream = cls(size_bytes), zlib.decompressobj()
+        limit = bitmap.page_count * (PAGE_BYTES + 1)
+        try:
+            data = stream.decompress(compressed, limit)
+        except zlib.error as error:
+            raise ValueError(str(error)) from None
+        if not stream.eof and len(data) < limit:
+            raise ValueError("it is truncated")
+        bitmap._set_bits(_parse_tagged_pages(data, bitmap.page_count))
+        bitmap._clear_padding()
+        return bitmap
 
     def take_unsaved(self) -> dict[int, bytes]:
         """Return the pages that have changed since the last call, by page number, and treat them as saved."""
-        pages = {page: bytes(self._bits[page * PAGE_BYTES : (page + 1) * PAGE_BYTES]) for page in self._unsaved}
+        pages = {page: self._page_bytes(page) for page in self._unsaved}
         self._unsaved.clear()
         return pages
 
@@ -142,10 +218,48 @@ class DirtyBitmap:
         """Treat ``pages`` as unsaved again, because saving them failed."""
         self._unsaved.update(pages)
 
-    def _replace(self, bits: bytes) -> None:
-        for page in range(len(bits) // PAGE_BYTES):
-            start, end = page * PAGE_BYTES, (page + 1) * PAGE_BYTES
-            if self._bits[start:end] != bits[start:end]:
-                self._unsaved.add(page)
-        self._bits[:] = bits
-        self._count = int.from_bytes(bits, "little").bit_count()
+    def _page_bytes(self, page: int) -> bytes:
+        bits = self._pages.get(page)
+        return _EMPTY_BYTES if bits is None else _FULL_BYTES if bits is _FULL else bits.to_bytes(PAGE_BYTES, "little")
+
+
+def _masks(regions: range) -> Iterator[tuple[int, int]]:
+    """Yield each page that has some of the adjacent ``regions``, with their bits."""
+    if not regions:
+        return
+    (first, low), (last, high) = divmod(regions.start, _PAGE_REGIONS), divmod(regions.stop - 1, _PAGE_REGIONS)
+    if first == last:
+        yield first, (2 << high) - (1 << low)
+        return
+    yield first, _FULL >> low << low
+    for page in range(first + 1, last):
+        yield page, _FULL
+    yield last, (2 << high) - 1
+
+
+def _count_bits(bits: int) -> int:
+    return _PAGE_REGIONS if bits is _FULL else bits.bit_count()
+
+
+def _lowest_bit(bits: int) -> int:
+    return (bits & -bits).bit_length() - 1
+
+
+def _parse_page(data: bytes, at: int) -> int:
+    return _FULL if data.startswith(_FULL_BYTES, at) else int.from_bytes(data[at : at + PAGE_BYTES], "little")
+
+
+def _parse_tagged_pages(data: bytes, page_count: int) -> Iterator[tuple[int, int]]:
+    """Yield the number and the bits of each page of a decompressed bitmap that is not empty. Raises ValueError."""
+    at = 0
+    for page in range(page_count):
+        tag, at = data[at : at + 1], at + 1
+        if not tag:
+            return
+        if tag == _FULL_TAG:
+            yield page, _FULL
+        elif tag == _MIXED_TAG and at + PAGE_BYTES <= len(data):
+            yield page, _parse_page(data, at)
+            at += PAGE_BYTES
+        elif tag != _EMPTY_TAG:
+            raise ValueError(f"page {page} is malformed")

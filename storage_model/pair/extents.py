@@ -34,6 +34,22 @@ def subtract_extent(extents: Extents, start: int, end: int) -> Extents:
     return tuple((low, high) for low, high in parts if low < high)
 
 
+def intersect_extents(first: Extents, second: Extents) -> Extents:
+    """Return the bytes that are in both lists."""
+    common, low = [], 0
+    for start, end in sorted([*first, *second]):
+        if start < low:
+            common.append((start, min(low, end)))
+        low = max(low, end)
+    return tuple(common)
+
+
+def find_gaps(extents: Extents, start: int, end: int) -> Extents:
+    """Return the bytes from ``start`` to ``end`` that are not in ``extents``, which must lie in that range."""
+    edges = [start, *(edge for extent in extents for edge in extent), end]
+    return tuple((low, high) for low, high in zip(edges[::2], edges[1::2], strict=True) if low < high)
+
+
 def count_bytes(extents: Extents) -> int:
     """Return the total length of ``extents``."""
     return sum(end - start for start, end in extents)

@@ -17,6 +17,9 @@ from storage_model.pair.extents import Extents, decode_extents
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal, Side
 from storage_model.standards.scsi_target_port_groups import AccessState
 
+MAX_PAIRED_BYTES = 12 << 40
+"""The maximum size of a pair, and of all pairs of a consistency group. Their dirty bitmaps must fit in one frame."""
+
 
 class PairRefused(Exception):
     """The rejection of a pair-control request. ``refusal`` gives the sense code; ``detail`` extends the message."""
@@ -91,6 +94,8 @@ class PairEpoch:
 
     Until then, the group fails over without the pair, and a fault of the pair does not suspend the group.
     """
+    size_bytes: int = 0
+    """The capacity that hosts see at both arrays, or 0 in SMPL. It never decreases. Either volume may be larger."""
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -142,6 +147,7 @@ class PairEpoch:
                 **({"empty_at": self.empty_at} if self.empty_at else {}),
                 **({"should_rebuild": True} if self.should_rebuild else {}),
                 **({"is_joining": True} if self.is_joining else {}),
+                **({"size_bytes": self.size_bytes} if self.size_bytes else {}),
             }
         )
 
@@ -173,9 +179,16 @@ class PairEpoch:
                 empty_at=str(fields.get("empty_at", "")),
                 should_rebuild=bool(fields.get("should_rebuild")),
                 is_joining=bool(fields.get("is_joining")),
+                size_bytes=_check_size(fields.get("size_bytes", 0)),
             )
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
             raise ValueError(f"not a pair epoch: {text[:80]!r}: {error!r}") from None
+
+
+def _check_size(value: object) -> int:
+    if type(value) is not int or not 0 <= value <= MAX_PAIRED_BYTES:
+        raise ValueError(f"{value!r} is not the size of a pair")
+    return value
 
 
 def derive_wwid(wwid: str, number: int) -> str:
@@ -245,6 +258,11 @@ class PairRecord:
     def is_blank(self) -> bool:
         """True if this array has never taken part in a change of the pair, or has lost its record of that."""
         return not self.committed.epoch and self.prepared is None
+
+    @property
+    def required_bytes(self) -> int:
+        """The size that both volumes must have, or 0 in SMPL. The peer may already serve that of a prepared epoch."""
+        return max(self.committed.size_bytes, 0 if self.prepared is None else self.prepared.size_bytes)
 
     def is_stale(self, serial: str) -> bool:
         """Return True if the replica at the array ``serial`` is known or assumed to lack acknowledged writes."""

@@ -43,6 +43,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, is_quorum: 
         arbiter="",
         empty_at=peer_serial,
         should_rebuild=rebuild,
+        size_bytes=record.required_bytes,
     )
     return replace(
         with_rolled_back(record, peer_serial),

@@ -46,12 +46,14 @@ class PairRequest:
     """True if an operator has chosen the direction of this resync, so that it also copies the mismatches."""
     arbiter: str = ""
     """The new arbiter, for SELECT_ARBITER."""
+    size_bytes: int = 0
+    """The size of the pair, for GROW and CREATE. The leader fills it in."""
 
     def encode(self) -> str:
         """Return the request as one line of JSON for the link."""
         claim = None if self.claim is None else nexus_to_json(self.claim)
-        # ``arbiter`` is omitted, because SELECT_ARBITER is never forwarded.
-        fields = {name: getattr(self, name) for name in self.__slots__ if name != "arbiter"}
+        # The last two fields are omitted, because only the leader sets them.
+        fields = {name: getattr(self, name) for name in self.__slots__ if name not in ("arbiter", "size_bytes")}
         fields.update(
             verb=self.verb.name, claim=claim, fence=self.fence and self.fence.name, good_side=self.good_side.name
         )
@@ -139,6 +141,8 @@ def next_epoch(
     if request.verb is PairVerb.SELECT_ARBITER:
         # Joining takes two epochs. If the first is in doubt at a failover, the group may move without the pair.
         return replace(base, is_joining=committed.is_joining and not committed.arbiter)
+    if request.verb is PairVerb.GROW:  # like a swap in PAIR, it keeps the arbiter
+        return replace(base, arbiter=committed.arbiter, size_bytes=max(committed.size_bytes, request.size_bytes))
     if request.verb is PairVerb.HAND_OVER:
         if not record.can_hand_over(request.serial):
             raise PairRefused(Refusal.SUSPENDED_BY_ERROR, "the peer may lack acknowledged writes")
@@ -146,12 +150,8 @@ def next_epoch(
     if request.verb is PairVerb.CREATE:
         return _create_epoch(replace(base, is_joining=joins_group), committed, request, other_serial, volume_ids)
     if request.verb is PairVerb.DELETE:
-        if committed.owner is not None and not request.force:
-            raise PairRefused(Refusal.OWNED, str(committed.owner))  # any host could write the unpaired volume
-        if _p_vol_lacks_data(record) and not request.force:
-            # Hosts of the P-VOL would lose the regions that it has not fetched yet.
-            copying = record.state is PairState.COPY
-            raise PairRefused(Refusal.COPYING if copying else Refusal.SUSPENDED_BY_ERROR, "only the S-VOL is complete")
+        if not request.force:
+            _check_can_delete(record)
         return make_delete_epoch(record, base.epoch, (request.serial, other_serial))
     if request.verb is PairVerb.SPLIT:
         return _split_epoch(base, record, request)
@@ -174,6 +174,15 @@ def is_swap_in_pair(record: PairRecord, request: PairRequest) -> bool:
     return is_swap and is_ready and record.committed.p_serial != request.serial
 
 
+def _check_can_delete(record: PairRecord) -> None:
+    if record.committed.owner is not None:
+        raise PairRefused(Refusal.OWNED, str(record.committed.owner))  # any host could write the unpaired volume
+    if _p_vol_lacks_data(record):
+        # Hosts of the P-VOL would lose the regions that it has not fetched yet.
+        copying = record.state is PairState.COPY
+        raise PairRefused(Refusal.COPYING if copying else Refusal.SUSPENDED_BY_ERROR, "only the S-VOL is complete")
+
+
 def make_delete_epoch(record: PairRecord, number: int, serials: Iterable[str]) -> PairEpoch:
     """Return the SMPL epoch ``number`` that deletes the pair of the arrays ``serials``.
 
@@ -192,6 +201,7 @@ def _create_epoch(
     wwid = committed.wwid_at(p_serial, volume_ids.get(p_serial, ""))
     state = PairState.PAIR if request.no_copy else PairState.COPY
     fence = request.fence or FenceLevel.NEVER
+    base = replace(base, size_bytes=request.size_bytes)
     return replace(
         base, p_serial=p_serial, state=state, source=Side.P_VOL, fence=fence, owner=None, wwid=wwid, wwid_holder=""
     )
@@ -292,6 +302,7 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
         wwid=committed.wwid if is_up_to_date or not committed.wwid else derive_wwid(committed.wwid, number),
         empty_at=committed.empty_at,
         should_rebuild=committed.should_rebuild,
+        size_bytes=record.required_bytes,
     )
 
 
@@ -354,7 +365,7 @@ def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
             return refusal is Refusal.ALREADY_SUSPENDED
         case PairVerb.RESYNC | PairVerb.RECOVER:
             return refusal in (Refusal.COPYING, Refusal.MIRRORING)
-        case PairVerb.DELETE | PairVerb.SELECT_ARBITER:
+        case PairVerb.DELETE | PairVerb.SELECT_ARBITER | PairVerb.GROW:
             return False
         case PairVerb.HAND_OVER:  # P-VOLs move together or not at all
             return role is PairRole.S_VOL and state is not PairState.PAIR

@@ -83,6 +83,7 @@ class PairVerb(Enum):
     TAKEOVER = "forced takeover"
     SELECT_ARBITER = "arbiter selection"
     HAND_OVER = "handover to the peer"
+    GROW = "growth"
 
 
 class Refusal(Enum):
@@ -241,6 +242,16 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.HAND_OVER): (_S, _PSUE),
     ((_S, _PSUS), PairVerb.HAND_OVER): Refusal.ALREADY_SUSPENDED,
     ((_S, _PSUE), PairVerb.HAND_OVER): Refusal.SUSPENDED_BY_ERROR,
+    # The P-VOL's array enlarges the pair once the added range is equal on both volumes. The state does not change.
+    (_SMPL, PairVerb.GROW): Refusal.NOT_PAIRED,
+    ((_P, _COPY), PairVerb.GROW): Refusal.COPYING,
+    ((_P, _PAIR), PairVerb.GROW): (_P, _PAIR),
+    ((_P, _PSUS), PairVerb.GROW): (_P, _PSUS),
+    ((_P, _PSUE), PairVerb.GROW): Refusal.SUSPENDED_BY_ERROR,
+    ((_S, _COPY), PairVerb.GROW): Refusal.IS_S_VOL,
+    ((_S, _PAIR), PairVerb.GROW): Refusal.IS_S_VOL,
+    ((_S, _PSUS), PairVerb.GROW): Refusal.IS_S_VOL,
+    ((_S, _PSUE), PairVerb.GROW): Refusal.IS_S_VOL,
     # A forced takeover replaces the peer's vote, and is allowed only while the pair is suspended. At a P-VOL, it
     # unblocks the writes that the fence level rejects.
     (_SMPL, PairVerb.TAKEOVER): Refusal.NOT_PAIRED,

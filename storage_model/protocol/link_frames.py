@@ -32,7 +32,7 @@ HEADER_LENGTH = _HEADER.size + _CRC_LENGTH
 MAX_PAYLOAD_LENGTH = (32 << 20) + 4096
 """The payload limit, which bounds the memory a peer can tie up: the largest host write plus its metadata.
 
-A proposal with the dirty bitmap of a 4 TiB volume is smaller.
+A proposal with the dirty bitmaps of 12 TiB of volumes is smaller.
 """
 MAX_READ_LENGTH = 1 << 20
 """The maximum length of a READ request, in bytes."""
@@ -67,9 +67,11 @@ class FrameType(IntEnum):
     """Notification that the listening array's link settings have changed, so the receiver should open a probe."""
     PROBE_RESULT = 8
     """Notification of the result of a probe (``target.link.probe``). The payload is the error, or empty."""
+    HOLES = 15
+    """Request the holes of the volume from ``offset_bytes`` up to the offset in the payload (``hole_frames``)."""
     WRITE = 16
     READ = 17
-    """Read a byte range. With :attr:`WriteFlag.ZEROS`, an unmapped range may be answered without a payload."""
+    """Read a byte range. With :attr:`WriteFlag.ZEROS`, the answer omits the regions in its ``zero_mask``."""
     FLUSH = 18
     REQUEST = 19
     """A pair-control request for one pair or its consistency group, sent to the array that serialises such requests.
@@ -188,6 +190,8 @@ class WriteFlag(IntFlag):
     """Unmap the range. The frame has no payload."""
     FORWARDED = 4
     """The write of a COMPARE AND WRITE or ORWRITE that the receiver has forwarded. The P-VOL already has the data."""
+    GROWTH = 8
+    """The frame, which may also be FLUSH or HOLES, concerns the range that the pair is about to grow into."""
 
 
 class StateFlag(IntFlag):
@@ -286,6 +290,11 @@ class Frame:
     @property
     def regions_left(self) -> int:
         """STATE: the number of regions that are out of sync."""
+        return self.offset_bytes
+
+    @property
+    def zero_mask(self) -> int:
+        """ANSWER to READ: bit ``n`` is set if the ``n``-th 64 KiB of the range are zeros and not in the payload."""
         return self.offset_bytes
 
     @property

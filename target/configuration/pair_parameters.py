@@ -10,16 +10,11 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import MAX_PAIRED_BYTES
 from storage_model.pair.states import PairState
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.volumes import VolumeConfig
-
-MAX_PAIRED_BYTES = 4 << 40
-"""The maximum size of a paired volume, limited because its dirty bitmap must fit in one link frame."""
-MAX_GROUP_BYTES = 12 << 40
-"""The maximum total size of a consistency group, limited because its dirty bitmaps must fit in one link frame."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,22 +144,18 @@ def check_backing_store(
 ) -> None:
     """Raise UserError if a backing store with this ID and size contradicts a stored pair.
 
-    It does if it is the replica of a pair that ``volume`` is not configured for. It also does if its size differs from
-    the pair's, unless this is the original backing store and it has grown.
+    It does if it is the replica of a pair that ``volume`` is not configured for. It also does if it is smaller than
+    its pair.
     """
     name = next((pair.name for pair in config.pairs if pair.volume == volume.name), "")
     file = f"volumes[{config.volumes.index(volume)}].file = {_format_toml(volume.file)}"
     where, stored = f"{config.source}: {volume.remote_url or file}", stored_pairs.get(name)
-    if stored is not None:
-        original = stored.parameters
-        if size_bytes != original.size_bytes and not (
-            size_bytes > original.size_bytes and volume_id == original.volume
-        ):
-            raise UserError(
-                f"{where} has {size_bytes} bytes, but pair {name} was created with {original.size_bytes}; restore the"
-                f" complete original file, or run pairctl volume replace {volume.name}"
-                f" --site {config.site or config.serial}"
-            )
+    if stored is not None and size_bytes < stored.parameters.size_bytes:
+        raise UserError(
+            f"{where} has {size_bytes} bytes, but pair {name} was created with {stored.parameters.size_bytes}; restore"
+            f" the complete original file, or run pairctl volume replace {volume.name}"
+            f" --site {config.site or config.serial}"
+        )
     for other_name, other in stored_pairs.items():
         if volume_id and other.parameters.volume == volume_id and other_name != name:
             raise UserError(
@@ -184,19 +175,8 @@ def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:
                     f" {MAX_PAIRED_BYTES}"
                 )
         size = sum(sizes[volume] for volume in volumes)
-        if size > MAX_GROUP_BYTES:
+        if size > MAX_PAIRED_BYTES:
             raise UserError(
                 f"{config.source}: the volumes of group {group} have {size} bytes together; the limit is"
-                f" {MAX_GROUP_BYTES}"
+                f" {MAX_PAIRED_BYTES}"
             )
-
-
-def first_new_region(stored: StoredPair | None, current: PairParameters, *, p_vol: bool) -> int | None:
-    """Return the first bitmap region to mark dirty because the volume has grown, or None if it has not grown.
-
-    On the P-VOL, all added regions become dirty. On an S-VOL none must, because dirty bits there mean that it has
-    writes that the P-VOL lacks. For an S-VOL the result is therefore a region past the end of the volume.
-    """
-    if stored is None or current.size_bytes <= stored.parameters.size_bytes:
-        return None
-    return (stored.parameters.size_bytes if p_vol else current.size_bytes + REGION_BYTES) // REGION_BYTES

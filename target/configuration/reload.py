@@ -1,6 +1,5 @@
 """Comparison of two configurations for a reload: finds the changes, and rejects those that require a restart."""
 
-from collections.abc import Collection
 from dataclasses import dataclass, fields, replace
 
 from storage_model.errors import UserError
@@ -76,19 +75,15 @@ class PairChanges:
 
     added: tuple[PairConfig, ...]
     removed: tuple[PairConfig, ...]
-    growing: frozenset[str]
-    """The names of the pairs that are detached and attached again only because a volume of their group grows."""
 
 
-def pair_changes(old: ArrayConfig, new: ArrayConfig, growing: Collection[str]) -> PairChanges:
-    """Compare the pairs of two configurations, ignoring copy rates. ``growing`` names the volumes that will grow."""
+def pair_changes(old: ArrayConfig, new: ArrayConfig) -> PairChanges:
+    """Compare the pairs of two configurations, ignoring copy rates."""
     before, after = ({pair.name: replace(pair, copy_rate=None) for pair in config.pairs} for config in (old, new))
     pairs = {*before.values(), *after.values()}
-    changed = {pair.name for pair in pairs if before.get(pair.name) != after.get(pair.name)}
-    groups = {pair.group for pair in pairs if pair.volume in growing}
-    names = changed | {pair.name for pair in pairs if pair.group in groups}
+    names = {pair.name for pair in pairs if before.get(pair.name) != after.get(pair.name)}
     added, removed = (tuple(pair for pair in config.pairs if pair.name in names) for config in (new, old))
-    return PairChanges(added, removed, frozenset(names - changed))
+    return PairChanges(added, removed)
 
 
 def changed_copy_rates(old: ArrayConfig, new: ArrayConfig) -> dict[str, int | None]:

@@ -70,6 +70,7 @@ _DISK_IO_FRAMES = frozenset(
         FrameType.READ,
         FrameType.FLUSH,
         FrameType.DIGEST,
+        FrameType.HOLES,
         FrameType.DISK_PROBE,
     )
 )

@@ -21,6 +21,7 @@ from storage_model.volume import InTransition
 from target.link.scheduler import Traffic, Transfer
 from target.pairs.forwarded_commands import ForwardingUnit
 from target.pairs.group import PairGroup
+from target.pairs.growth import Growth
 from target.pairs.lu_sync import SharedUnit
 from target.pairs.messages import encode_refusal
 from target.pairs.overwrite_guard import check_overwrite, find_usage
@@ -67,6 +68,7 @@ class PairControl:
         self.pair = Pair(replica, reservations, group.wait_for)
         self.lu_sync = self.pair.lu_sync
         self.quorum_owner = QuorumOwner(self.pair, group.requests)
+        self.growth = Growth(self.pair, group.requests)
         self.forwarding = self.pair.forwarding
         self.before_resync: Callable[[PairControl, PairRequest], Awaitable[None]] | None = None
         """Awaited before an operator's resync that names its source, to accept a peer that has lost its state."""
@@ -373,20 +375,14 @@ class PairControl:
         await self.replica.handle_link_loss("the array was restarted")
 
     async def retire(self) -> None:
-        """Shut the pair down so that a reload can replace it. The caller must hold off host commands.
+        """Shut an SMPL pair down so that a reload can replace it. The caller must hold off host commands.
 
-        Unless the pair is SMPL, the caller must also have stopped its group.
-
-        On return this object writes neither to the volume nor to the state directory. Its successor loads the pair
-        record, the dirty bitmap and the reservations from there.
+        On return this object writes neither to the volume nor to the state directory.
         """
         replica = self.replica
         await self.stop()
-        async with self.group.replicas.lock([replica.identity.name]):
-            await replica.suspend("a reload is growing the volume")
-            replica.peer.start_grace_period()
-            async with ClosedGates([replica.peer_gate]):
-                replica.saving.retire()
+        async with self.group.replicas.lock([replica.identity.name]), ClosedGates([replica.peer_gate]):
+            replica.saving.retire()
 
     def inherit_from(self, before: "PairControl") -> None:
         """Copy in-memory state, such as the copy rate limit, from ``before``, the object that a reload has replaced."""

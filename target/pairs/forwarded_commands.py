@@ -152,6 +152,8 @@ class CommandForwarder:
         """
         replica = self._replica
         command = ForwardedCommand.decode(frame.payload, frame.data_in_length)
+        if frame.epoch > replica.record.committed.epoch:
+            await self._wait_for_growth()
         if self._unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         outcome = _BUSY_OUTCOME
@@ -176,6 +178,8 @@ class CommandForwarder:
         replica, unit = self._replica, self._unit
         writes = decode_forwarded_writes(frame.payload, frame.write_count)
         commands = [self._make_write_command(write) for write in writes]
+        if frame.epoch > replica.record.committed.epoch:
+            await self._wait_for_growth()
         if unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL or replica.is_fenced:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
             return
@@ -193,6 +197,13 @@ class CommandForwarder:
                 unit.track_write(completion, commands[index]).callback = partial(codes.set_outcome, index)
         for task in slow:
             await task
+
+    async def _wait_for_growth(self) -> None:
+        """Wait until a larger size that the peer has committed applies here too, because its hosts may use it."""
+        replica = self._replica
+        if replica.record.required_bytes > replica.size_bytes:
+            async with replica.change_lock:
+                pass
 
     def _send_write_results(self, request: int, size: int, codes: bytes) -> None:
         self._incoming_limit.release(size)

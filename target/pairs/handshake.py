@@ -5,6 +5,7 @@
 
 import json
 import logging
+from dataclasses import replace
 
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
@@ -65,6 +66,11 @@ class Handshake:
             if replica.state is not PairState.SMPL:  # the volumes matched when the pair was created
                 self.peer_pair, self.reject_reason = None, difference
 
+    def on_advertised(self, advertised: AdvertisedPair) -> None:
+        """Take the size of the peer's volume from a new description of it, without repeating the handshake."""
+        if self.peer_pair is not None:
+            self.peer_pair = replace(self.peer_pair, size_bytes=advertised.size_bytes)
+
     def on_link_down(self) -> None:
         """Mark the pair as disconnected."""
         self.peer_pair = None
@@ -95,14 +101,19 @@ class Handshake:
 
     @property
     def volume_mismatch(self) -> str:
-        """The first configuration key in which the peer's volume differs, with both values; empty if there is none."""
+        """The first configuration key in which the peer's volume differs, with both values; empty if there is none.
+
+        Only a new pair needs equal sizes. Afterwards it is enough that each volume is as large as the pair.
+        """
         replica, peer = self._replica, self.peer_pair
         if peer is None:
             return ""
         volume, identity = replica.volume, replica.identity
         physical = identity.physical_block_length or volume.block_length
+        required = replica.record.required_bytes
+        sizes = (required, min(required, peer.size_bytes)) if required else (volume.size_bytes, peer.size_bytes)
         for key, local, remote in (
-            ("size", volume.size_bytes, peer.size_bytes),
+            ("size", *sizes),
             ("block", volume.block_length, peer.block_length),
             ("physical", physical, peer.physical or peer.block_length),
             ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.thin))),

@@ -39,6 +39,8 @@ class Pair:
         """The latest epoch since the array's start that made or kept this replica the S-VOL."""
         self.release_if_withdrawn: Callable[[], None] = lambda: None
         """Callback that releases the quorum volume if its owner is a local nexus that has withdrawn its claim."""
+        self.start_growth: Callable[[], None] = lambda: None
+        """Callback that enlarges the pair in the background if both volumes are larger than it."""
         self.on_copy_done: Callable[[PairEpoch], None] = lambda value: None
         """Callback for the transition COPY -> PAIR; receives the epoch that started the copy."""
 
@@ -55,6 +57,7 @@ class Pair:
             self.reservations.on_epoch_applied()
         self.lu_sync.on_epoch_applied()
         self.release_if_withdrawn()
+        self.start_growth()
 
     async def resolve_reservations(self) -> None:
         """Commit or abort the in-doubt reservation update, so that none is pending when the leader changes.

@@ -79,6 +79,7 @@ class Reconnection:
         await self._resolve_in_doubt(pairs)
         for pair in self._without_removed(pairs).values():
             pair.release_if_withdrawn()
+            pair.start_growth()
             if pair.reserve_holder is not None:
                 pair.reserve_holder.release_if_orphaned()
         # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.

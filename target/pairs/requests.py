@@ -292,6 +292,8 @@ class Requests:
         def value(name: str, record: PairRecord, asked: PairRequest) -> PairEpoch:
             replica = self._replicas[name]
             identity = replica.identity
+            if asked.verb is PairVerb.CREATE:
+                asked = replace(asked, size_bytes=replica.volume.size_bytes)
             return next_epoch(
                 record,
                 replace(_with_fence_level(replica, asked), s_vol_written=name in change.written_s_vols),
@@ -375,7 +377,8 @@ class Requests:
         if change.request.serial != change.replica.identity.serial:
             self._check_connected(epochs)  # the peer assumes that requests from a closed connection are void
         for name, value in epochs.items():
-            if self._replicas.is_partitioned and is_swap_in_pair(self._replicas[name].record, change.request):
+            is_swap = is_swap_in_pair(self._replicas[name].record, change.request)
+            if self._replicas.is_partitioned and (is_swap or change.request.verb is PairVerb.GROW):
                 raise PairRefused(Refusal.BUSY, "a tiebreak is in progress, so the replicas may differ")
             if value.state in MIRRORED_STATES:
                 check_not_busy(self._replicas[name])

@@ -229,6 +229,8 @@ class Votes:
             ]
             if any(pair.replica.hooks.is_busy() or pair.handshake.volume_mismatch for pair in mirrored):
                 return False
+            if any(self._replicas[name].volume.size_bytes < value.size_bytes for name, value in epochs.items()):
+                return False
             await self.apply(epochs, proposal.dirty_bitmaps)
         return reply is not ProposalVerdict.REJECT
 

@@ -7,20 +7,23 @@ The target disk is flushed repeatedly in parallel with the copy, which keeps it 
 once a second, the flush is a checkpoint: it also flushes the source, then clears the dirty bits and saves the bitmap.
 Both disks must be flushed, or a power loss could remove data from the P-VOL that is durable on the S-VOL.
 
+Long holes that both replicas have are skipped first, without any write. Other holes, and regions that read as zeros,
+are sent without their data and deallocated at the target.
+
 Blocks that the source cannot read are skipped (``unreadable``). Further passes retry them until none is left.
 """
 
 from asyncio import Event, TaskGroup, wait
-from collections.abc import Awaitable
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import UNREADABLE_MAX_BACKOFF_SECONDS, UNREADABLE_POLL_SECONDS
-from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
-from storage_model.volume import Buffer, DirectVolume, MediumFailure, VolumeError
+from storage_model.protocol.link_frames import FrameType, WriteFlag
+from storage_model.volume import DirectVolume, MediumFailure, VolumeError
 from target.link.interface import LinkDown
 from target.link.scheduler import Traffic
 from target.remote_copy.copy_report import send_report
+from target.remote_copy.holes import find_common_holes, find_holes, is_hole, request_done, send_sparse
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
 from target.remote_copy.throttle import CopyWindow
@@ -32,6 +35,7 @@ BUSY_CHUNK_REGIONS = 2
 """The chunk size while hosts are writing (128 KiB), so that their writes queue behind less copy data."""
 MAX_SCAN_REGIONS = 256
 """The maximum number of adjacent regions that are checked for holes together (16 MiB). A hole takes one frame."""
+_RUNS_PER_TURN = 256
 FLUSH_REGIONS = 1024
 """The number of copied regions (64 MiB) that triggers a flush of the target, once the previous flush has ended."""
 MAX_UNFLUSHED_REGIONS = 4096
@@ -75,6 +79,10 @@ class CopyTask:
     async def run(self) -> bool:
         """Copy all out-of-sync regions. Return True if none is left and the pair is still in COPY."""
         replica, delay = self._replica, UNREADABLE_POLL_SECONDS
+        try:
+            await self._skip_common_holes()
+        except (LinkDown, VolumeError) as error:
+            await replica.suspend(f"the copy failed: {error}")
         await self._run_pass()
         while self._has_skipped and self._is_unfinished:
             await self._flush(is_checkpoint=True)
@@ -95,6 +103,44 @@ class CopyTask:
             seconds = 0 if dirty.take_rewritten() else seconds - UNREADABLE_POLL_SECONDS
             if dirty.needs_checkpoint:
                 await self._flush(is_checkpoint=True)
+
+    async def _skip_common_holes(self) -> None:
+        """Count the long out-of-sync ranges that are holes on both replicas as copied. Raises LinkDown, VolumeError."""
+        replica, run, turns = self._replica, range(0), 0
+        while replica.state is PairState.COPY and (run := replica.dirty.next_out_of_sync_run(run.stop)):
+            turns += 1
+            if not turns % _RUNS_PER_TURN:
+                await replica.copy.throttle.sleep(0)  # scattered writes leave millions of short runs
+            position, length = self._byte_range(run)
+            end = position + length
+            while end - position > MAX_SCAN_REGIONS * REGION_BYTES and replica.state is PairState.COPY:
+                holes, position = await find_holes(replica.volume, position, end)
+                for low, high in holes:
+                    await self._skip_hole(low, high)
+
+    async def _skip_hole(self, start: int, end: int) -> None:
+        """Count those regions of a local hole as copied that are holes at the peer too."""
+        replica = self._replica
+        while end - start > MAX_SCAN_REGIONS * REGION_BYTES:
+            await self._enter_gate()
+            try:
+                if replica.state is not PairState.COPY:
+                    return
+                held = await replica.range_lock.acquire_exclusive(start, end)
+                try:
+                    holes, start = await find_common_holes(replica, start, end)
+                    for low, high in holes:
+                        self._on_hole_skipped(range(-(-low // REGION_BYTES), high // REGION_BYTES))
+                finally:
+                    replica.range_lock.release(held)
+            finally:
+                self._leave_gate()
+
+    def _on_hole_skipped(self, regions: range) -> None:
+        dirty, before = self._replica.dirty, len(self._replica.dirty)
+        dirty.on_copied(regions)
+        self.progress.copied_regions += before - len(dirty)
+        self.progress.hole_regions += before - len(dirty)
 
     async def _run_pass(self) -> None:
         self._next_region = 0
@@ -144,7 +190,7 @@ class CopyTask:
             elif replica.is_fetching:
                 await replica.flush()
             else:
-                _check_reply(await self._request(FrameType.FLUSH))
+                await request_done(replica, replica.make_frame(FrameType.FLUSH))
         except (LinkDown, VolumeError) as error:
             await replica.suspend(f"the copy failed: {error}")
         finally:
@@ -166,15 +212,9 @@ class CopyTask:
             self._flush_due.set()
 
     def _take_dirty_range(self) -> range:
-        dirty = self._replica.dirty
-        first = dirty.next_out_of_sync(self._next_region)
-        if first is None:
-            return range(0)
-        end = first + 1
-        while end - first < MAX_SCAN_REGIONS and end < dirty.bitmap.region_count and dirty.is_out_of_sync(end):
-            end += 1
-        self._next_region = end
-        return range(first, end)
+        run = self._replica.dirty.next_out_of_sync_run(self._next_region, MAX_SCAN_REGIONS)
+        self._next_region = max(self._next_region, run.stop)
+        return run
 
     def _next_chunk(self, run: range) -> range:
         """Return the first regions of the range ``run``, as many as should be copied in one chunk.
@@ -276,10 +316,10 @@ class CopyTask:
         held = await replica.range_lock.acquire_exclusive(start, start + length)
         was_hole = hole
         try:
-            if hole and any(extent.is_mapped for extent in await replica.volume.block_status(start, length)):
+            if hole and not await is_hole(replica.volume, start, length):
                 hole = False  # a host has written there since the scan
             if hole:
-                _check_reply(await self._request(FrameType.WRITE, start, length, WriteFlag.ZEROS))
+                await request_done(replica, replica.make_frame(FrameType.WRITE, start, length, WriteFlag.ZEROS))
                 replica.copy.unreadable.forget(start, start + length)
                 self.progress.hole_regions += len(chunk)
             else:
@@ -290,16 +330,16 @@ class CopyTask:
                     left = left[len(part) :]
                 self._count_unflushed(len(chunk))
             self._has_skipped = self._has_skipped or bool(skipped)
-            for region in complete_regions(chunk, skipped):
-                replica.dirty.on_copied(region)
-                self.progress.copied_regions += 1
+            for done in [range(each, each + 1) for each in complete_regions(chunk, skipped)] if skipped else [chunk]:
+                replica.dirty.on_copied(done)
+                self.progress.copied_regions += len(done)
             self.progress.speed.add(length, replica.copy.throttle.clock())
         finally:
             replica.range_lock.release(held)
 
     def _byte_range(self, regions: range) -> tuple[int, int]:
         start = regions.start * REGION_BYTES
-        return start, min(regions.stop * REGION_BYTES, self._replica.volume.size_bytes) - start
+        return start, min(regions.stop * REGION_BYTES, self._replica.size_bytes) - start
 
     async def _send(self, start: int, length: int) -> None:
         try:
@@ -309,20 +349,6 @@ class CopyTask:
         except MediumFailure as error:
             raise error if self._replica.has_lost_writes else SourceUnreadable(error) from None
         await self._replica.rewrite_if_lost(start, data)
-        self.progress.sent_bytes += length
-        _check_reply(await self._request(FrameType.WRITE, start, length, payload=data))
-
-    def _request(
-        self, kind: FrameType, start: int = 0, length: int = 0, flags: int = 0, payload: Buffer = b""
-    ) -> Awaitable[Frame]:
-        replica = self._replica
-        if replica.peer.pair is None:
-            raise LinkDown("the peer no longer serves the pair")
-        return replica.link.request(
-            Frame(kind, replica.peer.pair.ldev, 0, replica.record.committed.epoch, start, length, flags, payload)
-        )
-
-
-def _check_reply(reply: Frame) -> None:
-    if reply.flags != Answer.DONE:
-        raise LinkDown(f"the peer failed the request ({reply.answer_name})")
+        sent_bytes = await send_sparse(self._replica, start, data)
+        self.progress.sent_bytes += sent_bytes
+        self.progress.hole_regions += (length - sent_bytes) // REGION_BYTES

@@ -5,6 +5,7 @@ A dirty region is in one of two states:
 - *Out of sync*: the region is known to differ, because it has not been copied yet or was written while suspended.
 - *Write intent*: a mirrored write is in flight, or has completed but is not yet flushed on both disks. The bit covers
   data that a power loss removes from a page cache. Repeated writes to the region need only one bitmap save.
+  A region that has just been copied is in this state too.
 
 The distinction exists only in memory. After a restart, every dirty region is out of sync.
 """
@@ -48,8 +49,10 @@ class DirtyRegions:
     def __init__(self, bitmap: DirtyBitmap, store: BitmapStore) -> None:
         self.bitmap = bitmap
         self._store = store
+        self._out_of_sync = bitmap.copy()
         self._intents: dict[int, int] = {}  # region -> number of mirrored writes in flight
         self._clearable: set[int] = set()  # in sync, and not written since the running checkpoint began
+        self._clearable_copies: DirtyBitmap | None = None  # likewise, for copied regions, which are not in _intents
         self._save_lock = Lock()
         self._last_ticket = 0
         self._saved_ticket = 0
@@ -68,18 +71,19 @@ class DirtyRegions:
 
     def __len__(self) -> int:
         """Return the number of regions that are out of sync. Write intents are not counted."""
-        return len(self.bitmap) - len(self._intents)
+        return len(self._out_of_sync)
 
     def is_out_of_sync(self, region: int) -> bool:
         """Return True if ``region`` is known to differ between the replicas."""
-        return region in self.bitmap and region not in self._intents
+        return region in self._out_of_sync
 
-    def next_out_of_sync(self, start: int) -> int | None:
-        """Return the first out-of-sync region at or after ``start``, or None."""
-        region = self.bitmap.next_dirty(start)
-        while region is not None and region in self._intents:
-            region = self.bitmap.next_dirty(region + 1)
-        return region
+    def next_out_of_sync(self, start: int, stop: int | None = None) -> int | None:
+        """Return the first out-of-sync region at or after ``start`` and before ``stop``, or None."""
+        return self._out_of_sync.next_dirty(start, stop)
+
+    def next_out_of_sync_run(self, start: int, max_regions: int | None = None) -> range:
+        """Return the first adjacent out-of-sync regions at or after ``start``, at most ``max_regions``."""
+        return self._out_of_sync.next_run(start, max_regions)
 
     async def begin_write(self, regions: range) -> None:
         """Record the intent of a mirrored write to ``regions``. Their dirty bits are durable on return."""
@@ -87,9 +91,10 @@ class DirtyRegions:
             return
         intents = self._intents
         for region in regions:
-            count = intents.get(region)
-            if count is not None:
-                intents[region] = count + 1
+            if region not in intents:
+                self._track_if_dirty(region)
+            if region in intents:
+                intents[region] += 1
                 self._clearable.discard(region)
             elif self._mark_dirty(region):
                 intents[region] = 1
@@ -104,11 +109,11 @@ class DirtyRegions:
     def try_begin_write(self, regions: range) -> bool:
         """Record the intent of a mirrored write to ``regions`` and return True, if no bitmap save is needed for it.
 
-        That requires their dirty bits to be set and durable already. Otherwise change nothing and return False.
+        That requires their dirty bits to be set and durable already. Otherwise return False.
         """
         intents = self._intents
         for region in regions:
-            if region not in intents and region not in self.bitmap:
+            if region not in intents and not self._track_if_dirty(region):
                 return False
         if (self._unsaved or self._being_saved or self._unsaved_resets) and not self._is_durable(regions):
             return False
@@ -120,6 +125,16 @@ class DirtyRegions:
             self._clearable.difference_update(regions)
         if self._premark_trigger in regions:
             self.needs_premark = True
+        return True
+
+    def _track_if_dirty(self, region: int) -> bool:
+        """Return True if ``region``, which is not in ``_intents``, is dirty. If it has been copied, add it there."""
+        if region not in self.bitmap:
+            return False
+        if region not in self._out_of_sync:
+            self._intents[region] = 0
+            if self._clearable_copies is not None:
+                self._clearable_copies.clear(region)
         return True
 
     def _is_durable(self, regions: Iterable[int]) -> bool:
@@ -168,6 +183,7 @@ class DirtyRegions:
                 intents[region] = count - 1
             else:
                 del intents[region]
+                self._out_of_sync.set_dirty(region)
 
     def take_rewritten(self) -> bool:
         """Return True if a mirrored write to an out-of-sync region has ended since the last call."""
@@ -185,6 +201,12 @@ class DirtyRegions:
         After the flush, :meth:`end_checkpoint` clears their dirty bits.
         """
         self._clearable = {region for region, count in self._intents.items() if not count}
+        self._clearable_copies = None
+        if len(self.bitmap) > len(self._out_of_sync) + len(self._intents):
+            self._clearable_copies = copied = self.bitmap.copy()
+            copied.subtract(self._out_of_sync)
+            for region in self._intents:
+                copied.clear(region)
 
     def end_checkpoint(self) -> None:
         """Clear the dirty bits of regions that have stayed in sync and unwritten since :meth:`begin_checkpoint`.
@@ -194,7 +216,9 @@ class DirtyRegions:
         for region in self._clearable:
             del self._intents[region]
             self.bitmap.clear(region)  # saved lazily, with the next save
-        self._clearable = set()
+        if self._clearable_copies is not None:
+            self.bitmap.subtract(self._clearable_copies)
+        self._clearable, self._clearable_copies = set(), None
 
     async def mark_out_of_sync(self, regions: Iterable[int]) -> None:
         """Mark ``regions`` out of sync, for example before an unmirrored write.
@@ -204,32 +228,37 @@ class DirtyRegions:
         regions = list(regions)
         for region in regions:
             self._clearable.discard(region)
+            if self._clearable_copies is not None:
+                self._clearable_copies.clear(region)
             self._intents.pop(region, None)
             self._mark_dirty(region)
+            self._out_of_sync.set_dirty(region)
         if not self._is_durable(regions):
             await self.save()
 
-    def on_copied(self, region: int) -> None:
-        """Record that ``region`` has been copied, and so is no longer out of sync. The caller holds the range lock.
+    def on_copied(self, regions: range) -> None:
+        """Record that ``regions`` have been copied, and so are no longer out of sync. The caller holds the range lock.
 
-        Its dirty bit stays set, as a write intent, until both disks have been flushed.
+        Their dirty bits stay set, as write intents, until both disks have been flushed.
         """
-        if region in self.bitmap:
-            self._intents.setdefault(region, 0)
+        self._out_of_sync.clear_range(regions)
 
     def invalidate_unflushed(self) -> None:
         """Mark all dirty regions out of sync, even mirrored ones, because the local disk lost unflushed data."""
         self._intents.clear()
-        self._clearable = set()
+        self._clearable, self._clearable_copies = set(), None
+        self._out_of_sync = self.bitmap.copy()
 
-    async def merge(self, bits: bytes) -> None:
-        """Add the peer's dirty bits, mark all dirty regions out of sync, and save.
-
-        Raises ValueError if the sizes differ.
-        """
-        self.bitmap.union(bits)
+    async def merge(self, other: DirtyBitmap) -> None:
+        """Add the dirty bits of ``other``, mark all dirty regions out of sync, and save."""
+        self.bitmap.union(other)
         self._drop_intents()
         await self.save()
+
+    def resize(self, size_bytes: int) -> None:
+        """Cover a volume of ``size_bytes``. Added regions are clean. The store must already have space for them."""
+        self.bitmap.resize(size_bytes)
+        self._out_of_sync.resize(size_bytes)
 
     async def reset(self, *, marked: bool) -> None:
         """Mark all regions out of sync (``marked``) or all regions clean. The bitmap is durable on return."""
@@ -241,8 +270,7 @@ class DirtyRegions:
         await self.save()
 
     def _drop_intents(self) -> None:
-        self._intents.clear()
-        self._clearable = set()
+        self.invalidate_unflushed()
         self._unsaved_resets += 1
         self._premark_trigger, self.needs_premark = -1, False
 

@@ -10,6 +10,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import merge_extents
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import FenceLevel, PairRole, PairState
+from storage_model.pair.zeros import split_at_zeros
 from storage_model.protocol.forward_frames import ForwardedWrite
 from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
@@ -383,14 +384,12 @@ class PrimaryVolume:
         """
         dirty = self._replica.dirty
         regions = dirty.bitmap.regions(offset_bytes, length_bytes)
-        first = dirty.next_out_of_sync(regions.start)
+        first = dirty.next_out_of_sync(regions.start, regions.stop)
         skipped: list[int] = []
-        while first is not None and first < regions.stop:
-            end = first + 1
-            while end < regions.stop and dirty.is_out_of_sync(end):
-                end += 1
-            skipped += await self._fetch_regions(range(first, end))
-            first = dirty.next_out_of_sync(end)
+        while first is not None:
+            run = dirty.next_out_of_sync_run(first, regions.stop - first)
+            skipped += await self._fetch_regions(run)
+            first = dirty.next_out_of_sync(run.stop, regions.stop)
         return skipped
 
     async def _fetch_regions(self, run: range) -> list[int]:
@@ -406,10 +405,10 @@ class PrimaryVolume:
             # A region in between is in sync and may be newer here.
             for start, end in merge_extents((each * REGION_BYTES, (each + 1) * REGION_BYTES) for each in missing):
                 for at in range(start, end, MAX_READ_LENGTH):
-                    length = min(at + MAX_READ_LENGTH, end, replica.volume.size_bytes) - at
+                    length = min(at + MAX_READ_LENGTH, end, replica.size_bytes) - at
                     skipped += await replica.copy.unreadable.copy_readable(at, length, self._fetch_bytes)
             for region in complete_regions(missing, skipped):
-                dirty.on_copied(region)
+                dirty.on_copied(range(region, region + 1))
                 replica.copy.count_fetched(regions=1)
             return skipped
         finally:
@@ -424,13 +423,16 @@ class PrimaryVolume:
         except LinkDown as error:
             await replica.suspend(str(error))
             raise NotReady(f"the region is only on the S-VOL, which is unreachable: {error}") from None
-        if reply.flags == Answer.DONE and not len(reply.payload):
-            await replica.volume.unmap(start, length)
-            return
         if reply.flags == Answer.UNREADABLE:
             raise SourceUnreadable(_PEER_CANNOT_READ)
-        if reply.flags != Answer.DONE or len(reply.payload) != length:
+        runs, data = split_at_zeros(reply.zero_mask, length), memoryview(reply.payload)
+        if reply.flags != Answer.DONE or len(data) != sum(len(run) for run, is_zero in runs if not is_zero):
             await replica.suspend(f"the peer failed a read ({reply.answer_name})")
             raise NotReady("the region is only on the S-VOL, and the peer cannot read it")
-        replica.copy.count_fetched(length_bytes=length)
-        await replica.volume.write(start, reply.payload)
+        replica.copy.count_fetched(length_bytes=len(data))
+        for run, is_zero in runs:
+            if is_zero:
+                await replica.volume.unmap(start + run.start, len(run))
+            else:
+                await replica.volume.write(start + run.start, data[: len(run)])
+                data = data[len(run) :]

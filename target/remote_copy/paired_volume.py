@@ -35,8 +35,12 @@ class PairedVolume:
         self._primary = primary
         self._secondary = secondary
         self._confirmed_reads = ConfirmedReads(replica, self._read_again)
-        self.size_bytes = replica.volume.size_bytes
         self.block_length = replica.volume.block_length
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the pair. The local volume may be larger."""
+        return self._replica.size_bytes
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         """Read without blocking, in any role. Return None if the data may be stale or would need waiting for."""

@@ -109,7 +109,7 @@ class ReadRepair:
             or replica.group.is_partitioned
         ):
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
-        if length > MAX_READ_LENGTH or offset + length > replica.volume.size_bytes:
+        if length > MAX_READ_LENGTH or offset + length > replica.size_bytes:
             return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
         replica.host_gate.enter_nowait()
         try:

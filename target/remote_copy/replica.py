@@ -65,6 +65,8 @@ class ReplicaHooks:
     """Called after the record or the connection has changed, either of which may change the reported ALUA states."""
     on_wwid_changed: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.wwid` has changed."""
+    on_resized: Callable[[], None] = lambda: None
+    """Called after :attr:`Replica.size_bytes` has changed."""
 
 
 class ConsistencyGroup(Protocol):
@@ -148,6 +150,8 @@ class Replica:
     def set_record(self, record: PairRecord) -> None:
         """Make ``record`` current and recompute the replica state, without saving, logging or calling hooks."""
         self.record = record
+        pending = self.saving.pending_epoch  # the bitmap may already be prepared for it
+        self.dirty.resize(max(record.required_bytes, pending.size_bytes if pending else 0) or self.volume.size_bytes)
         self.state = record.state
         self.role = record.committed.role_at(self.identity.serial)
         if self.role is not PairRole.P_VOL or self.state is PairState.COPY:
@@ -189,7 +193,7 @@ class Replica:
 
         ``fault`` is the cause to log if the record suspends the pair.
         """
-        before, wwid = self.record, self.wwid
+        before, wwid, size_bytes = self.record, self.wwid, self.size_bytes
         self.set_record(record)
         if self.is_fenced and before.committed.p_serial == self.identity.peer_serial:
             self.disk_health.set_fault()  # a swap has promoted a suspended S-VOL, so hand the P-VOL back
@@ -200,6 +204,13 @@ class Replica:
         self.hooks.on_access_changed()
         if self.wwid != wwid:
             self.hooks.on_wwid_changed()
+        if self.size_bytes != size_bytes:
+            self.hooks.on_resized()
+
+    @property
+    def size_bytes(self) -> int:
+        """The capacity that hosts see: that of the pair, even if its creation is in doubt, or else of the volume."""
+        return self.record.committed.size_bytes or self.record.required_bytes or self.volume.size_bytes
 
     @property
     def quorum_owner(self) -> Owner | None:

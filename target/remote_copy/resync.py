@@ -1,11 +1,11 @@
 """The effect of a new epoch on a replica: its bitmap is prepared before the commit, and its copy starts after. [C]"""
 
 import logging
-import zlib
 from asyncio import Task, create_task
 from collections.abc import Callable
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairRole, PairState, Side
 from storage_model.protocol.link_frames import Answer, state_frame
@@ -41,16 +41,20 @@ class Resync:
         self.task: Task[None] | None = None
 
     def compress_bitmap(self) -> bytes:
-        """Return the zlib-compressed dirty bitmap, for sending to the peer."""
-        return zlib.compress(self._replica.dirty.bitmap.to_bytes(), 1)
+        """Return the compressed dirty bitmap, for sending to the peer."""
+        return self._replica.dirty.bitmap.compress()
 
     async def prepare(self, value: PairEpoch, peer_bitmap: bytes | None) -> None:
         """Durably update the dirty bitmap for a pair change, before its epoch ``value`` is saved as committed.
 
         For example, a new pair marks all regions dirty, and a resync adds the peer's dirty bits. ``peer_bitmap`` is the
-        peer's zlib-compressed bitmap, if it sent one. Raises RemoteProtocolError if that is malformed.
+        peer's compressed bitmap, if it sent one. Raises RemoteProtocolError if that is malformed.
         """
         replica = self._replica
+        size_bytes = value.size_bytes or replica.volume.size_bytes
+        replica.dirty.resize(size_bytes)
+        if replica.identity.peer_serial in replica.record.rolled_back and value.size_bytes > replica.size_bytes:
+            await replica.dirty.reset(marked=True)  # the added range was made equal before the rollback
         role = value.role_at(replica.identity.serial)
         source = PairRole.P_VOL if value.source is Side.P_VOL else PairRole.S_VOL
         if value.state is PairState.COPY and (role is not source or (value.is_forced and replica.has_lost_writes)):
@@ -60,9 +64,9 @@ class Resync:
             await replica.dirty.reset(marked=True)  # a new pair needs a full copy
         elif value.state is PairState.COPY:
             if peer_bitmap is not None:
-                await replica.dirty.merge(_decompress_bitmap(peer_bitmap, replica))
+                await replica.dirty.merge(_decompress_bitmap(peer_bitmap, size_bytes))
             for start, end in replica.record.mismatches if value.is_repair else ():
-                length = min(end, replica.volume.size_bytes) - start
+                length = min(end, size_bytes) - start
                 await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(start, length))
         elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
             await replica.volume.flush()  # clean regions must be equal on disk, not only in the page cache
@@ -129,12 +133,8 @@ class Resync:
             await replica.suspend(f"the peer rejected the change to {state.name} ({reply.answer_name})")
 
 
-def _decompress_bitmap(compressed: bytes, replica: Replica) -> bytes:
-    size = len(replica.dirty.bitmap.to_bytes())
+def _decompress_bitmap(compressed: bytes, size_bytes: int) -> DirtyBitmap:
     try:
-        unpacked = zlib.decompressobj().decompress(compressed, size + 1)
-    except zlib.error as error:
+        return DirtyBitmap.decompress(compressed, size_bytes)
+    except ValueError as error:
         raise RemoteProtocolError(f"cannot decompress the peer's dirty bitmap: {error}", 0) from None
-    if len(unpacked) != size:
-        raise RemoteProtocolError(f"the peer's dirty bitmap has {len(unpacked)} bytes, expected {size}", 0)
-    return unpacked

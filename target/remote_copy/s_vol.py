@@ -8,7 +8,8 @@ from contextlib import nullcontext, suppress
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import MIRRORED_STATES
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState, Side
+from storage_model.pair.zeros import find_zero_mask, omit_zeros
 from storage_model.protocol.copy_report import CopyReport
 from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
@@ -22,6 +23,7 @@ from storage_model.protocol.link_frames import (
 from storage_model.volume import Buffer, DirectVolume, InTransition, MediumFailure, SpaceExhausted, VolumeError
 from target.link.interface import LinkDown
 from target.remote_copy.forwarded_writes import ForwardedWrites
+from target.remote_copy.holes import answer_holes, is_hole
 from target.remote_copy.host_access import write_rejection
 from target.remote_copy.in_doubt_writes import AwaitedWrites
 from target.remote_copy.read_repair import ReadRepair
@@ -35,7 +37,9 @@ log = logging.getLogger("pairvol.pair")
 _ZEROS, _FUA, _OF_FORWARDED_COMMAND = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(WriteFlag.FORWARDED)
 _WRITES, _FORWARDED = FrameType.WRITES, FrameType.FORWARDED
 
+_GROWTH = int(WriteFlag.GROWTH)
 _PROBED_STATES = (PairState.PSUE,)
+_GROWING_STATES = (PairState.PAIR, PairState.PSUS)
 _MAX_INLINE_WRITE_BYTES = 256 << 10
 """The largest write that a volume performs in the event loop instead of in a worker thread.
 
@@ -165,7 +169,8 @@ class SecondaryVolume:
             if frame.epoch != replica.record.committed.epoch or replica.role is not PairRole.S_VOL:
                 return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
             if frame.type is not FrameType.STATE:
-                if replica.state not in (_PROBED_STATES if frame.type is FrameType.DISK_PROBE else MIRRORED_STATES):
+                states = _GROWING_STATES if frame.flags & _GROWTH else MIRRORED_STATES
+                if replica.state not in (_PROBED_STATES if frame.type is FrameType.DISK_PROBE else states):
                     return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
                 replica.watched_disk.check_not_stalled()  # an abandoned write could overwrite this one
             return await self._execute(frame)
@@ -213,6 +218,12 @@ class SecondaryVolume:
             return Frame(FrameType.ANSWER)
         if frame.type in (FrameType.DIGEST, FrameType.READ):
             return await self._read(frame)
+        if frame.type is FrameType.HOLES:
+            if replica.state is PairState.COPY and replica.record.committed.source is Side.S_VOL:
+                await self._flush_source_once(frame.epoch)
+            return await answer_holes(replica.volume, frame)
+        if frame.flags & _GROWTH and frame.offset_bytes < replica.size_bytes:
+            raise MediumFailure(f"a write for the pair's growth, at offset {frame.offset_bytes}, is inside the pair")
         is_awaited = frame.type is FrameType.WRITE and frame.flags & _OF_FORWARDED_COMMAND
         replica.saving.clean.begin_write()
         try:
@@ -255,10 +266,8 @@ class SecondaryVolume:
             raise MediumFailure(f"READ of {frame.length_bytes} bytes exceeds the limit of {MAX_READ_LENGTH} bytes")
         if frame.flags & _ZEROS:  # set for a fetch; other reads are of data that both replicas have
             await self._flush_source_once(frame.epoch)
-        if frame.flags & _ZEROS and not any(
-            extent.is_mapped for extent in await replica.volume.block_status(frame.offset_bytes, frame.length_bytes)
-        ):
-            return Frame(FrameType.ANSWER)
+            if await is_hole(replica.volume, frame.offset_bytes, frame.length_bytes):
+                return Frame(FrameType.ANSWER, offset_bytes=(1 << -(-frame.length_bytes // REGION_BYTES)) - 1)
         try:
             data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
         except MediumFailure:
@@ -266,7 +275,8 @@ class SecondaryVolume:
                 raise
             return Frame(FrameType.ANSWER, flags=Answer.UNREADABLE)
         await replica.rewrite_if_lost(frame.offset_bytes, data)
-        return Frame(FrameType.ANSWER, payload=data)
+        mask = find_zero_mask(data) if frame.flags & _ZEROS else 0
+        return Frame(FrameType.ANSWER, offset_bytes=mask, payload=omit_zeros(data, mask))
 
     async def _probe_disk(self, frame: Frame) -> None:
         """Rewrite one region of the suspended S-VOL with its own data, or flush it. Raises VolumeError.
@@ -280,7 +290,7 @@ class SecondaryVolume:
         if frame.flags & _FUA:
             await replica.volume.flush()
             return
-        length = min(REGION_BYTES, replica.volume.size_bytes - frame.offset_bytes)
+        length = min(REGION_BYTES, replica.size_bytes - frame.offset_bytes)
         if length <= 0 or frame.offset_bytes % REGION_BYTES:
             raise MediumFailure(f"DISK_PROBE at offset {frame.offset_bytes} is not at a region of the volume")
         try:

@@ -49,7 +49,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
     ):
         if holds:
             flags |= flag
-    size, report = replica.volume.size_bytes, _find_differences(replica)
+    size, report = replica.size_bytes, _find_differences(replica)
     differing = size
     if report is not None:
         differing = min(size, report.regions_left * REGION_BYTES + count_bytes(replica.record.mismatches))
@@ -132,7 +132,7 @@ def _progress_fields(replica: Replica) -> _ProgressFields:
         status["bytes_per_second"] = int(verified.speed.per_second(now))
     else:
         status["verify"] = VerifyState.ABORTED if verified.abort_reason else VerifyState.ENDED
-    size = replica.volume.size_bytes
+    size = replica.size_bytes
     status["verified_bytes"] = min(size, verified.compared * REGION_BYTES)
     status["verify_differing_bytes"] = min(size, verified.differing * REGION_BYTES)
     status["verify_busy_bytes"] = min(size, verified.busy * REGION_BYTES)

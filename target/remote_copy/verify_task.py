@@ -89,7 +89,7 @@ class VerifyTask:
             ):
                 raise LinkDown("the pair changed during the verification")
             start = chunk.start * REGION_BYTES
-            end = min(chunk.stop * REGION_BYTES, replica.volume.size_bytes)
+            end = min(chunk.stop * REGION_BYTES, replica.size_bytes)
             held = replica.range_lock.try_acquire_exclusive(start, end)
             if held is None:
                 return False

@@ -54,11 +54,11 @@ class BackgroundTasks:
         await gather(*tasks, return_exceptions=True)
 
 
-async def gather_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
+async def gather_all(coroutines: Iterable[Coroutine[Any, Any, object]]) -> None:
     """Run the coroutines concurrently and wait until all have ended, even if some fail.
 
     If any failed, raise the exception of the failed coroutine that comes first in ``coroutines``.
     """
     for error in await gather(*coroutines, return_exceptions=True):
-        if error is not None:
+        if isinstance(error, BaseException):
             raise error

@@ -373,9 +373,9 @@ class MetadataStore:
         rows = self._fetch_all("SELECT name, record, parameters FROM pair WHERE parameters IS NOT NULL")
         for name, record, parameters in rows:
             try:
-                known[str(name)] = StoredPair(
-                    self._decode_record(name, record).state, PairParameters.decode(parameters)
-                )
+                pair, original = self._decode_record(name, record), PairParameters.decode(parameters)
+                size_bytes = pair.required_bytes or original.size_bytes  # either volume may be larger than the pair
+                known[str(name)] = StoredPair(pair.state, replace(original, size_bytes=size_bytes))
             except ValueError as error:
                 raise self._unreadable_error(f"the metadata of pair {name}", error) from None
         return known

@@ -10,6 +10,7 @@ from storage_model.volume import VolumeError
 from target.configuration.volumes import VolumeConfig
 from target.state.metadata_store import MetadataStore, ServedFile
 from target.volumes.block_device import is_block_device, is_missing_device
+from target.volumes.volume_identity import read_volume_id
 
 log = logging.getLogger("pairvol.array")
 
@@ -53,6 +54,19 @@ class ServedFiles:
                     f" {other} has the volume's size. If volumes were reordered or removed, they may now have each"
                     " other's files; assign their files with file=FILE"
                 )
+
+    def size_before_growth(self, volume: VolumeConfig) -> int | None:
+        """Return the size of a volume's file if it must be extended because a larger size is configured; else None.
+
+        Only the file that the array has served qualifies, and only if it has not been truncated since.
+        """
+        served = self.find(volume)
+        if served is None or volume.file is None or volume.size_bytes is None or volume.write_protected:
+            return None
+        path = self._base / volume.file
+        size = _file_size(path) or 0  # a block device has 0
+        is_smaller = 0 < served.size_bytes <= size < volume.size_bytes
+        return size if is_smaller and read_volume_id(path) in (None, served.volume_id) else None
 
     def _mismatched_files(self, volumes: Iterable[VolumeConfig]) -> Iterator[Path]:
         """Yield the known files that belong to no volume, or whose size differs from their volume's."""

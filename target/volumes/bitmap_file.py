@@ -7,6 +7,7 @@ that were being cleared lazily. Pages are 512 bytes, one sector, so in practice 
 import os
 from collections.abc import Mapping
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 
 from storage_model.errors import UserError
@@ -30,30 +31,27 @@ class BitmapFile:
         self._path = path
         self._file = -1
 
-    def load(self, bitmap: DirtyBitmap, *, paired: bool, new_from: int | None = None) -> bool:
+    def load(self, bitmap: DirtyBitmap, *, paired: bool) -> bool:
         """Load the file into ``bitmap``. If no bitmap was saved, create the file and return False. Raises UserError.
 
         If no bitmap was saved and the volume is ``paired``, all regions are set dirty. The new file is synced before it
-        is renamed into place, so a crash cannot leave a file with fewer dirty bits. If the volume has grown,
-        ``new_from`` is the first new region; all regions from there on are set dirty.
+        is renamed into place, so a crash cannot leave a file with fewer dirty bits.
         """
         try:
             saved = self._path.read_bytes() if self._path.exists() else b""
-            if not paired and len(saved) != len(bitmap.to_bytes()):
+            if not paired and len(saved) < bitmap.page_count * PAGE_BYTES:
                 saved = b""  # left over from a deleted pair
-            if saved and new_from is not None:
-                saved = saved.ljust(len(bitmap.to_bytes()), b"\0")
+            if saved:
+                bitmap.load(saved)
+            elif paired:
+                bitmap.set_all_dirty()
             if not saved:
-                if paired:
-                    bitmap.set_all_dirty()
-                self._create(bitmap.to_bytes())
+                self._create(bitmap)
             self._file = os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
-            bitmap.load(saved or bitmap.to_bytes())
-            if new_from is not None:
-                bitmap.set_dirty_from(new_from)
             # A dirty bit may exist only in the page cache: after a failed flush, the kernel marks the page clean and
             # reports the error only to the previous process. Rewrite the file before trusting it.
-            os.pwrite(self._file, bitmap.to_bytes(), 0)
+            if len(bitmap):
+                os.pwrite(self._file, bitmap.to_bytes(), 0)
             os.fdatasync(self._file)
         except OSError as error:
             raise UserError(f"{self._path}: {error.strerror}; {_RECOVERY_HINT}") from None
@@ -61,16 +59,32 @@ class BitmapFile:
             raise UserError(f"{self._path}: damaged, {error}; {_RECOVERY_HINT}") from None
         return bool(saved)
 
-    def _create(self, bits: bytes) -> None:
+    def _create(self, bitmap: DirtyBitmap) -> None:
         """Create the file atomically and without holes, so that setting a dirty bit cannot fail with ENOSPC."""
         new = self._path.with_name(self._path.name + ".new")
         file = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with open(file, "wb") as stream:
-            stream.write(bits)
-            stream.flush()
-            os.fsync(stream.fileno())
+        try:
+            os.posix_fallocate(file, 0, bitmap.page_count * PAGE_BYTES)
+            _write_pages(file, bitmap.take_unsaved())
+            os.fsync(file)
+        finally:
+            os.close(file)
         new.replace(self._path)
         sync_parent_directory(self._path)
+
+    def reserve(self, size_bytes: int) -> None:
+        """Durably extend the file with clean pages, for a volume of ``size_bytes``. Blocks; raises UserError."""
+        length = DirtyBitmap(size_bytes).page_count * PAGE_BYTES
+        try:
+            if os.fstat(self._file).st_size < length:
+                os.posix_fallocate(self._file, 0, length)
+                os.fsync(self._file)
+        except OSError as error:
+            raise UserError(f"{self._path}: cannot extend it to {length} bytes: {error.strerror}") from None
+
+    async def reserve_in_thread(self, size_bytes: int) -> None:
+        """Run :meth:`reserve` in the thread of the saves, so that neither consumes a writeback error of the other."""
+        await self._thread.run(partial(self.reserve, size_bytes))
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
         """Durably write bitmap pages, keyed by page number. On MediumFailure, the data write must not proceed."""
@@ -82,8 +96,7 @@ class BitmapFile:
             raise MediumFailure(f"{self._path}: {error.strerror}") from error
 
     def _save(self, pages: Mapping[int, bytes]) -> None:
-        for page, data in sorted(pages.items()):
-            os.pwrite(self._file, data, page * PAGE_BYTES)
+        _write_pages(self._file, pages)
         os.fdatasync(self._file)
 
     def close(self) -> None:
@@ -91,3 +104,13 @@ class BitmapFile:
         self._thread.shut_down()
         if self._file >= 0:
             os.close(self._file)
+
+
+def _write_pages(descriptor: int, pages: Mapping[int, bytes]) -> None:
+    """Write ``pages``, keyed by page number, with one call for each run of adjacent pages."""
+    for _, run in groupby(enumerate(sorted(pages)), lambda each: each[1] - each[0]):
+        numbers = [page for _, page in run]
+        data, offset = memoryview(b"".join(pages[page] for page in numbers)), numbers[0] * PAGE_BYTES
+        while data:
+            written = os.pwrite(descriptor, data, offset)
+            data, offset = data[written:], offset + written

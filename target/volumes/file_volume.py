@@ -22,12 +22,14 @@ import resource
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
 from time import monotonic
 from typing import Any, Final, TypeVar
 
 from storage_model.errors import UserError
+from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, SpaceExhausted, VolumeError
 from target.runtime.loop_handoff import Handoff, current_handoff
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
@@ -215,6 +217,8 @@ class FileVolume:
         """Grow the volume, extending the file if necessary. On UserError, the size is unchanged."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length
         await self._workers.run(lambda: self._grow_file(size_bytes))
+        with suppress(VolumeError):  # later flushes report lost writes too
+            await self.flush()  # a power loss must not undo a size that hosts have seen
         self._size_bytes = size_bytes
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
@@ -590,9 +594,19 @@ class FileVolume:
             if code not in (errno.EOPNOTSUPP, errno.ENOSYS):
                 raise OSError(code, os.strerror(code))
             self._can_unmap = False
-        zeros = memoryview(bytes(min(length_bytes, _ZERO_CHUNK_BYTES)))
         for done in range(0, length_bytes, _ZERO_CHUNK_BYTES):
-            self._write_all(zeros[: length_bytes - done], offset_bytes + done)
+            self._write_zeros(offset_bytes + done, min(_ZERO_CHUNK_BYTES, length_bytes - done))
+
+    def _write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
+        """Zero those regions of a range that have data. Writing the others would allocate them, as on a thin LV."""
+        mask = 0
+        with suppress(OSError, MediumFailure):  # the write may repair an unreadable block
+            # Bypass clean cached pages, which differ from the disk after a failed writeback.
+            os.posix_fadvise(self._descriptor, offset_bytes, length_bytes, os.POSIX_FADV_DONTNEED)
+            mask = 0 if self._errors.count else find_zero_mask(self._read_bytes(offset_bytes, length_bytes))
+        for run, is_zero in split_at_zeros(mask, length_bytes):
+            if not is_zero:
+                self._write_all(bytes(len(run)), offset_bytes + run.start)
 
 
 def _voluntary_switches() -> int:

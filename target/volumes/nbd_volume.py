@@ -9,6 +9,7 @@ import hashlib
 import logging
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ MAX_UNFLUSHED_BYTES = 32 << 20
 _ENTRY_OVERHEAD_BYTES = 256
 _MAX_REQUEST_BYTES = 32 << 20
 """The request size that a server must accept if it advertises no limit (NBD protocol, "Size constraints")."""
-_MAX_STATUS_BYTES = 1 << 30
+_MAX_STATUS_BYTES = 1 << 31
 _RECONNECT_DELAY_SECONDS = 0.5
 
 
@@ -89,9 +90,23 @@ class NbdVolume(NetworkVolume):
             await self.flush()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        """Write zeroes, which punches holes if possible. NBD trim is not used because a server may ignore it."""
+        """Write zeroes, which punches holes if possible. NBD trim is not used because a server may ignore it.
+
+        A range that already reads as zeros is left alone, because some servers allocate space for zeroes.
+        """
         for at, length in self._split_request(length_bytes):
-            await self._write_and_retain(_Write(offset_bytes + at, length))
+            if not await self._is_known_zero(offset_bytes + at, length):
+                await self._write_and_retain(_Write(offset_bytes + at, length))
+
+    async def _is_known_zero(self, offset_bytes: int, length_bytes: int) -> bool:
+        with suppress(MediumFailure):  # the write may repair the range
+            if self._has_block_status:
+                return await self.block_status(offset_bytes, length_bytes) == [
+                    Extent(offset_bytes, length_bytes, False)
+                ]
+            if not self._can_zero:
+                return bytes(length_bytes).startswith(await self.read(offset_bytes, length_bytes))
+        return False
 
     async def flush(self) -> None:
         """Flush all completed writes. Flushes are serialized, because only one of two would see a writeback error."""
@@ -101,7 +116,7 @@ class NbdVolume(NetworkVolume):
                 await self._request(self._submit_flush, deadline)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        """Return the extents of a range from one NBD request. Any part that the reply omits counts as mapped."""
+        """Return the extents of a range from one NBD request, as far as the reply covers it."""
         end, entries = offset_bytes + length_bytes, list[int]()
 
         def on_extents(context: str, offset: int, reply: list[int], error: object) -> None:
@@ -115,6 +130,8 @@ class NbdVolume(NetworkVolume):
             if not flags & nbd.STATE_ZERO:  # a hole without the zero flag has data in a backing file
                 mapped.append((at, length))
             at += length
+        if at - offset_bytes >= self.block_length:  # otherwise nothing is known, and the whole range counts as mapped
+            end = min(end, at - at % self.block_length)
         return build_extents(offset_bytes, end, [*mapped, (at, max(0, end - at))], self.block_length)
 
     async def close(self) -> None:

@@ -33,6 +33,8 @@ from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.health.monitor import HealthMonitor
+from target.history.recorder import EventHistory
+from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.pairs.control import PairControl
 from target.remote_copy import copy_task, dirty_regions
@@ -94,6 +96,8 @@ def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
         (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
+        (EventHistory, "open", lambda self, state_dir, site: None),  # its files would be real
+        (IscsiPortal, "start_admin_socket", lambda self, path: asyncio.sleep(0)),
         (GroupCommit, "enqueue", _without_merging),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
         (secrets, "token_bytes", random.randbytes),
@@ -115,7 +119,7 @@ class _SimulatedBackends(Backends):
         super().__init__()
         self._machine = machine
 
-    async def open(self, config: VolumeConfig, array: ArrayConfig) -> Any:
+    async def open(self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None = None) -> Any:
         assert config.size_bytes is not None
         disk = self._machine.disk
         if config.name not in disk.volumes:

@@ -210,7 +210,7 @@ class SimulatedBitmapFile:
         self._watchdog = watchdog
         self._writer = _Writer(self._directory, 0.001)
 
-    def load(self, bitmap: DirtyBitmap, *, paired: bool, new_from: int | None = None) -> bool:
+    def load(self, bitmap: DirtyBitmap, *, paired: bool) -> bool:
         saved = self._directory.bitmaps.get(self._name)
         if saved is None:
             assert not paired, "the simulator never loses a bitmap without its pair record"
@@ -218,6 +218,9 @@ class SimulatedBitmapFile:
             return False
         bitmap.load(bytes(saved))
         return True
+
+    def reserve(self, size_bytes: int) -> None:
+        """Do nothing, because the simulated volumes do not grow."""
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
         saved = self._directory.bitmaps.setdefault(self._name, bytearray())

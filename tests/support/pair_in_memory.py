@@ -211,8 +211,8 @@ class Site(Station):
 
     def load(self, end: "End", group: PairGroup | None = None) -> None:
         """Build the replica and its logical unit from the persisted state, without starting them."""
-        bitmap = DirtyBitmap(self.disk.volume.size_bytes)
-        saved = bytearray(bitmap.to_bytes())
+        bitmap = DirtyBitmap(self.disk.record.required_bytes or self.disk.volume.size_bytes)
+        saved = bytearray(DirtyBitmap(self.disk.volume.size_bytes).to_bytes())
         for page, data in self.disk.pages.items():
             saved[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = data
         bitmap.load(bytes(saved))
@@ -225,6 +225,7 @@ class Site(Station):
         self.control = PairControl(self.replica, group, self.reservations)
         self.volume = PairedVolume(self.replica, self.control.pair.p_vol, self.control.pair.s_vol)
         self.lu = LogicalUnit(0, self.volume, UnitIdentity(self.pair_name), self.control)
+        self.replica.hooks.on_resized = self.lu.on_capacity_changed
         self.server = DeviceServer({0: self.lu})
         self.replica.owner.attach(ActiveNexuses(self.server, self.lu))
         self.reservations.attach(LocalReservations(self.server, self.lu))
@@ -286,6 +287,13 @@ class Site(Station):
 
     async def do(self, verb: PairVerb, **fields: Any) -> int:
         return await self.control.request(PairRequest(verb, self.serial, **fields))
+
+    async def grow(self, size_bytes: int) -> None:
+        """Enlarge the volume and advertise its size to the peer, as a reload does."""
+        await self.control.growth.grow_volume(lambda: self.disk.volume.grow(size_bytes))
+        for site in self.wire.sites:
+            if self.wire.up and site is not self and isinstance(site, Site):
+                site.control.growth.on_peer_resized(self.offer)
 
     async def claim(self, host: str = "host", *, epoch: int = 0) -> int:
         verb = PairVerb.RESYNC if self.replica.role is PairRole.P_VOL else PairVerb.SWAP_RESYNC

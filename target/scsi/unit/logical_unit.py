@@ -352,7 +352,6 @@ class LogicalUnit:
         self._is_read_only = write_protected
         self.block_length = volume.block_length
         self.physical_block_length = physical_block_length or volume.block_length
-        self.block_count = volume.size_bytes // volume.block_length
         self.mode_pages: dict[int, bytearray] = {}
         self.reset_mode_pages()
 
@@ -366,6 +365,7 @@ class LogicalUnit:
         if self.faults is not None:
             volume = self.faults.wrap(volume)
         self._volume = volume
+        self.block_count = volume.size_bytes // volume.block_length
         self.direct_volume = volume if isinstance(volume, DirectVolume) else None
         self.remote_volume = volume if isinstance(volume, CallbackVolume) else None
         self.batch_volume = volume if isinstance(volume, VectoredVolume) else None

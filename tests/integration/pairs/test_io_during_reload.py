@@ -123,7 +123,7 @@ async def test_pair_that_fails_to_reopen_is_restored_by_the_next_reload(array: A
     bitmap.unlink()
     bitmap.mkdir()
     with pytest.raises(UserError, match=r"p\.bitmap: Is a directory"):
-        await reload_array(array, config(tmp_path, 4, PAIR))
+        await reload_array(array, config(tmp_path, 4, PAIR, 'fence = "data"\n'))
     assert not array._replicas()
     bitmap.rmdir()
     await reload_array(array, config(tmp_path, 4, PAIR))

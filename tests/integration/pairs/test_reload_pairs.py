@@ -11,13 +11,23 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from storage_model.protocol.pair_status import StatusFlag
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
 SERIAL_NUMBER = bytes.fromhex("1201 80 00ff 00")
 """INQUIRY for the Unit Serial Number VPD page, by which hosts identify the disk."""
 CAPACITY = b"\x25" + bytes(9)
+
+
+async def capacity(array: ArrayUnderTest, lun: int = 7) -> int:
+    return (int.from_bytes((await array.execute(lun, CAPACITY, b"", 8)).data_in[:4]) + 1) * BLOCK
+
+
+async def until_capacity(arrays: PairOfArrays, size_bytes: int, lun: int = 7) -> None:
+    async def has_grown() -> bool:
+        return await capacity(arrays.a, lun) == await capacity(arrays.b, lun) == size_bytes
+
+    await wait_until(has_grown, what="the pair to grow")
 
 
 @pytest.fixture
@@ -74,7 +84,7 @@ async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArra
         ((VOLUME.format(1), PAIR), "size = 1048576, but pair later (PAIR) was created with 2097152"),
         (
             (VOLUME.format(2), PAIR, 'fence = "data"\n'),
-            "pair later is in state PAIR, so its settings, its group and the size",
+            "pair later is in state PAIR, so its settings and its group cannot change",
         ),
     ):
         assert why in await reload(a, *sections)
@@ -94,7 +104,7 @@ async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArra
 @pytest.mark.parametrize("fence", ["never", "data"])
 @pytest.mark.parametrize("a_first", [True, False])
 async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays, *, a_first: bool, fence: str) -> None:
-    """No write fails. The resync copies the added space and the writes made between the two reloads."""
+    """No write fails. The pair keeps its state, and has the old size until the second reload."""
     a, b = arrays.a, arrays.b
     pair = f'{PAIR}fence = "{fence}"\n'
     for array in (a, b):
@@ -113,16 +123,14 @@ async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays,
     writing = asyncio.create_task(keep_writing())
     first, second = (a, b) if a_first else (b, a)
     assert "configuration reloaded" in await reload(first, VOLUME.format(4), pair)
-    await a.until(7, PairState.PSUE)  # writes continue while the replicas differ in size
+    assert await capacity(a) == await capacity(b) == 2 << 20
     assert "configuration reloaded" in await reload(second, VOLUME.format(4), pair)
-    for array in (a, b):
-        await array.until(7, PairState.PAIR)
-    last = int.from_bytes((await a.execute(7, CAPACITY, b"", 8)).data_in[:4])
-    assert last == (4 << 20) // BLOCK - 1 and (await a.write(7, last, b"l" * BLOCK)).status == 0
+    await until_capacity(arrays, 4 << 20)
+    await write(a, 7, (4 << 20) // BLOCK - 1, b"l" * BLOCK)
     stop.set()
     await writing
     assert a.file("later") == b.file("later") and a.file("later").endswith(b"l" * BLOCK)
-    assert "split brain" not in a.log + b.log
+    assert "PSUE" not in a.log + b.log
 
 
 async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfArrays) -> None:
@@ -138,16 +146,19 @@ async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfA
     with pytest.raises(PairRefused, match="differ in size"):  # array A's volume has already grown
         await a.control(7, PairOut.CREATE)
     assert "configuration reloaded" in await reload(b, VOLUME.format(4), PAIR)
-    await wait_until(lambda: linked(b), what="the pair to reconnect")
-    await a.control(7, PairOut.CREATE)
+    await wait_until(lambda: try_create(a), what="array A to learn the new size")
     await b.until(7, PairState.PAIR)
 
 
-async def linked(array: ArrayUnderTest) -> bool:
-    return StatusFlag.LINK_UP in (await array.status(7)).flags
+async def try_create(array: ArrayUnderTest) -> bool:
+    try:
+        await array.control(7, PairOut.CREATE)
+    except PairRefused:
+        return False
+    return True
 
 
-async def test_dirty_regions_survive_a_crash_after_one_replica_has_grown(arrays: PairOfArrays) -> None:
+async def test_pair_grows_after_a_reload_at_one_array_and_a_restart_of_the_other(arrays: PairOfArrays) -> None:
     a, b = arrays.a, arrays.b
     for array in (a, b):
         await reload(array, VOLUME.format(2), PAIR)
@@ -155,19 +166,22 @@ async def test_dirty_regions_survive_a_crash_after_one_replica_has_grown(arrays:
     await a.control(7, PairOut.CREATE)
     await b.until(7, PairState.PAIR)
     await reload(a, VOLUME.format(4), PAIR)
-    assert (await a.write(7, 5000, b"n" * BLOCK)).status == 0
-    with pytest.raises(PairRefused, match="peer is reachable"):  # although the pair is disconnected
-        await b.control(7, PairOut.TAKEOVER)
     await a.kill()
     await a.start()
-    assert (await a.read(7, 5000)).data_in == b"n" * BLOCK
-    await reload(b, VOLUME.format(4), PAIR)
-    for array in (a, b):
-        await array.until(7, PairState.PAIR)
+    assert await capacity(a) == 2 << 20
+    await b.kill()
+    b.config.write_text(b.config.read_text().replace(VOLUME.format(2), VOLUME.format(4)))
+    await b.start()
+    await until_capacity(arrays, 4 << 20)
+    await write(a, 7, 5000, b"n" * BLOCK)
     assert a.file("later") == b.file("later")
+    for array in (b, a):
+        await array.kill()
+    await a.start()
+    assert await capacity(a) == 4 << 20 and (await a.read(7, 5000)).data_in == b"n" * BLOCK
 
 
-async def test_group_suspends_and_resyncs_when_one_volume_grows(tmp_path: Path) -> None:
+async def test_group_stays_in_pair_when_one_volume_grows(tmp_path: Path) -> None:
     specs = [PairSpec(name, group="db") for name in ("log", "data")]
     async with pair_of_arrays(tmp_path, *specs) as arrays:
         await arrays.a.control(0, PairOut.CREATE, PairOption.GROUP)
@@ -177,7 +191,6 @@ async def test_group_suspends_and_resyncs_when_one_volume_grows(tmp_path: Path) 
             array.config.write_text(array.config.read_text().replace('"4MiB"', '"8MiB"', 1))
             assert "configuration reloaded" in await reload(array)
             assert (await arrays.a.write(1, 9, array.site.encode() * BLOCK)).status == 0
-        for lun in (0, 1):
-            await arrays.mirroring(lun)
-            assert arrays.equal(lun)
+        await until_capacity(arrays, 8 << 20, lun=0)
+        assert arrays.equal(0) and arrays.equal(1) and "PSUE" not in arrays.a.log + arrays.b.log
         assert len(arrays.b.file("log")) == 8 << 20 and len(arrays.b.file("data")) == 4 << 20

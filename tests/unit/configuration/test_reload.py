@@ -61,21 +61,15 @@ def test_changing_a_pair_leaves_the_rest_of_its_group_attached() -> None:
     p, q, r = (PairConfig(name, group, name, FenceLevel.NEVER) for name, group in (("p", "g"), ("q", "g"), ("r", "r")))
     old = replace(OLD, pairs=(p, r))
 
-    def changes(*pairs: PairConfig, growing: str = "") -> tuple[str, str, str]:
-        found = pair_changes(old, replace(OLD, pairs=pairs), {growing})
-        return (
-            "".join(pair.name for pair in found.removed),
-            "".join(pair.name for pair in found.added),
-            "".join(sorted(found.growing)),
-        )
+    def changes(*pairs: PairConfig) -> tuple[str, str]:
+        found = pair_changes(old, replace(OLD, pairs=pairs))
+        return "".join(pair.name for pair in found.removed), "".join(pair.name for pair in found.added)
 
-    assert changes(r, p) == changes(replace(p, copy_rate=1 << 20), r) == ("", "", "")
-    assert changes(p) == ("r", "", "")
-    assert changes(p, q, r) == ("", "q", "")
-    assert changes(p, replace(r, fence=FenceLevel.DATA)) == ("r", "r", "")
-    assert changes(p, replace(r, group="g")) == ("r", "r", "")
-    assert changes(p, r, growing="p") == ("p", "p", "p")
-    assert changes(p, q, r, growing="p") == ("p", "pq", "p")
+    assert changes(r, p) == changes(replace(p, copy_rate=1 << 20), r) == ("", "")
+    assert changes(p) == ("r", "")
+    assert changes(p, q, r) == ("", "q")
+    assert changes(p, replace(r, fence=FenceLevel.DATA)) == ("r", "r")
+    assert changes(p, replace(r, group="g")) == ("r", "r")
 
 
 def test_lun_can_be_reassigned_to_another_volume() -> None:

@@ -100,6 +100,40 @@ async def test_hole_at_the_s_vol_is_fetched_as_a_hole(pair: Pair) -> None:
     assert data_sent(pair) == 0 and await equal(pair)
 
 
+@pytest.mark.parametrize("direction", [PairVerb.RESYNC, PairVerb.SWAP_RESYNC])
+async def test_allocated_regions_of_zeros_are_copied_as_holes(pair: Pair, direction: PairVerb) -> None:
+    await write_regions(pair.a, *range(REGIONS))
+    await pair.arm()
+    await pair.a.volume.write(0, bytes(REGIONS * REGION_BYTES))
+    await write_regions(pair.a, 3, 4, 9)
+    pair.wire.carried.clear()
+    await (pair.b if direction is PairVerb.SWAP_RESYNC else pair.a).do(direction)
+    await pair.until(PairState.PAIR)
+    extents = await pair.b.disk.volume.block_status(0, REGIONS * REGION_BYTES)
+    assert data_sent(pair) == sum(each.length_bytes for each in extents if each.is_mapped) == 3 * REGION_BYTES
+    assert await equal(pair)
+
+
+@pytest.mark.parametrize("direction", [PairVerb.RESYNC, PairVerb.SWAP_RESYNC])
+async def test_common_holes_of_a_10_tib_pair_take_a_few_frames(pair: Pair, direction: PairVerb) -> None:
+    size, lbas = 10 << 40, [3, (1 << 40) // BLOCK + 1, (10 << 40) // BLOCK - 1]
+    for site in (pair.a, pair.b):
+        await site.grow(size)
+    for lba in lbas:
+        assert await pair.a.write(lba, "data")
+    assert await pair.b.write(1 << 33, "old")
+    await pair.a.do(PairVerb.CREATE)
+    if direction is PairVerb.SWAP_RESYNC:
+        await pair.until(PairState.PAIR)
+        await pair.a.do(PairVerb.SPLIT)
+        await pair.a.replica.dirty.reset(marked=True)
+        await pair.b.disk.volume.write(1 << 42, b"x" * BLOCK)
+        await pair.b.do(direction)
+    await pair.until(PairState.PAIR)
+    assert [await pair.b.medium(lba) for lba in (*lbas, 1 << 33)] == ["data"] * 3 + [""]
+    assert len(pair.wire.carried) < 150 and not len(pair.p_vol.replica.dirty.bitmap)
+
+
 async def test_read_from_peer_is_split_into_frames_of_bounded_length(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

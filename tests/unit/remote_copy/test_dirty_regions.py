@@ -141,7 +141,7 @@ async def test_unmirrored_write_turns_write_intent_into_durable_out_of_sync(
 
 async def test_copied_region_is_in_sync(dirty: DirtyRegions) -> None:
     await dirty.mark_out_of_sync(range(2))
-    dirty.on_copied(0)
+    dirty.on_copied(range(1))
     assert not dirty.is_out_of_sync(0) and dirty.is_out_of_sync(1) and len(dirty) == 1
 
 
@@ -193,33 +193,46 @@ async def test_region_written_during_checkpoint_stays_dirty(dirty: DirtyRegions,
         dirty.end_write(range(1, 2), equal=True)
     else:
         await dirty.mark_out_of_sync(range(1, 2))
-        dirty.on_copied(1)
+        dirty.on_copied(range(1, 2))
     dirty.end_checkpoint()
     assert list(dirty.bitmap) == [1]  # the checkpoint's flush may have preceded the write
 
 
 async def test_copied_region_stays_dirty_until_checkpoint(dirty: DirtyRegions) -> None:
     await dirty.mark_out_of_sync(range(1))
-    dirty.on_copied(0)
+    dirty.on_copied(range(1))
     assert list(dirty.bitmap) == [0]
     dirty.begin_checkpoint()
     dirty.end_checkpoint()
     assert list(dirty.bitmap) == []
 
 
+@pytest.mark.parametrize("write_mode", ["general", "fast", "alone"])
+async def test_copied_region_written_during_checkpoint_stays_dirty(dirty: DirtyRegions, write_mode: str) -> None:
+    await dirty.reset(marked=True)
+    dirty.on_copied(range(4999))
+    dirty.begin_checkpoint()
+    if write_mode == "general":
+        await dirty.begin_write(range(4096, 4097))
+    elif write_mode == "fast":
+        assert dirty.try_begin_write(range(4096, 4097))
+    else:
+        await dirty.mark_out_of_sync(range(4096, 4097))
+    dirty.end_checkpoint()
+    assert list(dirty.bitmap) == [4096, 4999] and dirty.is_out_of_sync(4096) is (write_mode == "alone")
+
+
 async def test_merge_and_reset_are_durable(dirty: DirtyRegions, store: BitmapStore) -> None:
     other = DirtyBitmap(SIZE)
     other.set_dirty(4999)
     await dirty.begin_write(range(1))
-    await dirty.merge(other.to_bytes())
+    await dirty.merge(other)
     assert [region for region in (0, 4999) if dirty.is_out_of_sync(region)] == [0, 4999]
     assert len(store.restarted(SIZE)) == 2
     await dirty.reset(marked=True)
     assert len(store.restarted(SIZE)) == 5000
     await dirty.reset(marked=False)
     assert len(store.restarted(SIZE)) == 0
-    with pytest.raises(ValueError, match="bytes"):
-        await dirty.merge(b"")
 
 
 @pytest.mark.parametrize("kind", ["begin_write", "mark_out_of_sync"])

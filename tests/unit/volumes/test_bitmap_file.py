@@ -65,6 +65,7 @@ async def test_load_and_save_sync_the_file_before_they_return(path: Path, monkey
 
     monkeypatch.setattr(os, "pwrite", recording_pwrite)
     monkeypatch.setattr(os, "fdatasync", recording_fdatasync)
+    path.write_bytes(b"\1" + bytes(3 * PAGE_BYTES - 1))
     bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
     # A killed array may have left an unsynced save in the page cache, which the kernel may not write back.
@@ -74,7 +75,7 @@ async def test_load_and_save_sync_the_file_before_they_return(path: Path, monkey
     assert calls == []  # no I/O if nothing changed
     bitmap.set_all_dirty()
     await file.save(bitmap.take_unsaved())
-    assert calls == ["pwrite"] * 3 + ["fdatasync"]
+    assert calls == ["pwrite", "fdatasync"]  # adjacent pages are written together
     file.close()
 
 
@@ -118,8 +119,18 @@ def test_failed_creation_leaves_no_file(path: Path, monkeypatch: pytest.MonkeyPa
     assert len(loaded(path, paired=True)) == 10_000
 
 
-@pytest.mark.parametrize("size_bytes", [SIZE // 4, SIZE * 2])
-def test_file_of_the_wrong_size_is_rejected_only_if_paired(path: Path, size_bytes: int) -> None:
+async def test_file_reserved_for_a_larger_volume_keeps_its_bits_at_either_size(path: Path) -> None:
+    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
+    file.load(bitmap, paired=False)
+    bitmap.set_dirty(9_999)
+    await file.save(bitmap.take_unsaved())
+    await file.reserve_in_thread(2 * SIZE)
+    file.close()
+    assert list(loaded(path, paired=True)) == list(loaded(path, 2 * SIZE, paired=True)) == [9_999]
+
+
+def test_file_that_is_too_short_is_rejected_only_if_paired(path: Path) -> None:
+    size_bytes = 2 * SIZE
     loaded(path)
     saved = path.read_bytes()
     with pytest.raises(UserError, match=r"quorum0\.bitmap: damaged, .* If you delete this file, all regions become"):

@@ -1,5 +1,7 @@
 """The dirty bitmap, tested against a set of regions, including saving and reloading."""
 
+import zlib
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -44,8 +46,32 @@ class BitmapAgainstSet(RuleBasedStateMachine):
         other = DirtyBitmap(REGIONS * REGION_BYTES)
         for region in others:
             other.set_dirty(region)
-        self.bitmap.union(other.to_bytes())
+        self.bitmap.union(DirtyBitmap.decompress(other.compress(), REGIONS * REGION_BYTES))
         self.model |= others
+
+    @rule(start=regions, last=regions)
+    def set_range(self, start: int, last: int) -> None:
+        self.bitmap.set_range(range(start, last + 1))
+        self.model.update(range(start, last + 1))
+
+    @rule(start=regions, last=regions)
+    def clear_range(self, start: int, last: int) -> None:
+        self.bitmap.clear_range(range(start, last + 1))
+        self.model.difference_update(range(start, last + 1))
+
+    @rule(start=regions, limit=st.none() | st.integers(1, REGIONS))
+    def next_run(self, start: int, limit: int | None) -> None:
+        end = first = min((r for r in self.model if r >= start), default=REGIONS)
+        while end in self.model and end - first != limit:
+            end += 1
+        assert self.bitmap.next_run(start, limit) == range(first, end)
+
+    @rule()
+    def send(self) -> None:
+        received = DirtyBitmap.decompress(self.bitmap.compress(), REGIONS * REGION_BYTES)
+        assert received.to_bytes() == self.bitmap.to_bytes()
+        received.subtract(self.bitmap)
+        assert not len(received)
 
     @rule(succeeds=st.booleans())
     def save(self, succeeds: bool) -> None:
@@ -122,15 +148,28 @@ def test_first_region_is_the_least_significant_bit() -> None:
     assert bitmap.to_bytes()[:3] == b"\x01\x08\x00"
 
 
-@pytest.mark.parametrize("length", [0, PAGE_BYTES - 1, 2 * PAGE_BYTES])
-def test_bitmap_of_another_size_is_rejected_and_changes_nothing(length: int) -> None:
+@pytest.mark.parametrize("length", [0, PAGE_BYTES - 1])
+def test_bitmap_that_is_too_short_is_rejected_and_changes_nothing(length: int) -> None:
     bitmap = DirtyBitmap(REGION_BYTES)
     bitmap.set_dirty(0)
     with pytest.raises(ValueError, match=f"{length} bytes"):
         bitmap.load(bytes(length))
-    with pytest.raises(ValueError, match=f"{length} bytes"):
-        bitmap.union(bytes(length))
     assert list(bitmap) == [0]
+
+
+def test_stored_bits_beyond_the_volume_are_ignored() -> None:
+    bitmap = DirtyBitmap(2 * REGION_BYTES)
+    bitmap.load(b"\xff" * 2 * PAGE_BYTES)
+    bitmap.resize(REGIONS * REGION_BYTES)
+    assert list(bitmap) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "payload", [b"", b"not zlib", zlib.compress(b"\1")[:-1], *map(zlib.compress, [b"\3", b"\2\1"])]
+)
+def test_malformed_compressed_bitmap_is_rejected(payload: bytes) -> None:
+    with pytest.raises(ValueError, match=r"truncated|malformed|Error -3"):
+        DirtyBitmap.decompress(payload, REGION_BYTES)
 
 
 def test_only_pages_that_changed_are_saved() -> None:

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.generation import Generation
+from storage_model.pair.record import MAX_PAIRED_BYTES
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol import link_frames
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello
@@ -25,7 +26,6 @@ from storage_model.protocol.link_frames import (
     decode_parts,
     encode_parts,
 )
-from target.configuration.pair_parameters import MAX_PAIRED_BYTES
 from target.configuration.volumes import MAX_VOLUMES
 from target.scsi.unit.logical_unit import MAXIMUM_TRANSFER_BYTES
 

@@ -1,0 +1,169 @@
+"""Growth of a pair: hosts see the smaller size until both volumes have grown, and the size never decreases."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState, PairVerb, Refusal
+from storage_model.protocol.link_frames import FrameType, WriteFlag
+from storage_model.standards.scsi_sense import AscAscq
+from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, answers_proposal, block, is_type, refusal
+from tests.support.stretched_in_memory import Stretched, read, reserve, stretched_pair, write
+
+OLD = REGIONS * REGION_BYTES
+NEW = OLD + 40 * REGION_BYTES + BLOCK
+LAST = NEW // BLOCK - 1
+
+
+@pytest.fixture
+async def stretched() -> AsyncIterator[Stretched]:
+    async with stretched_pair() as pair:
+        yield pair
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Pair]:
+    """An active/passive quorum pair that has not been created yet."""
+    pair = Pair()
+    await pair.start()
+    yield pair
+    await pair.stop()
+
+
+def served(site: Site) -> int:
+    return site.lu.block_count * BLOCK
+
+
+async def grow_both(pair: Pair, size_bytes: int = NEW) -> None:
+    for site in (pair.a, pair.b):
+        await site.grow(size_bytes)
+
+
+async def until_served(pair: Pair, size_bytes: int) -> None:
+    await wait_until(lambda: served(pair.a) == served(pair.b) == size_bytes, what="the pair to grow")
+
+
+async def are_equal(pair: Pair) -> bool:
+    return await pair.a.disk.volume.read(0, NEW) == await pair.b.disk.volume.read(0, NEW)
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+async def test_pair_grows_to_its_smaller_volume_and_stays_failover_ready(stretched: Stretched, order: str) -> None:
+    first, second = (getattr(stretched, name) for name in order)
+    arbiter, records = first.replica.record.committed.arbiter, len(stretched.a.disk.records)
+    for site in (first, second):
+        site.server.nexus_established(site.nexus())
+    await first.grow(2 * NEW)
+    await stretched.quiet()
+    assert served(first) == served(second) == OLD
+    assert await write(first, 1, "one") and await read(second, 1) == "one"
+    assert await reserve(second)
+    stretched.wire.carried.clear()
+    await second.grow(NEW)
+    await until_served(stretched, NEW)
+    assert not any(frame.type is FrameType.WRITE for frame in stretched.wire.carried)
+    for site in (first, second):
+        assert site.lu.unit_attentions.take(site.nexus()) == AscAscq.CAPACITY_DATA_HAS_CHANGED
+    assert not await write(first, LAST, "conflict")
+    assert await write(second, LAST, "last") and await first.medium(LAST) == "last"
+    kept = {(each.state, each.committed.arbiter) for each in stretched.a.disk.records[records:]}
+    assert kept == {(PairState.PAIR, arbiter)}
+
+
+async def test_old_content_of_the_added_range_is_equal_before_hosts_see_it(stretched: Stretched) -> None:
+    a, b = stretched.a, stretched.b
+    await grow_both(stretched)
+    await a.disk.volume.write(OLD, block("kept") + bytes(3 * REGION_BYTES))
+    await b.disk.volume.write(OLD, b"x" * (NEW - OLD))
+    b.disk.volume.hold.clear()
+    await b.disk.volume.writing.wait()
+    assert served(a) == served(b) == OLD
+    b.disk.volume.hold.set()
+    await until_served(stretched, NEW)
+    assert await are_equal(stretched) and await read(b, OLD // BLOCK) == "kept"
+    sent = [frame for frame in stretched.wire.carried if frame.flags & WriteFlag.GROWTH]
+    assert sum(len(frame.payload) for frame in sent if frame.type is FrameType.WRITE) == REGION_BYTES
+
+
+async def test_failed_copy_of_the_added_range_is_retried_without_suspending_the_pair(stretched: Stretched) -> None:
+    a, b = stretched.a, stretched.b
+    await grow_both(stretched)
+    await a.disk.volume.write(OLD, block("kept"))
+    b.disk.volume.bad_block = OLD // BLOCK
+    await wait_until(lambda: "MEDIUM_FAILURE" in a.control.growth.problem, what="the failure")
+    assert served(a) == OLD and await write(b, 0, "still mirrored") and a.replica.is_failover_ready
+    b.disk.volume.bad_block = None
+    await until_served(stretched, NEW)
+    assert await are_equal(stretched)
+
+
+@pytest.mark.parametrize("victim", ["a", "b"])
+@pytest.mark.parametrize("lost", ["flush", "proposal", "vote"])
+async def test_size_never_decreases_when_an_array_dies_during_growth(
+    stretched: Stretched, victim: str, lost: str
+) -> None:
+    dead, survivor = (stretched.a, stretched.b) if victim == "a" else (stretched.b, stretched.a)
+    conditions = {"flush": is_type(FrameType.FLUSH), "proposal": is_type(FrameType.PROPOSE)}
+    stretched.wire.cut_at(conditions.get(lost) or answers_proposal(stretched.wire), delivered=False)
+    await grow_both(stretched)
+    await stretched.quiet()
+    assert not stretched.wire.up
+    seen = max(served(dead), served(survivor))
+    assert seen == (NEW if lost == "vote" else OLD)
+    await dead.crash()
+    await wait_until(lambda: survivor.replica.is_standalone and not survivor.replica.is_in_doubt, what="the takeover")
+    assert served(survivor) >= seen and await write(survivor, seen // BLOCK - 1, "alone")
+    await stretched.start_one(dead)
+    await stretched.connect()
+    await until_served(stretched, NEW)
+    await stretched.armed()
+    assert await are_equal(stretched) and await read(dead, seen // BLOCK - 1) == "alone"
+
+
+async def test_write_forwarded_to_the_added_range_waits_for_the_leaders_commit(stretched: Stretched) -> None:
+    a, b = stretched.a, stretched.b
+    await grow_both(stretched)
+    await stretched.proposed()
+    a.disk.running.clear()
+    await wait_until(lambda: served(b) == NEW, what="the commit at the S-VOL")
+    writing = asyncio.create_task(write(b, LAST, "early"))
+    await stretched.quiet()
+    assert served(a) == OLD
+    a.disk.running.set()
+    assert await writing and await a.medium(LAST) == "early"
+
+
+async def test_armed_quorum_pair_grows_and_stays_split(pair: Pair) -> None:
+    await pair.arm()
+    assert await pair.a.write(0, "since the split")
+    await grow_both(pair)
+    await until_served(pair, NEW)
+    await pair.until(PairState.PSUS)
+    assert await pair.a.write(LAST, "last")
+    await pair.b.claim()
+    await pair.until(PairState.PAIR)
+    assert await are_equal(pair) and await pair.b.read(LAST) == "last"
+
+
+async def test_suspended_pair_grows_after_its_resync(pair: Pair) -> None:
+    await pair.mirror()
+    pair.wire.cut()
+    await grow_both(pair)
+    await pair.connect()
+    assert pair.a.replica.state is PairState.PSUE and served(pair.a) == served(pair.b) == OLD
+    await pair.recover()
+    await until_served(pair, NEW)
+
+
+async def test_only_volumes_of_equal_size_are_paired_and_a_delete_serves_the_whole_volume(pair: Pair) -> None:
+    await pair.a.grow(NEW)
+    assert served(pair.a) == NEW and await refusal(pair.a.do(PairVerb.CREATE)) is Refusal.VOLUMES_DIFFER
+    await pair.b.grow(NEW)
+    await pair.mirror()
+    await pair.b.grow(2 * NEW)
+    assert served(pair.b) == NEW
+    await pair.a.do(PairVerb.DELETE)
+    assert (served(pair.a), served(pair.b)) == (NEW, 2 * NEW)
