@@ -144,8 +144,7 @@ class PairedVolume:
 
     def _check_wwid_kept(self) -> None:
         """Fail a command that has waited while a delete gave this replica a new WWID. It was meant for the old one."""
-        replica = self._replica
-        if replica.role is PairRole.SMPL and replica.record.committed.wwid not in ("", replica.wwid):
+        if self._replica.has_lost_wwid:
             raise InTransition("the pair was deleted, and the peer has kept the WWID")
 
     @property

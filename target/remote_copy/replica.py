@@ -232,6 +232,11 @@ class Replica:
         return self.record.committed.wwid_at(self.identity.serial, self.identity.volume_id)
 
     @property
+    def has_lost_wwid(self) -> bool:
+        """True if the pair was deleted, and this volume has not kept the pair's WWID."""
+        return self.role is PairRole.SMPL and self.record.committed.wwid not in ("", self.wwid)
+
+    @property
     def is_leader(self) -> bool:
         """True if this array orders the pair's requests and proposes its epochs."""
         return self.current.is_leader
