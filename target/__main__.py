@@ -110,8 +110,9 @@ output:
 signals:
   SIGINT   stop
   SIGTERM  request a logout from all initiators, then stop
-  SIGHUP   reload --config while serving: add, remove or grow volumes, and update pairs, access rules, copy rates,
-           ALUA states and redirects. --reload does the same, but waits for the result and prints any error
+  SIGHUP   reload --config while serving: add, remove or grow volumes, and update pairs, access rules, portals, the
+           link, the witness, secrets, copy rates, ALUA states and redirects. --reload does the same, but waits for
+           the result and prints any error
 
 exit status:
   0  stopped by a signal, or --check or --reload succeeded

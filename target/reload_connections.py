@@ -1,17 +1,22 @@
-"""The part of a reload that changes an array's connections: the link, the witness, and the other credentials. [IO]
+"""The part of a reload that changes an array's connections: the portals, the link, the witness, and credentials. [IO]
 
 No established connection to a host or to the peer is closed. The new settings apply to the next one.
 """
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 
+from storage_model.errors import UserError
 from target.array import Array
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_link_security, load_web_token, load_witness
+from target.configuration.portals import all_portal_groups
 from target.configuration.secret_digests import changed_secrets, digest_secrets
 from target.witness.registers import NoWitness, WitnessClient
+
+log = logging.getLogger("pairvol.array")
 
 
 @asynccontextmanager
@@ -25,6 +30,7 @@ async def changing_connections(array: Array, config: ArrayConfig) -> AsyncIterat
     web_token = None if config.web is None else load_web_token(config.web)
     witness = await _load_changed_witness(array.config, config, changed)
     async with AsyncExitStack() as stack:
+        await stack.enter_async_context(_changing_portals(array, config))
         await stack.enter_async_context(_changing_link(array, config, changed))
         if array.events is not None and _has_section(changed, "events"):
             stack.enter_context(array.events.connection.reloading_credentials())
@@ -67,3 +73,23 @@ async def _changing_link(array: Array, config: ArrayConfig, changed: Collection[
             yield
     else:
         yield
+
+
+@asynccontextmanager
+async def _changing_portals(array: Array, config: ArrayConfig) -> AsyncIterator[None]:
+    assert array.portal is not None
+    old = _list_portals(array.config)
+    try:
+        await array.portal.set_listeners(_list_portals(config))
+        yield
+    except BaseException:
+        try:
+            await array.portal.set_listeners(old)
+        except UserError as error:
+            log.error("%s; hosts cannot log in there until a reload succeeds", error)
+        raise
+
+
+def _list_portals(config: ArrayConfig) -> list[tuple[str, int]]:
+    groups = all_portal_groups(config.portals, config.portal_groups)
+    return [(str(address), group.tag) for group in groups for address in group.portals]

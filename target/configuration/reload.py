@@ -104,10 +104,11 @@ def _check_array_unchanged(old: ArrayConfig, new: ArrayConfig) -> None:
             raise UserError(f"{new.source}: [remote_copy] cannot be removed while the array runs; restart the array")
         if new.remote_copy.peer_serial != old.remote_copy.peer_serial:
             raise _not_reloadable_error(new.source, "remote_copy.peer_serial")
-    before, after = ({group.tag: group.portals for group in _portal_groups(config)} for config in (old, new))
-    for tag in sorted(before.keys() | after.keys()):
-        if before.get(tag) != after.get(tag):
-            raise _not_reloadable_error(new.source, f"the portals of group {tag}")
+    before, after = ({group.tag for group in _portal_groups(config)} for config in (old, new))
+    for tag in sorted(before ^ after):
+        raise UserError(
+            f"{new.source}: portal group {tag} cannot be added or removed while the array runs; restart the array"
+        )
 
 
 def _check_volume_unchanged(before: VolumeConfig, after: VolumeConfig, source: str) -> None:

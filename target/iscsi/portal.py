@@ -4,11 +4,11 @@ import asyncio
 import errno
 import logging
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -42,6 +42,15 @@ FIRST_BURST_BY_CONNECTIONS = ((128, 262144), (512, 65536), (4096, 8192))
 GRACEFUL_STOP_SECONDS, IMMEDIATE_STOP_SECONDS = (1.0, 0.4, 0.2), (0.0, 1.0, 0.5)
 
 
+class _Listener(NamedTuple):
+    """A listening server. ``address`` is the configured ``host:port``, and ``bound`` has those of its sockets."""
+
+    address: str
+    tag: int
+    server: asyncio.Server
+    bound: list[str]
+
+
 class IscsiPortal:
     """The server for one iSCSI target node, listening on one or more addresses, each in a portal group.
 
@@ -69,6 +78,7 @@ class IscsiPortal:
         self.groups: dict[int, PortalGroup] = {}
         self.sessions: SessionTable[PortalConnection] = SessionTable()
         self._servers: list[asyncio.Server] = []
+        self._listeners: list[_Listener] = []
         self._admin_socket: Path | None = None
         self._connections: set[PortalConnection] = set()
         self.logged_in: set[PortalConnection] = set()
@@ -121,7 +131,23 @@ class IscsiPortal:
         self._servers.append(server)
         bound = [socket_address(socket.getsockname()) for socket in server.sockets]
         self.groups.setdefault(tag, PortalGroup(tag)).addresses += bound
+        self._listeners.append(_Listener(address, tag, server, bound))
         return bound[0]
+
+    async def set_listeners(self, wanted: Iterable[tuple[str, int]]) -> None:
+        """Listen on exactly these (``host:port``, tag). Established connections stay open. Raises UserError."""
+        missing = list(wanted)
+        for listener in list(self._listeners):  # close first, because a new address may overlap an old one
+            if (listener.address, listener.tag) in missing:
+                missing.remove((listener.address, listener.tag))
+                continue
+            listener.server.close()
+            self._listeners.remove(listener)
+            self._servers.remove(listener.server)
+            for bound in listener.bound:
+                self.groups[listener.tag].addresses.remove(bound)
+        for address, tag in missing:
+            await self.start(address, tag)
 
     async def start_admin_socket(self, path: Path) -> None:
         """Listen on the admin socket at ``path``, as part of the first portal group. A failure is only logged."""

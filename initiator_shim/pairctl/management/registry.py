@@ -12,6 +12,7 @@ NOUNS = {
     "config": "show the configuration",
     "host": "add, remove and list hosts",
     "link": "change the replication link",
+    "portal": "change the iSCSI addresses",
     "site": "replace a lost site",
     "volume": "add, grow, replace, remove and list volumes",
     "witness": "change the witness",

@@ -1,6 +1,16 @@
 """The management commands of ``pairctl``, in the order of ``--help``. [IO]"""
 
-from initiator_shim.pairctl.management import configuration, events, hosts, link, site, volume_replace, volumes, witness
+from initiator_shim.pairctl.management import (
+    configuration,
+    events,
+    hosts,
+    link,
+    portal,
+    site,
+    volume_replace,
+    volumes,
+    witness,
+)
 
 COMMANDS = [
     *events.COMMANDS,
@@ -8,6 +18,7 @@ COMMANDS = [
     *volume_replace.COMMANDS,
     *site.COMMANDS,
     *link.COMMANDS,
+    *portal.COMMANDS,
     *witness.COMMANDS,
     *configuration.COMMANDS,
     *hosts.COMMANDS,

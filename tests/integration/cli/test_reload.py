@@ -164,7 +164,7 @@ async def test_access_change_that_revokes_nothing_keeps_the_session(served: Serv
         ([VOLUME.format(0, 1), "block = 4096\n"], "block_length of volume v0 cannot change while the array runs"),
         ([VOLUME.format(0, 1), VOLUME.format(2, 1).replace("v2.img", "missing/v2.img")], "no such directory"),
         ([VOLUME.format(0, 1), '[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:0"]\n'],
-         "the portals of group 2 cannot change"),
+         "portal group 2 cannot be added"),
         ([VOLUME.format(0, 1), '[[access]]\nchap_user = "u"\nchap_secret_file = "nowhere"\n'], "nowhere"),
     ],
     ids=["no TOML", "unknown key", "shrink", "block length", "file", "portals", "secret"],

@@ -1,5 +1,6 @@
 """``pairctl reload`` and ``pairctl config show``, drop-ins, and access to the management commands."""
 
+import socket
 import stat
 import tomllib
 from collections.abc import AsyncIterator
@@ -9,6 +10,7 @@ import pytest
 
 from initiator_shim.management_client import run_command
 from scripts.harness.arrays import Array
+from scripts.harness.processes import free_port
 from storage_model.errors import UserError
 from storage_model.protocol.management import ManagementRequest
 from target.state.drop_in_store import DropInStore
@@ -80,3 +82,17 @@ async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: 
     with pytest.raises(UserError, match=r"is defined in .*site\.toml; delete its sections there"):
         await manage(state, "volume remove", name="log")
     assert (await manage(state, "volume add", name="new", size="1M"))["lun"] == 2
+
+
+async def test_portal_set_moves_the_listener_and_keeps_the_sessions(array: Array, tmp_path: Path) -> None:
+    state, port = tmp_path / "state", free_port()
+    session = await array.connect("iqn.2026-11.org.example:host")
+    await manage(state, "portal set", addresses=[f"127.0.0.1:{port}"])
+    with pytest.raises(UserError, match=rf"portal 198.51.100.77:{port}: cannot listen"):
+        await manage(state, "portal set", addresses=["127.0.0.2", "198.51.100.77"])
+    socket.create_connection(("127.0.0.1", port)).close()
+    for address in (array.address, ("127.0.0.2", port)):
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(address)
+    assert (await session.execute(0, bytes.fromhex("120000002400"), data_in_length=36)).status == 0
+    session.close()

@@ -147,12 +147,12 @@ async def test_refused_reload_fails_and_keeps_the_old_configuration(container: C
     configure(container, port)
     container.run(f"systemctl start {ARRAY}")
     pid, two_volumes = container.show(ARRAY, "MainPID"), VOLUME + VOLUME.replace("data", "more")
-    for new_port, sections, reason in (
-        (port, two_volumes + "[", "not TOML"),
-        (port + 1, two_volumes, "the portals of group 1 cannot change"),
-        (port, two_volumes + 'file = "/usr/more.img"', "/usr/more.img"),
+    for sections, reason in (
+        (two_volumes + "[", "not TOML"),
+        (two_volumes + '[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:0"]', "portal group 2 cannot be added"),
+        (two_volumes + 'file = "/usr/more.img"', "/usr/more.img"),
     ):
-        configure(container, new_port, sections)
+        configure(container, port, sections)
         assert container.attempt(f"systemctl reload {ARRAY}").returncode != 0
         assert re.search(f"configuration not reloaded.*{reason}", container.journal(ARRAY))
         assert (container.show(ARRAY, "ActiveState"), container.show(ARRAY, "MainPID")) == ("active", pid)
