@@ -19,12 +19,13 @@ _IF_SUSPENDED = "If it stays suspended"
 
 def check_pair(view: VolumeView) -> Iterator[Finding]:
     """Yield the reasons why the volume's pair does not have two equal, current replicas."""
-    status = view.status
+    status, unfinished = view.status, list(_check_unfinished(view))
+    yield from unfinished
     if status is None or view.volume.service is Service.OFFLINE:
         return
     yield from _check_settings(view)
     if status.role is PairRole.SMPL:
-        yield from _check_unpaired(view, status)
+        yield from () if unfinished else _check_unpaired(view, status)
         return
     if not view.link.rebuild_commands:  # otherwise the rebuild is the repair
         damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
@@ -55,6 +56,12 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
     elif volume.mismatch:
         detail = "they cannot be mirrored until both arrays are configured with the same value"
         yield view.report(Kind.SETTINGS_DIFFER, f"the volumes do not match: {volume.mismatch}", detail)
+
+
+def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
+    if verb := view.volume.unfinished_command or (view.remote and view.remote.unfinished_command):
+        fix = Fix("If it was interrupted, repeat it, or run", f"pairctl volume remove {view.volume.name}")
+        yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairctl volume {verb} has not finished", "", fix)
 
 
 def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:

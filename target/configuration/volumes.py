@@ -28,6 +28,11 @@ class Pending(Enum):
     """``volume add`` was given an existing file or device."""
     REMOVE = "remove"
 
+    @property
+    def command(self) -> str:
+        """The verb of the ``pairctl volume`` command."""
+        return "remove" if self is Pending.REMOVE else "add"
+
 
 @dataclass(frozen=True, slots=True)
 class VolumeConfig:

@@ -217,6 +217,7 @@ class HealthMonitor:
             mismatch=mismatch and self._array.config.site_names.apply(mismatch),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             stale_lun_sessions=_count_stale_hosts(unit),
+            unfinished_command="" if config.pending is None else config.pending.command,
         )
 
     def _find_service(self, unit: LogicalUnit, control: PairControl | None) -> tuple[Service, str]:
