@@ -142,7 +142,8 @@ def _check_existing(request: _Request, facts: _Facts) -> None:
             del found["mode"]
         for key, value in found.items():
             if wanted.get(key) not in (None, value):
-                fix = f"run pairctl volume grow {name} SIZE" if key == "size" else "repeat the original options"
+                is_larger = key == "size" and parse_size(wanted[key], key) > parse_size(value, key)
+                fix = f"run pairctl volume grow {name} {wanted[key]}" if is_larger else "repeat the original options"
                 raise UserError(f"{where} with {key} {value}, not {wanted[key]}; {fix}, or choose another name")
     if any(volume.is_paired for volume in volumes.values()) and sum(each.has_pair for each in volumes.values()) < 2:
         raise UserError(f"pair {name} exists, but only one site has it in its configuration; see pairctl health")
@@ -303,8 +304,10 @@ async def _wait_until_protected(context: Context, name: str) -> JsonObject:
             is_protected = replica.protection is Protection.PROTECTED
             return {"state": replica.state.name, "is_protected": is_protected, "warning": warning}
         if now - reported_at >= PROGRESS_SECONDS:
-            is_copying, reported_at = replica.state is PairState.COPY, now
-            context.progress(f"copying: {build_pair_status(replica).copy_percent}%" if is_copying else "waiting")
+            text, reported_at = f"waiting: {replica.protection.text}", now
+            if replica.state is not PairState.PAIR:
+                text = f"{replica.state.name}: {build_pair_status(replica).copy_percent}% in sync"
+            context.progress(text)
         await asyncio.sleep(POLL_SECONDS)
 
 

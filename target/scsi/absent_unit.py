@@ -1,8 +1,11 @@
 """Commands sent to a LUN that has no logical unit, or whose logical unit is hidden from the sender. [C]"""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Collection
 
 from storage_model.errors import CheckCondition
+from storage_model.nexus import ITNexus
+from storage_model.protocol.array_report import ArrayReport
+from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PairIn, decode_pair_control_in
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
@@ -10,11 +13,13 @@ from target.scsi.check_condition import build_check_condition
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 
-def execute_without_unit(task: ScsiTask, visible_luns: Iterable[int]) -> TaskOutcome:
+def execute_without_unit(
+    task: ScsiTask, visible_luns: Collection[int], build_report: Callable[[ITNexus], ArrayReport]
+) -> TaskOutcome:
     """Execute a command for a LUN without a logical unit (SPC-4 6.4.1, 6.35.1, 6.39.1).
 
-    Standard INQUIRY, REPORT LUNS and REQUEST SENSE succeed. Other commands fail with ILLEGAL REQUEST, logical unit
-    not supported (5/25/00).
+    Standard INQUIRY, REPORT LUNS and REQUEST SENSE succeed, and so does REPORT ARRAY if the sender has no LUN to send
+    it to. Other commands fail with ILLEGAL REQUEST, logical unit not supported (5/25/00).
     """
     cdb = task.cdb.ljust(16, b"\0")
     not_supported = CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
@@ -26,6 +31,8 @@ def execute_without_unit(task: ScsiTask, visible_luns: Iterable[int]) -> TaskOut
     elif cdb[0] == OperationCode.REQUEST_SENSE:
         sense = SenseData(not_supported.sense_key, not_supported.asc_ascq)
         data = encode_sense(sense, descriptor_format=bool(cdb[1] & 0x01))[: cdb[4]]
+    elif (cdb[0], cdb[1]) == (PAIR_CONTROL_IN, PairIn.REPORT_ARRAY) and not visible_luns:
+        data = build_report(task.nexus).encode()[: decode_pair_control_in(cdb)[1]]
     else:
         return build_check_condition(not_supported, None)
     return TaskOutcome(data_in=data, transfer_length_bytes=len(data))

@@ -217,7 +217,7 @@ class DeviceServer:
         if lu is None:
             if task.lun == MANAGEMENT_LUN and self.manage is not None:
                 return self.manage(task)
-            return execute_without_unit(task, self.visible_units(task.nexus))
+            return execute_without_unit(task, self.visible_units(task.nexus), self.build_report)
         tasks = lu.tasks
         if tasks.is_full and id(task) not in tasks.stalled:
             return TaskOutcome(ScsiStatus.TASK_SET_FULL)
@@ -460,7 +460,7 @@ class DeviceServer:
         row = find_row(cdb)
         if lu.stale_nexuses and nexus in lu.stale_nexuses and cdb[0] not in _ALLOWED_WITH_STALE_LUN:
             lu.stale_nexuses[nexus] = None
-            return execute_without_unit(task, self.visible_units(nexus))
+            return execute_without_unit(task, self.visible_units(nexus), self.build_report)
         if cdb[0] == _TEST_UNIT_READY:
             (lu.omits_lun_in_cdb.discard if cdb[1] & SCSI_2_LUN else lu.omits_lun_in_cdb.add)(nexus)
             if nexus in lu.announced_groups:  # some changes have no event, such as the expiry of a gateway's lease

@@ -40,12 +40,11 @@ def _build_add_request(args: argparse.Namespace) -> JsonObject:
 
 def _format_added(result: JsonObject) -> str:
     kind = f"{result['mode']}, group {result['group']}" if "group" in result else "at this site only"
-    lines = [
-        f"volume {result['name']} {'added' if result['is_changed'] else 'exists'}: {result['size']}, {kind}",
-        f"  LUN   {result['lun']}",
-        f"  WWID  {result['wwid']}",
-        *(f"  {site['site']}  {url}" for site in result["sites"] for url in site["urls"]),
-    ]
+    rows = [("LUN", result["lun"]), ("WWID", result["wwid"])]
+    rows += [(site["site"], url) for site in result["sites"] for url in site["urls"]]
+    width = max(len(label) for label, _ in rows)
+    lines = [f"volume {result['name']} {'added' if result['is_changed'] else 'exists'}: {result['size']}, {kind}"]
+    lines += [f"  {label:{width}}  {value}" for label, value in rows]
     if result.get("warning"):
         lines.append(f"warning: {result['warning']}")
     elif result.get("is_protected"):

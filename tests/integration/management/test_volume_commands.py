@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+import re
 import time
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import suppress
@@ -69,7 +70,7 @@ async def register(array: ArrayUnderTest, lun: int, old: int, new: int) -> None:
 async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(arrays: PairOfArrays) -> None:
     a, b = arrays.a, arrays.b
     added = await local_pairctl(b.state, "volume", "add", "db", "4M", "--stretched", "--group", "shop")
-    assert added.status == 0 and "  LUN   0\n  WWID  36" in added.output, added
+    assert added.status == 0 and re.search(r"LUN +0\n +WWID +36[0-9a-f]{31}\n", added.output), added
     assert all(f"iscsi://127.0.0.1:{each.port}/{each.iqn}/0\n" in added.output for each in (a, b))
     await until_protected(arrays, 0)
     await register(a, 0, 0, 7)
@@ -82,7 +83,7 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
     assert (await a.write(1, 0, DATA)).status == 0 and (await b.read(1, 0)).data_in == DATA
     repeated = await add(b, "log", **SHOP)
     assert (repeated["wwid"], repeated["is_changed"]) == (result["wwid"], False)
-    with pytest.raises(UserError, match=r"exists at .* with size 4MiB, not 8MiB; run pairctl volume grow log"):
+    with pytest.raises(UserError, match=r"exists at .* with size 4MiB, not 8MiB; run pairctl volume grow log 8MiB"):
         await add(a, "log", "8M", **SHOP)
 
     with pytest.raises(UserError, match=r"volume db is reserved or registered by iqn\."):
@@ -103,7 +104,7 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
         erased = await remove(a, name, erase=True, force=True)
         assert not any(Path(site["file"]).exists() for site in erased["sites"])
     assert await list_volumes(a) == await list_volumes(b) == {} and all(file.exists() for file in kept)
-    assert (await local_pairctl(a.state, "status")).error == ""
+    assert (await local_pairctl(a.state, "array")).status == 0
 
 
 @pytest.mark.slow
