@@ -537,13 +537,15 @@ class Array:
 
         ``retained_sizes`` gives the new size in bytes of every other volume, by name. Raises UserError.
         """
-        assert self._store is not None
+        assert self._store is not None and self._pair_factory is not None
         opened: dict[str, BackingStore] = {}
         try:
             for volume in added:
                 opened[volume.name] = await self.open_volume(volume, config)
             check_unique_wwids((*self._volumes.values(), *opened.values()), self._store)
-            check_sizes(config, {**retained_sizes, **{name: volume.size_bytes for name, volume in opened.items()}})
+            sizes = {**retained_sizes, **{name: volume.size_bytes for name, volume in opened.items()}}
+            check_sizes(config, sizes)
+            await self._pair_factory.create_bitmaps(config.pairs, sizes)
             ids = {name: get_volume_id(volume) for name, volume in opened.items()}
             staged = [
                 StagedVolume(volume, self._make_unit(volume, opened[volume.name], ids[volume.name]), ids[volume.name])

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
@@ -131,6 +131,19 @@ class PairFactory:
         ``changed_offline`` names the pairs whose files were modified while the array was stopped.
         """
         self._stored_pairs, self._changed_offline = stored_pairs, changed_offline
+
+    async def create_bitmaps(self, pairs: Iterable[PairConfig], sizes: Mapping[str, int]) -> None:
+        """Create the bitmap files of new, unpaired ``pairs`` in a thread, so that :meth:`build` need not sync them.
+
+        ``sizes`` has the size in bytes of each volume, by name. Raises UserError.
+        """
+        for pair in pairs:
+            if self._state_dir and pair.name not in self._bitmaps and pair.name not in self._stored_pairs:
+                file = BitmapFile(self._state_dir / f"{pair.name}.bitmap", self._store.watchdog)
+                try:
+                    await asyncio.to_thread(file.load, DirtyBitmap(sizes[pair.volume]), paired=False)
+                finally:
+                    file.close()
 
     def check_file(self, array: ArrayConfig, config: VolumeConfig, pair: PairConfig) -> None:
         """Raise UserError if a replica's file is missing or truncated, so that zeros are not served as its data."""

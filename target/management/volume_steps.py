@@ -179,7 +179,7 @@ async def inspect(context: Context, arguments: Arguments) -> JsonObject:
     volume = find_volume(config, name)
     return asdict(
         SiteFacts(
-            None if volume is None else describe_volume(context, volume),
+            None if volume is None or volume.lun not in context.array.units else describe_volume(context, volume),
             config.source,
             any(record.name == name for record in history),
             {each.name: each.lun for each in config.volumes},
