@@ -142,7 +142,7 @@ def _check_existing(request: _Request, facts: _Facts) -> None:
             del found["mode"]
         for key, value in found.items():
             if wanted.get(key) not in (None, value):
-                is_larger = key == "size" and parse_size(wanted[key], key) > parse_size(value, key)
+                is_larger = key == "size" and parse_size(str(wanted[key]), key) > parse_size(str(value), key)
                 fix = f"run pairctl volume grow {name} {wanted[key]}" if is_larger else "repeat the original options"
                 raise UserError(f"{where} with {key} {value}, not {wanted[key]}; {fix}, or choose another name")
     if any(volume.is_paired for volume in volumes.values()) and sum(each.has_pair for each in volumes.values()) < 2:

@@ -52,7 +52,8 @@ class BitmapFile:
             # reports the error only to the previous process. Rewrite the file before trusting it.
             if len(bitmap):
                 os.pwrite(self._file, bitmap.to_bytes(), 0)
-            os.fdatasync(self._file)
+            if paired or len(bitmap):
+                os.fdatasync(self._file)
         except OSError as error:
             raise UserError(f"{self._path}: {error.strerror}; {_RECOVERY_HINT}") from None
         except ValueError as error:

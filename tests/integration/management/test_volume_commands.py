@@ -152,6 +152,18 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     assert DropInStore(a.state).read_all()["host-one"]["access"][0]["volumes"] == ["db"]
     assert "both" in await list_volumes(b)
 
+    started = time.monotonic()
+    assert (await add(b, "huge", "10T", mode="stretched"))["state"] == "PAIR"
+    print(f"a thin pair of 10 TiB took {time.monotonic() - started:.1f} s")
+
+    drop_in = DropInStore(a.state).read_all()["volume-db"]
+    drop_in["volumes"][0]["pending"] = "create"  # as after a crash before the last step
+    DropInStore(a.state).write({"volume-db": drop_in})
+    await manage(a.state, "reload")
+    assert "pairctl volume add has not finished" in (await local_pairctl(a.state, "health")).output
+    assert (await a.read(0, 0)).status != 0 and (await b.write(0, 0, DATA)).status == 0
+    assert (await add(b, "db", **SHOP))["is_changed"] and (await a.read(0, 0)).data_in == DATA
+
     assert (await add(b, "plain", mode="replicated", fence="data"))["warning"] == ""
     await b.stop()
     with pytest.raises(UserError, match="not connected, so nothing was changed"):

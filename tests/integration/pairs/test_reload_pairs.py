@@ -143,19 +143,8 @@ async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfA
     assert "new.bitmap: Is a directory" in await reload(a, VOLUME.format(4), PAIR, new)
     assert (await a.execute(8, bytes(6))).status == 2
     await both_linked(arrays)
-    with pytest.raises(PairRefused, match="differ in size"):  # array A's volume has already grown
-        await a.control(7, PairOut.CREATE)
-    assert "configuration reloaded" in await reload(b, VOLUME.format(4), PAIR)
-    await wait_until(lambda: try_create(a), what="array A to learn the new size")
+    await a.control(7, PairOut.CREATE)  # the sizes still match, because no volume has grown
     await b.until(7, PairState.PAIR)
-
-
-async def try_create(array: ArrayUnderTest) -> bool:
-    try:
-        await array.control(7, PairOut.CREATE)
-    except PairRefused:
-        return False
-    return True
 
 
 async def test_pair_grows_after_a_reload_at_one_array_and_a_restart_of_the_other(arrays: PairOfArrays) -> None:
