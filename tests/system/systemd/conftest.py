@@ -47,7 +47,8 @@ def container(booted_container: Container) -> Iterator[Container]:
     yield booted_container
     booted_container.run(
         "systemctl stop pairvol-shim pairvol-array; systemctl reset-failed;"
-        "rm -rf /etc/pairvol /etc/systemd/system/pairvol-*.d /var/lib/private/pairvol; systemctl daemon-reload"
+        "rm -rf /etc/pairvol /etc/systemd/system/pairvol-*.d /var/lib/private/pairvol /var/lib/pairvol;"
+        "systemctl daemon-reload"
     )
     journal = booted_container.run(f"journalctl --sync; journalctl --after-cursor='{cursor}'")
     print(journal)  # pytest shows it if the test has failed

@@ -10,7 +10,10 @@ from tests.system.linux.guest_files import GuestFilesMissing, cached, debian_mir
 
 # crc32c is the one compiled dependency without a pure-Python fallback, so it must match the root's Python.
 # dbus satisfies a virtual dependency of systemd-container, which debootstrap cannot resolve by itself.
-PACKAGES = ("systemd", "systemd-container", "dbus", "python3", "python3-crc32c", "python3-cryptography")
+PACKAGES = (
+    *("systemd", "systemd-container", "dbus", "python3", "python3-crc32c", "python3-cryptography"),
+    "python3-cffi-backend",  # provides a virtual package, which debootstrap cannot resolve
+)
 BUILD_TIMEOUT_SECONDS = 600
 _STAGES = ("Retrieving InRelease", "Unpacking required", "Unpacking the base", "Configuring the base", "installed")
 

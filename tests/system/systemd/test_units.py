@@ -1,10 +1,12 @@
 """The units and drop-ins of scripts/service under a real systemd."""
 
 import errno
+import json
 import os
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -12,6 +14,7 @@ import pytest
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
@@ -83,6 +86,22 @@ async def test_data_survives_a_restart(container: Container, port: int) -> None:
     container.run(f"systemctl start {ARRAY}")
     await assert_data(port)
     assert container.show(ARRAY, "NRestarts") == "0"
+
+
+@pytest.mark.parametrize("has_run_before", [False, True])
+async def test_site_that_root_has_initialised_is_served_and_joined(
+    container: Container, tmp_path: Path, has_run_before: bool
+) -> None:
+    if has_run_before:  # then systemd has created the directory, for the dynamic user
+        add_drop_in(container, ARRAY, "[Service]\nRestart=no\n")
+        assert container.attempt(f"systemctl start {ARRAY}").returncode != 0
+        assert "run pairvol init" in container.journal(ARRAY)
+    container.run(f"pairvol init berlin --address 127.0.0.1 --iscsi-port {free_port()} --link-port {free_port()}")
+    container.run(f"systemctl start {ARRAY}")
+    paris = ManagedSite(tmp_path, "paris")
+    assert (await paris.join(json.loads(container.run("pairvol token --json"))["token"]))["status"] == "joined"
+    container.run(f"systemctl reload {ARRAY}; systemctl restart {ARRAY}")
+    assert 'peer_site = "paris"' in container.run("pairctl config show")
 
 
 async def test_killed_array_is_restarted_with_its_data(container: Container, port: int) -> None:
