@@ -354,6 +354,7 @@ class Array:
         hold = {
             Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
             Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
+            Hold.REQUIRED: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
         }.get(contact.hold)
         if replica.identity.volume_name in self._exempt_from_hold and contact.hold is Hold.STARTING:
             return None

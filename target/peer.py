@@ -224,7 +224,9 @@ class Peer:
         """Start the hold before the first contact, and bind the link's address. Raises UserError."""
         self._failover.start()
         is_stretched = any(replica.identity.is_stretched for replica in self.replicas)
-        self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=is_stretched)
+        self.first_contact.start(
+            knows_peer=self._peer_identity is not None, uses_witness=is_stretched, must_wait=self._config.waits_for_peer
+        )
         await self.link.bind(self._config.listen)
 
     async def start(self) -> None:

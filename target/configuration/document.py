@@ -148,6 +148,7 @@ def _link_table(link: RemoteCopyConfig) -> Document:
         second_peer=link.second_peer and str(link.second_peer),
         peer_site=link.peer_site,
         peer_serial=link.peer_serial,
+        wait_for_peer=link.waits_for_peer or None,
         **_secret("key", link.key),
         **_secret("second_key", link.second_key),
         certificate_file=tls and tls.certificate_file,

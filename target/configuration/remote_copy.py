@@ -40,6 +40,8 @@ class RemoteCopyConfig:
     """The location of another key that the listening array accepts, so that the key can be rotated site by site."""
     second_peer: Address | None = None
     """Another address that the connecting array tries, so that the peer can move without losing contact."""
+    waits_for_peer: bool = False
+    """Whether an array with a new state directory serves no paired volume until the peer has answered."""
 
     @property
     def peer_addresses(self) -> tuple[Address, ...]:
@@ -61,6 +63,7 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
     if second_key is not None and key is None:
         raise UserError(f"{second_key.key_label} requires key_file or key_env")
     tls = _parse_tls(table)
+    waits_for_peer = table.take("wait_for_peer", bool, False)
     table.reject_unknown_keys()
     if not SERIAL_PATTERN.fullmatch(peer_serial) or peer_serial == serial:
         raise UserError(
@@ -76,6 +79,7 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
         "" if peer_site is None else check_name(peer_site, table.key_location("peer_site")),
         second_key,
         None if second_peer is None else parse_address(second_peer, table.key_location("second_peer")),
+        waits_for_peer,
     )
 
 

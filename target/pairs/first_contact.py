@@ -25,6 +25,8 @@ class Hold(Enum):
     STARTING = auto()
     PREDECESSOR = auto()
     """The witness shows that an array with the same serial number, but another identity, had the same peer."""
+    REQUIRED = auto()
+    """The configuration requires the peer's answer."""
 
 
 class FirstContact:
@@ -52,19 +54,20 @@ class FirstContact:
     @property
     def problem(self) -> str:
         """A message for the operator while the hold lasts indefinitely; otherwise empty."""
-        if self.hold is not Hold.PREDECESSOR:
+        if self.hold not in (Hold.PREDECESSOR, Hold.REQUIRED):
             return ""
+        evidence = ", but the witness knows an earlier array with this serial number"
         return (
-            "the state directory is new, but the witness knows an earlier array with this serial number; volumes that"
-            f" are configured for a pair reject host I/O until array {self._peer_serial} is reachable"
+            f"the state directory is new{evidence if self.hold is Hold.PREDECESSOR else ''}; volumes that are"
+            f" configured for a pair reject host I/O until array {self._peer_serial} is reachable"
         )
 
-    def start(self, *, knows_peer: bool, uses_witness: bool) -> None:
-        """Start the hold unless the arrays have connected before."""
+    def start(self, *, knows_peer: bool, uses_witness: bool, must_wait: bool = False) -> None:
+        """Start the hold unless the arrays have connected before. With ``must_wait``, only the peer can end it."""
         self._has_contact = knows_peer
         if not knows_peer:
             self._set(Hold.STARTING)
-            self._tasks.add(create_task(self._expire()))
+            self._tasks.add(create_task(self._expire(Hold.REQUIRED if must_wait else Hold.NONE)))
         if uses_witness:
             self.use_witness()
 
@@ -90,10 +93,10 @@ class FirstContact:
         """Cancel the background tasks."""
         await self._tasks.stop()
 
-    async def _expire(self) -> None:
+    async def _expire(self, hold: Hold) -> None:
         await self._sleep(FIRST_CONTACT_SECONDS)
         if self.hold is Hold.STARTING:
-            self._set(Hold.NONE)
+            self._set(hold)
 
     async def _consult_witness(self) -> None:
         """Look for a predecessor until the first contact, and then leave this array's identity for a successor."""

@@ -44,7 +44,7 @@ def portal_of(site: Document) -> str:
 def link_document(listen: str, peer: str, peer_site: str, peer_serial: str) -> Document:
     """Return ``link.toml``."""
     files = {"certificate_file": CERTIFICATE, "private_key_file": PRIVATE_KEY, "ca_file": PEER_CERTIFICATE}
-    link = {"listen": listen, "peer": peer, "peer_site": peer_site, "peer_serial": peer_serial}
+    link = {"listen": listen, "peer": peer, "peer_site": peer_site, "peer_serial": peer_serial, "wait_for_peer": True}
     return {"remote_copy": link | {key: f"secrets/{name}" for key, name in files.items()}}
 
 

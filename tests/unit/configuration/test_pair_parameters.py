@@ -93,7 +93,7 @@ OTHER_KEYS = {
     "rejected for a paired volume": "volumes.memory volumes.write_protected volumes.removable volumes.encrypted",
     "only a default: the pair's epoch has the value in force": "pairs.fence",
     "may differ between the arrays and change at a restart without affecting a pair's data": """
-        array.site remote_copy.peer_site
+        array.site remote_copy.peer_site remote_copy.wait_for_peer
         array.iqn array.portals array.background_rate array.copy_rate array.allow_faults pairs.copy_rate
         volumes.lun volumes.ldev volumes.faults volumes.ceph_conf volumes.ceph_user volumes.pending
         remote_copy.listen remote_copy.peer remote_copy.second_peer remote_copy.key_file

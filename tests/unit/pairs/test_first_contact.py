@@ -42,6 +42,16 @@ async def test_hold_expires_unless_the_witness_knows_a_predecessor() -> None:
     await rebuilt.stop()
 
 
+async def test_required_contact_holds_without_a_witness() -> None:
+    contact = FirstContact(NoWitness(), ("30095", "30096"), "new", sleep)
+    contact.start(knows_peer=False, uses_witness=False, must_wait=True)
+    await wait_until(lambda: contact.hold is not Hold.STARTING, what="the end of the start")
+    assert "reject host I/O until array 30096 is reachable" in contact.problem
+    contact.on_contact()
+    assert contact.hold is Hold.NONE
+    await contact.stop()
+
+
 async def test_volume_with_a_lost_record_is_a_copy_source_only_by_force() -> None:
     pair = Pair(quorum=False)
     await pair.start()
