@@ -144,6 +144,7 @@ class Array:
         self._changed_offline: frozenset[str] = frozenset()  # pairs whose files changed while they were not served
         self._offline_changes: OfflineChangeDetector | None = None
         self._rpc_handler: RpcHandler = reject_call
+        self.join_problem = ""  # why a pending join has not completed
         self._health = HealthMonitor(self, lambda: self._offline.current)
         self.urls: list[str] = []
         self.history = EventHistory()

@@ -134,6 +134,8 @@ class SiteFacts:
     isolation_since: float | None = None
     orphans: tuple[str, ...] = ()
     """A message for each stored pair whose volume is not configured."""
+    join_problem: str = ""
+    """The reason why the array has not completed the join that ``pairvol join`` has left to it."""
 
     def restrict_to(self, volumes: Collection[VolumeFacts]) -> "SiteFacts":
         """Return the facts that an initiator may see if LUN masking limits it to ``volumes``.

@@ -44,6 +44,7 @@ class Kind(StrEnum):
     SPLIT_BRAIN = "split_brain"
     RETIRED = "retired"
     PEER_LOST_STATE = "peer_lost_state"
+    NOT_JOINED = "not_joined"
     LINK_DOWN = "link_down"
     DISK_FAILED = "disk_failed"
     DISK_STALLED = "disk_stalled"

@@ -27,6 +27,8 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
     if site.isolation:
         detail = f"{site.isolation}; repair or free its file system, and do not force a takeover at {name}"
         yield Finding(Kind.ISOLATED, name, "self-fenced", detail, site.isolation_since, site=name)
+    if site.join_problem:
+        yield Finding(Kind.NOT_JOINED, name, "has not joined the other site", site.join_problem, site=name)
     for message in site.orphans:
         yield Finding(Kind.OFFLINE, name, message, site=name)
     for each in filter(_is_low_on_space, site.file_systems):

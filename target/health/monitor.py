@@ -69,6 +69,7 @@ class ObservedArray(Protocol):
 
     units: dict[int, LogicalUnit]
     peer: Peer | None
+    join_problem: str
 
     @property
     def witness(self) -> WitnessClient: ...
@@ -177,7 +178,7 @@ class HealthMonitor:
             if (unit := array.units.get(volume.lun)) is not None
         ]
         facts = SiteFacts(config.site_name, config.serial, tuple(volumes), file_systems=self._file_systems)
-        facts = replace(facts, orphans=tuple(offline.describe_orphans()))
+        facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=array.join_problem)
         if peer is None:
             return facts
         return replace(

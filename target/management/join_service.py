@@ -49,8 +49,6 @@ class JoinService:
         self._refused: SetupRecord | None = None
         self._tasks: set[asyncio.Task[object]] = set()
         self._listen_problem = ""
-        self.problem = ""
-        """The reason why this array's own join has not completed, or ""."""
 
     async def start(self) -> None:
         """Listen for join requests, and start a pending join. Raises UserError."""
@@ -102,9 +100,10 @@ class JoinService:
             problem = f"{error}; start its array, and allow connections to that port"
         except UserError as error:
             problem = str(error)
-        if (problem := f"this site has not joined yet: {problem}") != self.problem:
-            log.warning("%s", problem)
-        self.problem = problem
+        array = self._context.array
+        if problem != array.join_problem:
+            log.warning("site %s: has not joined yet: %s", array.config.site, problem)
+        array.join_problem = problem
 
     async def _join(self, token: JoinToken) -> None:
         context, site = self._context, self._context.array.config.site
@@ -120,7 +119,7 @@ class JoinService:
             await context.drop_ins.write_secret(PEER_CERTIFICATE, certificate)
             await context.apply({})
             self._record = await asyncio.to_thread(record_joined, self._directory, token)
-        self.problem = ""
+        context.array.join_problem = ""
         log.info("site %s: joined %s", site, token.issuer)
 
     @property
