@@ -23,7 +23,7 @@ from storage_model.volume import Buffer
 
 _COMMAND = struct.Struct("!16sQ")
 _OUTCOME = struct.Struct("!BBI")
-_EXTENT = struct.Struct("!QI")
+_EXTENT = struct.Struct("!QQ")  # GET LBA STATUS confirms ranges of 4 GiB and more
 _WRITE = struct.Struct("!IQI")
 MAX_CONFIRM_EXTENTS = 256
 """The maximum number of extents in a CONFIRM frame."""

@@ -11,6 +11,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import LEASE_GRANT_SECONDS
 from storage_model.protocol.link_frames import FrameType
+from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.runtime.completion import Completion
 from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
@@ -74,7 +75,7 @@ async def texts(*reads: "Completion[str] | None") -> list[str]:
 async def test_reads_of_one_loop_iteration_share_one_confirm_frame(pair: Stretched, name: str) -> None:
     site, confirms = getattr(pair, name), record_confirms(pair)
     assert await texts(*(submit_read(site, 1) for _ in range(5))) == ["old"] * 5
-    assert confirms == [0 if name == "a" else 5 * 12], "only the P-VOL's array tracks in-flight writes"
+    assert confirms == [0 if name == "a" else 5 * 16], "only the P-VOL's array tracks in-flight writes"
 
 
 async def test_read_does_not_overlap_write_in_flight_at_p_vol(pair: Stretched) -> None:
@@ -130,3 +131,13 @@ async def test_takeover_waits_until_granted_lease_expires(leased: Stretched, mon
     assert not leased.registers.names
     clock.now += LEASE_GRANT_SECONDS
     await wait_until(lambda: leased.a.replica.state is PairState.PSUE, what="the takeover by A")
+
+
+async def test_range_above_4_gib_is_confirmed(pair: Stretched) -> None:
+    """GET LBA STATUS covers the rest of the volume, and QEMU sends it when it opens one."""
+
+    async def block_status(offset_bytes: int, length_bytes: int) -> str:
+        return "holes"
+
+    reads = ConfirmedReads(pair.b.replica, pair.b.replica.volume.read)
+    assert await asyncio.wait_for(reads.read(block_status, 0, 100 << 30), 10) == "holes"
