@@ -62,9 +62,10 @@ class Container:
 async def booted(root: Path, directory: Path) -> AsyncIterator[Container]:
     """Boot ``root``. The log and the services' state are kept in ``directory``."""
     (scratch := directory / "scratch").mkdir()
-    (state := directory / "state").mkdir(mode=0o700)
+    (state := directory / "state").mkdir()
+    state.chmod(0o755)
     mounts = [
-        *(state, "/var/lib/private", "rw"),  # a real file system: the array does not call cachestat(2) on tmpfs
+        *(state, "/var/lib", "rw"),  # a real file system: the array does not call cachestat(2) on tmpfs
         *(sysconfig.get_path("platlib"), "/opt/dependencies", "ro"),
         *(item for package in PACKAGES for item in (ROOT / package, f"/opt/checkout/{package}", "ro")),
     ]
