@@ -17,6 +17,7 @@ from target.reload import DropIns, Reloader
 from target.state.drop_in_store import DropInChanges
 
 QUERY_TIMEOUT_SECONDS = 3.0
+FIRST_CONNECTION_SECONDS = 5.0
 PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
 LOCK, UNLOCK, STEP = "lock", "unlock", "step"
 """The RPC methods of the management service."""
@@ -93,6 +94,7 @@ class Context:
 
         The array with the lower serial number is locked first, which prevents a deadlock.
         """
+        await self._wait_for_first_connection()
         connection, config, lock_id = self._require_peer(), self.array.config, uuid.uuid4().hex
         assert config.remote_copy is not None
         is_first = config.serial < config.remote_copy.peer_serial
@@ -120,6 +122,15 @@ class Context:
     @property
     def _origin_for_peer(self) -> str:
         return f"{self.origin} at {self.array.config.site_name}"
+
+    async def _wait_for_first_connection(self) -> None:
+        """Give sites that have just been set up and started a moment to connect, so that a script need not poll."""
+        array, loop = self.array, asyncio.get_running_loop()
+        is_new = array.peer is None or array.peer.identity is None
+        if is_new and array.config.state_dir is not None and "site" in self.drop_ins.documents:
+            deadline = loop.time() + FIRST_CONNECTION_SECONDS
+            while (array.peer is None or array.peer.rpc is None) and loop.time() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
 
     def _require_peer(self) -> RpcConnection:
         peer = self.array.peer
