@@ -219,6 +219,7 @@ class JoinService:
             await accept_replacement(context)
         serial = peer_serial_of(config.serial)
         link = self._link_table or link_document(self._record.listen, "", request.site, serial)["remote_copy"]
+        link.pop("second_peer", None)  # left by an interrupted move
         await context.drop_ins.write_secret(PurePath(link["ca_file"]).name, request.certificate.encode())
         await context.apply({"link": {"remote_copy": link | {"peer": request.listen}}})
         if not is_trusted:

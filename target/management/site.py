@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 from functools import partial
+from pathlib import PurePath
 
 from storage_model.errors import UserError
 from storage_model.options.suggestion import did_you_mean
@@ -40,7 +41,8 @@ async def replace_site(context: Context, arguments: Arguments) -> JsonObject:
         certificate = (await asyncio.to_thread(read_file, tls.certificate_file)).decode()
         issue = partial(directory.issue_token, site, config.remote_copy.listen, certificate, is_replacement=True)
         token = await asyncio.to_thread(issue)
-    external = [each.name for each in config.volumes if config.is_paired(each) and each.file != f"{each.name}.img"]
+    paired = filter(config.is_paired, config.volumes)
+    external = [volume.name for volume in paired if volume.file is None or PurePath(volume.file).is_absolute()]
     return result | {
         "status": "invited",
         "token": token.encode(),

@@ -3,11 +3,13 @@
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from pathlib import Path, PurePath
+from pathlib import Path
 
+from storage_model.process.secret_files import read_secret
 from target.configuration.config import ArrayConfig
 from target.configuration.document import config_document
 from target.configuration.drop_ins import Document
+from target.link.authentication import MIN_KEY_BYTES
 from target.setup.site_directory import read_file
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
@@ -56,24 +58,33 @@ def build_bundle(config: ArrayConfig, drop_ins: Mapping[str, Document], sizes: M
 
     Hand-written access rules are not included, because their secrets and addresses may be specific to this site.
     """
-    assert config.state_dir is not None
     bundle = Bundle()
     sized = tuple(replace(volume, size_bytes=sizes.get(volume.name, volume.size_bytes)) for volume in config.volumes)
     document = config_document(replace(config, volumes=sized))
     if "witness" in document:
         bundle.add_witness(document["witness"])
+    if config.remote_copy is not None and config.remote_copy.key is not None:
+        key = read_secret(config.remote_copy.key, "link key", MIN_KEY_BYTES).value
+        bundle.drop_ins["link"] = {"remote_copy": {"key_file": bundle.add_secret("link.secret", key + b"\n")}}
     volumes = {volume["name"]: volume for volume in document.get("volumes", ())}
     for pair in document.get("pairs", ()):
         volume = {key: value for key, value in volumes[pair["volume"]].items() if key not in _LOCAL_VOLUME_KEYS}
         bundle.drop_ins[f"volume-{volume['name']}"] = {"volumes": [volume], "pairs": [pair]}
     for name, drop_in in drop_ins.items():
         if name == "admin" or name.startswith("host-"):
-            rules = [_rule_for_peer(rule, Path(config.state_dir), bundle) for rule in drop_in["access"]]
+            rules = [_rule_for_peer(rule, config, bundle) for rule in drop_in["access"]]
             bundle.drop_ins[name] = {"access": rules}
     return bundle
 
 
-def _rule_for_peer(rule: Document, state_dir: Path, bundle: Bundle) -> Document:
-    files = {key: path for key, path in rule.items() if key.endswith("_file")}
-    copies = {key: bundle.add_secret(PurePath(path).name, read_file(state_dir / path)) for key, path in files.items()}
-    return rule | copies | ({"near": not rule["near"]} if "near" in rule else {})
+def _rule_for_peer(rule: Document, config: ArrayConfig, bundle: Bundle) -> Document:
+    """Return an access rule as the peer needs it, and add its secrets to ``bundle``."""
+    rule = dict(rule)
+    for key in (key for key in rule if key.endswith("_file")):
+        path = Path(str(config.state_dir), rule[key])
+        rule[key] = bundle.add_secret(path.name, read_file(path))
+    if "near" in rule:
+        rule["near"] = not rule["near"]
+    if "volumes" in rule:  # otherwise a later volume with the name of a local one would inherit its hosts
+        rule["volumes"] = [pair.volume for pair in config.pairs if pair.volume in rule["volumes"]]
+    return rule

@@ -47,6 +47,7 @@ listen = "192.0.2.1:3262"
 peer = "192.0.2.2:3262"
 peer_site = "paris"
 peer_serial = "30096"
+wait_for_peer = true
 key_file = "/key"
 second_key_file = "/second"
 second_peer = "192.0.2.3:3262"

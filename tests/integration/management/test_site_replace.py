@@ -1,0 +1,224 @@
+"""``pairctl site replace`` and the ``pairvol join`` of an empty machine, with real arrays.
+
+``PAIRVOL_KILL_ROUNDS=30`` raises the number of replacements that are interrupted by SIGKILL.
+"""
+
+import asyncio
+import os
+import random
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.chap import ChapCredentials
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.task import ScsiOutcome
+from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.configuration import PairSpec
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.options.secret import Secret
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
+from storage_model.standards.scsi_persistent_reservation import decode_full_status
+from target.setup import commands
+from target.setup.token import JoinToken
+from tests.support.management import manage
+from tests.support.pair_of_arrays import pair_of_arrays, write_cdb
+from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
+
+pytestmark = pytest.mark.slow
+
+HOST = "iqn.2026-11.org.example:node1"
+KEY = 0xA1
+DB, ARCHIVE = 0, 1  # LUNs
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
+    """Two sites with the stretched volume db, which ``HOST`` may use."""
+    async with ManagedSites(tmp_path) as sites:
+        await sites.berlin.manage("volume add", name="db", size="4MiB", mode="stretched", group="shop")
+        await sites.berlin.manage("host add", name=HOST, volumes=["db"], near="berlin")
+        yield sites
+
+
+async def log_in(site: ManagedSite, survivor: ManagedSite, isid: bytes = b"\x80first") -> IscsiSession:
+    """Log in at ``site`` with the CHAP secret that ``survivor`` has."""
+    chap = ChapCredentials(HOST, Secret((survivor.state / f"secrets/host-{HOST}.chap").read_bytes()))
+    return await IscsiSession.connect(*site.address, site.iqn, HOST, isid, TIMEOUT_SECONDS, chap=chap)
+
+
+async def execute(session: IscsiSession, cdb: bytes, data: bytes = b"", length: int = 0) -> ScsiOutcome:
+    return await execute_with_ua_retry(session, DB, cdb, data, length, TIMEOUT_SECONDS)
+
+
+async def reserve(session: IscsiSession) -> None:
+    for action, keys in ((REGISTER, KEY), (RESERVE, KEY << 64)):
+        cdb = bytes((0x5F, action, WRITE_EXCLUSIVE_REGISTRANTS_ONLY, 0, 0, 0, 0, 0, 24, 0))
+        assert (await execute(session, cdb, keys.to_bytes(16) + bytes(8))).status == 0
+
+
+async def identify(site: ManagedSite, survivor: ManagedSite) -> tuple[bytes, list[tuple[int, bool]]]:
+    """Return the device identification page and the reservation that a new session sees at ``site``."""
+    session = await log_in(site, survivor, b"\x80probe")
+    try:
+        page = await execute(session, bytes((0x12, 1, 0x83, 4, 0, 0)), length=1024)
+        status = await execute(session, bytes((0x5E, 3, 0, 0, 0, 0, 0, 4, 0, 0)), length=1024)
+        return bytes(page.data_in), [(each.key, each.holder) for each in decode_full_status(bytes(status.data_in))]
+    finally:
+        session.close()
+
+
+async def until_protected(*arrays: ManagedSite) -> None:
+    async def is_protected(array: ManagedSite) -> bool:
+        return (await array.status(DB)).protection is Protection.PROTECTED
+
+    for array in arrays:
+        await wait_until(partial(is_protected, array), within=TIMEOUT_SECONDS, retry_on=(SessionError,))
+
+
+async def until_state(array: ManagedSite, lun: int, state: PairState) -> None:
+    async def is_reached() -> bool:
+        return (await array.status(lun)).state is state
+
+    await wait_until(is_reached, within=TIMEOUT_SECONDS, what=f"{array.name}: LUN {lun} in {state.name}")
+
+
+async def issue_token(survivor: ManagedSite, lost: str) -> str:
+    """Run ``site replace``, and repeat it while the failover has not ended."""
+    replace = partial(survivor.manage, "site replace", name=lost)
+    return (await wait_until(replace, within=TIMEOUT_SECONDS, retry_on=(UserError,)))["token"]
+
+
+@pytest.mark.parametrize(("kept", "lost"), [("berlin", "paris"), ("paris", "berlin")])
+async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSites, kept: str, lost: str) -> None:
+    survivor, old = sites[kept], sites[lost]
+    await old.manage("volume add", name="archive", size="1MiB", mode="replicated")
+    await survivor.manage("volume add", name="scratch", size="1MiB")
+    session = await log_in(survivor, survivor)
+    await reserve(session)
+    before, old_config = await identify(old, survivor), await old.manage("config show")
+    for name, message in ((lost, "is connected"), (kept, "is this site"), ("rome", f"the other site is {lost}")):
+        with pytest.raises(UserError, match=message):
+            await survivor.manage("site replace", name=name)
+    await old.kill()
+    await until_state(survivor, DB, PairState.PSUE)
+    with pytest.raises(UserError, match="run pairctl takeover archive --force first"):
+        await survivor.manage("site replace", name=lost)
+    await survivor.pairctl("takeover", "archive", "--force", "--yes-i-know", "archive")
+    printed = (await survivor.pairctl("site", "replace", lost)).output.split()
+    token = next(word for word in printed if word.startswith("pv1"))
+
+    async def write_records() -> None:
+        while is_writing:
+            data = os.urandom(512)
+            assert (await execute(session, write_cdb(random.randrange(8192), 1), data)).status == 0
+            await asyncio.sleep(random.uniform(0, 0.02))
+
+    is_writing = True
+    writer = asyncio.create_task(write_records())
+    new = sites.new_machine(lost, "127.0.0.2")
+    with pytest.raises(UserError, match=f"this token is for site {lost}"):
+        await ManagedSite(sites.directory, "rome").join(token)
+    with pytest.raises(UserError, match="no replicated volume 'scratch'"):
+        await commands.join(new.state, new.options, JoinToken.decode(token), {"scratch": "x"})
+    file = sites.directory / "db.img"
+    new.settings = await commands.join(new.state, new.options, JoinToken.decode(token), {"db": str(file)})
+    await new.start()
+    await until_protected(survivor, new)
+    await until_state(new, ARCHIVE, PairState.PAIR)
+    assert await identify(new, survivor) == before and before[1] == [(KEY, True)]
+    config = await new.manage("config show")
+    assert [volume["name"] for volume in config["volumes"]] == ["archive", "db"]
+    assert [rule.get("near") for rule in config["access"]] == [rule.get("near") for rule in old_config["access"]]
+
+    connections = old.log.count(" is up")
+    await old.start()
+    returned = await old.admin_session()
+    assert (await execute(returned, write_cdb(0, 1), bytes(512))).status != 0
+    returned.close()
+    assert old.log.count(" is up") == connections
+    is_writing = False
+    await writer
+    session.close()
+    await new.stop()
+    assert file.read_bytes() == (survivor.state / "db.img").read_bytes()
+    with pytest.raises(UserError, match="has been replaced; choose an empty directory"):
+        await old.join(await issue_token(survivor, lost))
+
+
+async def replace_site(survivor: ManagedSite, new: ManagedSite, steps: asyncio.Queue[str]) -> None:
+    """Follow the procedure from its beginning, and put the name of each step in ``steps`` when it begins."""
+    steps.put_nowait("site replace")
+    try:
+        token = (await survivor.manage("site replace", name=new.site))["token"]
+    except UserError as error:
+        if not (new.running and "is connected" in str(error)):
+            raise
+        token = None
+    if token is not None:
+        steps.put_nowait("join")
+        await new.join(token)
+    if not new.running:
+        await new.start()
+    steps.put_nowait("rebuild")
+    await until_protected(survivor, new)
+
+
+async def test_replacement_is_completed_by_repeating_it_after_sigkill(sites: ManagedSites) -> None:
+    seed, rounds = random.randrange(1 << 32), int(os.environ.get("PAIRVOL_KILL_ROUNDS", "2"))
+    print(f"seed {seed}")
+    chance, data = random.Random(seed), os.urandom(1 << 20)
+    session = await log_in(sites.berlin, sites.berlin)
+    await reserve(session)
+    assert (await execute(session, write_cdb(0, len(data) // 512), data)).status == 0
+    session.close()
+    before = {site: await identify(sites[site], sites.berlin) for site in ("berlin", "paris")}
+    for number in range(rounds):
+        kept, lost = chance.sample(["berlin", "paris"], 2)
+        step, longest = chance.choice([("site replace", 0.02), ("join", 0.15), ("join", 0.15), *[("rebuild", 1.5)] * 3])
+        await sites[lost].kill()
+        await until_state(sites[kept], DB, PairState.PSUE)
+        survivor, new, steps = sites[kept], sites.new_machine(lost), asyncio.Queue[str]()
+        attempt = asyncio.create_task(replace_site(survivor, new, steps))
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            while await steps.get() != step:
+                pass
+        await asyncio.sleep(delay := chance.uniform(0, longest))
+        victim = new if step == "rebuild" and chance.random() < 0.5 else survivor
+        print(f"round {number}: {lost} is lost; killing {victim.name} {delay:.3f} s into {step}")
+        await victim.kill()
+        attempt.cancel()
+        with suppress(asyncio.CancelledError, UserError, SessionError):
+            await attempt
+        await victim.start()
+        if new.running:  # if the rebuild had ended, a restarted survivor is stale until it has reconnected
+            await sites.linked()
+        await replace_site(survivor, new, steps)
+        assert await identify(new, survivor) == before[lost]
+        assert (new.state / "db.img").read_bytes().startswith(data)
+
+
+async def test_hand_written_site_is_replaced_once_its_successor_runs(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
+        await arrays.a.write(0, 0, b"x" * 512)
+        await arrays.a.control(0, PairOut.CREATE)
+        await arrays.a.until(0, PairState.PAIR, TIMEOUT_SECONDS)
+        await arrays.b.kill()
+        await arrays.a.until(0, PairState.PSUE, TIMEOUT_SECONDS)
+        replace = partial(manage, arrays.a.state, "site replace", name="30096")
+        with pytest.raises(UserError, match="empty state directory, then repeat this command"):
+            await replace()
+        shutil.rmtree(arrays.b.state)
+        await arrays.b.start()
+        await wait_until(replace, within=TIMEOUT_SECONDS, retry_on=(UserError,))
+        await arrays.b.until(0, PairState.PAIR, TIMEOUT_SECONDS)
+        assert arrays.b.file("data0").startswith(b"x" * 512)

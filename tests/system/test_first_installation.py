@@ -1,0 +1,94 @@
+"""From three empty network namespaces to a stretched volume with TLS and CHAP that a host writes, without an editor."""
+
+import json
+import re
+import sys
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from ipaddress import IPv4Address
+from pathlib import Path
+
+from scripts.harness.arrays import Array
+from scripts.harness.processes import ChildProcess
+from scripts.harness.waiting import wait_until
+from tests.support.link_certificates import Authority
+from tests.system.linux.network import Namespace
+
+ADDRESSES = {"berlin": "192.0.2.1", "paris": "192.0.2.2", "witness": "192.0.2.9"}
+WITNESS = f"https://{ADDRESSES['witness']}:2379"
+HOST = "iqn.1993-08.org.debian:node1"
+MAX_COMMANDS = 7
+
+
+async def make_machines(stack: AsyncExitStack, directory: Path) -> dict[str, Namespace]:
+    """Create one namespace for each address. That of the witness has the bridge that connects them."""
+    bridge = "ip link add br0 type bridge", f"ip address add {ADDRESSES['witness']}/24 dev br0", "ip link set br0 up"
+    machines = {"witness": await Namespace.make("witness", directory, *bridge)}
+    stack.push_async_callback(machines["witness"].stop)
+    for site in ("berlin", "paris"):
+        machine = machines[site] = await Namespace.make(f"{site}-network", directory)
+        stack.push_async_callback(machine.stop)
+        cable = f"ip link add {site} type veth peer name eth0 netns {machine.pid} && ip link set {site} master br0 up"
+        await machines["witness"].run("sh", "-c", cable)
+        await machine.run("sh", "-c", f"ip address add {ADDRESSES[site]}/24 dev eth0 && ip link set eth0 up")
+    return machines
+
+
+async def start_etcd(stack: AsyncExitStack, machine: Namespace, etcd: str, authority: Authority, folder: Path) -> None:
+    """Start an etcd that serves only clients with a certificate."""
+    files = authority.issue("etcd", IPv4Address(ADDRESSES["witness"]))
+    options = [
+        *(f"--data-dir={folder / 'etcd'}", f"--listen-client-urls={WITNESS}", f"--advertise-client-urls={WITNESS}"),
+        *(f"--cert-file={files.certificate}", f"--key-file={files.private_key}"),
+        *("--client-cert-auth", f"--trusted-ca-file={files.ca}"),
+    ]
+    process = await ChildProcess.start("etcd", machine.inside(etcd, *options), folder)
+    stack.push_async_callback(process.kill)
+    await wait_until(lambda: "serving client" in process.log.read_text(), within=120, what="etcd")
+
+
+def qemu_io(program: str, host: dict, site: str, command: str) -> list[str]:
+    """Return the command line for the first volume at ``site``. ``host`` is the result of ``pairctl host add``."""
+    (paths,) = (each for each in host["sites"] if each["site"] == site)
+    image = (
+        f"driver=iscsi,transport=tcp,portal={ADDRESSES[site]},target={paths['target']},lun={paths['volumes'][0]['lun']},"
+        f"initiator-name={HOST},user={host['chap']['user']},password-secret=chap"
+    )
+    return [program, f"--object=secret,id=chap,data={host['chap']['secret']}", "--image-opts", image, "-c", command]
+
+
+async def test_seven_commands_suffice_for_a_protected_volume(
+    tmp_path: Path, require_root: None, require_tool: Callable[[str], str]
+) -> None:
+    authority, entered = Authority(tmp_path), list[str]()
+    client, qemu = authority.issue("client", None), require_tool("qemu-io")
+
+    async def enter(site: str, *words: str) -> str:
+        entered.append(f"{site}$ {' '.join(words)}")
+        module = {"pairvol": "target.cli", "pairctl": "initiator_shim.pairctl"}.get(words[0])
+        program = (sys.executable, "-m", module) if module else words[:1]
+        return await machines[site].run("env", f"PAIRVOL_STATE_DIR={tmp_path / site}", *program, *words[1:])
+
+    async with AsyncExitStack() as stack:
+        machines = await make_machines(stack, tmp_path)
+        await start_etcd(stack, machines["witness"], require_tool("etcd"), authority, tmp_path)
+        witness = f"--witness={WITNESS}", f"--witness-ca={client.ca}", f"--witness-certificate={client.certificate}"
+        init = "pairvol", "init", "berlin", "--address", ADDRESSES["berlin"], *witness
+        token = (await enter("berlin", *init, f"--witness-key={client.private_key}")).split()[-1]
+        await enter("paris", "pairvol", "join", "paris", "--address", ADDRESSES["paris"], token)
+        for site in ("berlin", "paris"):
+            wrapper = machines[site].inside("env", f"PAIRVOL_STATE_DIR={tmp_path / site}")
+            array = await Array(tmp_path, name=site, wrapper=wrapper).start()
+            stack.push_async_callback(array.stop)
+        await wait_until(lambda: " is up" in array.log, within=120, what="the link")
+        await enter("berlin", *"pairctl volume add db 100G --stretched --group shop".split())
+        host = json.loads(await enter("paris", *f"pairctl host add {HOST} --near berlin --volume db --json".split()))
+        await enter("witness", *qemu_io(qemu, host, "berlin", "write -P 0x5a 0 1M"))
+        print(*entered, f"{len(entered)} commands", sep="\n")
+        assert len(entered) <= MAX_COMMANDS
+
+        await machines["witness"].run(*qemu_io(qemu, host, "paris", "read -P 0x5a 0 1M"))
+        host["chap"]["secret"] = "not the right one"
+        await machines["witness"].run(*qemu_io(qemu, host, "paris", "read 0 1M"), status=1)
+        await enter("paris", "pairctl", "wait", "shop", "protected")
+        assert re.search("^certificate_file = .*link.crt", await enter("paris", "pairctl", "config", "show"), re.M)
