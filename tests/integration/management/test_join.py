@@ -77,6 +77,8 @@ async def test_join_before_the_first_start_is_completed_by_the_array(sites: Mana
     assert (await sites.paris.pairvol("join", token, "--json")).json()["status"] == "pending"
     for site in order.split():
         await sites[site].start()
+        if site == "paris" and not sites.berlin.running:
+            await wait_until(lambda: "has not joined yet: berlin at" in sites.paris.log, within=60)
     await sites.linked()
     berlin, paris = [await sites[site].manage("config show") for site in ("berlin", "paris")]
     assert paris["witness"] == berlin["witness"] and paris["remote_copy"]["peer_site"] == "berlin"
