@@ -32,6 +32,7 @@ from target.state.drop_in_store import SECRETS_DIRECTORY
 log = logging.getLogger("pairvol.join")
 
 RETRY_SECONDS = 0.5
+REFUSED_RETRY_SECONDS = 5.0  # a refusal can end too, for example when the operator forces a takeover
 
 
 class JoinService:
@@ -46,7 +47,7 @@ class JoinService:
         self._directory = SiteDirectory(Path(self._context.array.config.state_dir or ""))
         self._server = JoinServer(self._load_tls, self._handle)
         self._record = SetupRecord()
-        self._refused: SetupRecord | None = None
+        self._retry_at = 0.0
         self._tasks: set[asyncio.Task[object]] = set()
         self._listen_problem = ""
 
@@ -90,14 +91,14 @@ class JoinService:
                 self._listen_problem = problem
 
     async def _try_pending_join(self) -> None:
-        """Try to complete this site's join. A refused token is not sent again until ``pairvol join`` replaces it."""
+        """Try to complete this site's join, with the latest token that ``pairvol join`` has stored."""
         try:
-            self._record = await asyncio.to_thread(self._directory.load_record)
-            if self._record.pending_token and self._record != self._refused:
+            before, self._record = self._record, await asyncio.to_thread(self._directory.load_record)
+            if self._record.pending_token and (self._record != before or time.monotonic() >= self._retry_at):
                 await self._join(JoinToken.decode(self._record.pending_token))
             return
         except IssuerUnavailable as error:
-            problem = f"{error}; start its array, and allow connections to that port"
+            problem = f"{error}; retrying"
         except UserError as error:
             problem = str(error)
         array = self._context.array
@@ -111,7 +112,7 @@ class JoinService:
         try:
             bundle, certificate = await redeem(token, site, own, self._record)
         except UserError as error:
-            self._refused = self._record
+            self._retry_at = time.monotonic() + REFUSED_RETRY_SECONDS
             raise UserError(f"{error}; then repeat pairvol join here") from None
         async with context.this_site():
             await asyncio.to_thread(self._directory.store_secrets, bundle.list_secrets())
@@ -168,19 +169,19 @@ class JoinService:
 
     async def _admit(self, request: JoinRequest) -> Message:
         context = self._new_context(f"pairvol join at {request.listen}")
-        try:
-            async with context.this_site():
-                record, token = await self._check_token(request)  # again, because another join may have used it
-                is_trusted = await self._is_trusted(request.certificate)
-                await self._check_request(context, request, token, is_trusted=is_trusted)
-                for each in record.issued:
-                    each.used_by = digest(request.retry_secret.encode())
+        async with context.this_site():
+            record, token = await self._check_token(request)  # again, because another join may have used it
+            is_trusted = await self._is_trusted(request.certificate)
+            await self._check_request(context, request, token, is_trusted=is_trusted)
+            for each in record.issued:
+                each.used_by = digest(request.retry_secret.encode())
+            try:
                 await asyncio.to_thread(self._directory.save_record, record)
                 if not request.has_joined:
                     await self._adopt_peer(context, request, is_trusted=is_trusted)
                 return await self._build_reply(context)
-        except (VolumeError, OSError) as error:
-            raise IssuerUnavailable(str(error)) from None
+            except (UserError, VolumeError, OSError) as error:  # not a refusal: the token is now bound to the sender
+                raise IssuerUnavailable(str(error)) from None
 
     async def _is_trusted(self, certificate: str) -> bool:
         link = self._context.array.config.remote_copy

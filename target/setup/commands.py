@@ -200,7 +200,7 @@ async def _confirm_membership(site: _Site, token: JoinToken) -> None:
         try:
             await redeem(token, site.document["array"]["site"], own, record)
         except IssuerUnavailable as error:
-            raise UserError(f"{error}; start its array and repeat the command") from None
+            raise UserError(f"{error}; then repeat the command") from None
     if site.is_stopped:
         site.save()
 

@@ -57,7 +57,9 @@ async def send_request(token: JoinToken, request: Message) -> Message:
             reply = await _read_message(reader)
     except (OSError, ValueError) as error:  # TimeoutError and ssl.SSLError are OSErrors
         cause = "closed the connection" if writer is not None else "does not answer"
-        raise IssuerUnavailable(f"{token.issuer} at {token.address} {cause} ({_describe(error)})") from None
+        raise IssuerUnavailable(
+            f"{token.issuer} at {token.address} {cause} ({_describe(error)}); its array must run, and that port be open"
+        ) from None
     finally:
         if writer is not None:
             writer.transport.abort()
@@ -84,6 +86,7 @@ class JoinServer:
         self._listener: asyncio.Server | None = None
         self._address: Address | None = None
         self._clients: dict[asyncio.Task[None], str] = {}  # task -> remote address, oldest first
+        self._last_refusal = ("", "")  # a joining array repeats its request
         self._log_limit = LogRateLimit(10, 0.1)
 
     async def listen_on(self, address: Address | None) -> None:
@@ -146,7 +149,8 @@ class JoinServer:
         try:
             return await self._handle(request)
         except (UserError, IssuerUnavailable) as error:
-            if self._log_limit.try_acquire(time.monotonic()) is not None:
+            if self._last_refusal != (host, str(error)) and self._log_limit.try_acquire(time.monotonic()) is not None:
+                self._last_refusal = host, str(error)
                 log.warning("join request from %s refused: %s", host, error)
             return {"error" if isinstance(error, UserError) else "retry": str(error)}
 

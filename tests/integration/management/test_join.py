@@ -79,6 +79,7 @@ async def test_join_before_the_first_start_is_completed_by_the_array(sites: Mana
         await sites[site].start()
         if site == "paris" and not sites.berlin.running:
             await wait_until(lambda: "has not joined yet: berlin at" in sites.paris.log, within=60)
+            assert "has not joined" in str(await sites.paris.manage("health"))
     await sites.linked()
     berlin, paris = [await sites[site].manage("config show") for site in ("berlin", "paris")]
     assert paris["witness"] == berlin["witness"] and paris["remote_copy"]["peer_site"] == "berlin"
@@ -103,6 +104,10 @@ async def test_join_that_crashes_at_any_write_is_completed_by_repeating_it(
 ) -> None:
     token, replace_file, allowed = sites.berlin.init(WITNESS), SiteDirectory._replace_file, 0
     await sites.berlin.start()
+    broken = sites.berlin.state / "config.d/broken.toml"
+    broken.write_text("[")
+    assert "berlin cannot accept the join yet" in (await sites.paris.join(token))["reason"]
+    broken.unlink()
 
     def crash(*arguments) -> None:
         nonlocal allowed
@@ -118,6 +123,6 @@ async def test_join_that_crashes_at_any_write_is_completed_by_repeating_it(
             break
         except SystemError:
             continue
-    assert 8 < writes < 99
+    assert 5 < writes < 99
     await sites.paris.start()
     await sites.linked()
