@@ -77,6 +77,7 @@ _CAUSES = frozenset(
         Kind.OFFLINE,
         Kind.RETIRED,
         Kind.PEER_LOST_STATE,
+        Kind.NOT_JOINED,
         Kind.LINK_DOWN,
         Kind.LINK_SETTINGS,
         Kind.ONE_SITE_ONLY,

@@ -47,6 +47,7 @@ async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
     async with ManagedSites(tmp_path) as sites:
         await sites.berlin.manage("volume add", name="db", size="4MiB", mode="stretched", group="shop")
         await sites.berlin.manage("host add", name=HOST, volumes=["db"], near="berlin")
+        await until_protected(sites.berlin, sites.paris)
         yield sites
 
 
@@ -149,6 +150,7 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
     is_writing = False
     await writer
     session.close()
+    await until_protected(survivor, new)
     await new.stop()
     assert file.read_bytes() == (survivor.state / "db.img").read_bytes()
     with pytest.raises(UserError, match="has been replaced; choose an empty directory"):
@@ -160,8 +162,8 @@ async def replace_site(survivor: ManagedSite, new: ManagedSite, steps: asyncio.Q
     steps.put_nowait("site replace")
     try:
         token = (await survivor.manage("site replace", name=new.site))["token"]
-    except UserError as error:
-        if not (new.running and "is connected" in str(error)):
+    except UserError:
+        if not new.running:  # otherwise the rebuild may have ended, which the last step verifies
             raise
         token = None
     if token is not None:
@@ -200,8 +202,6 @@ async def test_replacement_is_completed_by_repeating_it_after_sigkill(sites: Man
         with suppress(asyncio.CancelledError, UserError, SessionError):
             await attempt
         await victim.start()
-        if new.running:  # if the rebuild had ended, a restarted survivor is stale until it has reconnected
-            await sites.linked()
         await replace_site(survivor, new, steps)
         assert await identify(new, survivor) == before[lost]
         assert (new.state / "db.img").read_bytes().startswith(data)
