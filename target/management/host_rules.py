@@ -53,9 +53,11 @@ def get_portal(context: Context) -> IscsiPortal:
 
 
 def is_link_private(context: Context) -> bool:
-    """Return True if a secret may cross the replication link: it uses TLS, or does not leave this machine."""
-    link = context.array.config.remote_copy
-    return link is None or link.tls is not None or (is_loopback(link.listen.host) and is_loopback(link.peer.host))
+    """Return True if a secret may cross the replication link: its connection uses TLS, or stays on this machine."""
+    config, peer = context.array.config.remote_copy, context.array.peer
+    if config is None or peer is None or peer.link.is_encrypted:
+        return True
+    return is_loopback(config.listen.host) and is_loopback(config.peer.host)
 
 
 def list_host_names(context: Context) -> list[str]:

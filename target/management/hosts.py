@@ -212,7 +212,8 @@ def _check_link(context: Context, host: Host) -> None:
     if host.secret and not host_rules.is_link_private(context):
         raise UserError(
             f"the link to {context.array.config.peer_site_name} has no TLS, so it would expose the CHAP secret of"
-            f" {host.name}; give [remote_copy] certificates, or use pairctl host add --no-chap --address NETWORK"
+            f" {host.name}; add certificates to [remote_copy] and run pairctl link reconnect, or use --no-chap with"
+            " --address NETWORK"
         )
 
 

@@ -127,6 +127,10 @@ async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_n
     with pytest.raises(UserError, match=r"at array 30096: .*not TOML"):
         await manage(a.state, "host add", name=NODE)
     assert [site["has_rules"] for site in (await manage(a.state, "host list"))["sites"]] == [False, False]
+    b.config.write_text(valid.replace('"127.0.0.1:1"', '"192.0.2.1:1"'))  # b does not connect, so the link stays up
+    await manage(b.state, "reload")
+    with pytest.raises(UserError, match="has no TLS"):
+        await manage(b.state, "host add", name=NODE)
     b.config.write_text(valid)
 
     assert (await manage(a.state, "host add", name=NODE))["kept_hosts"] == [OTHER]
