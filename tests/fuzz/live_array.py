@@ -33,7 +33,7 @@ def _configuration(directory: Path, link_port: int) -> str:
         section("[[portal_groups]]", tag=2, portals=portals),
         section("[[access]]", initiator=f"{CANARY}*", luns=[CANARY_LUN]),
         section("[[access]]", initiator=f"{FUZZ}-chap*", luns=[0, 1], chap_user=CHAP_USER, chap_secret_file=secret),
-        section("[[access]]", initiator=f"{FUZZ}*", luns=LUNS),
+        section("[[access]]", initiator=f"{FUZZ}*", luns=LUNS, addresses=["127.0.0.0/8"], admin=True),
         volume("thin", 0, "16MiB"),
         volume("full", 1, "8MiB", provisioning="full"),
         volume("large-blocks", 2, "32MiB", block=4096),
