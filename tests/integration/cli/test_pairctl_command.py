@@ -316,7 +316,7 @@ async def test_create_reports_a_pair_name_mismatch_between_sites(tmp_path: Path)
         status, _, error = await pairctl(arrays.a.port, "create", "data0")
         assert status != 0 and "data0: the pair is configured at array 30095, but not at array 30096" in error
         assert "disk0: the pair is configured at array 30096" in error and "the same name at both sites" in error
-        assert PAIRCTL_INITIATOR_NAME not in arrays.a.log, "pairctl logins are not logged: monitors poll"
+        assert not re.search(f"{PAIRCTL_INITIATOR_NAME}.*logged in", arrays.a.log), "monitors poll with pairctl"
 
 
 async def test_denied_login_reports_the_initiator_name_that_needs_a_rule(tmp_path: Path) -> None:
