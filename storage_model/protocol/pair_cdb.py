@@ -272,3 +272,9 @@ def _bad_parameter(field_pointer: int) -> CheckCondition:
         field_pointer=field_pointer,
         in_parameter_list=True,
     )
+
+
+def is_shim_name(initiator_name: str) -> bool:
+    """Return True if ``initiator_name`` is that of a shim's control session, which does no I/O."""
+    prefix, suffix = SHIM_INITIATOR_NAME.split("{}")
+    return initiator_name.startswith(prefix) and initiator_name.endswith(suffix)

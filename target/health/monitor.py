@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
-from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -30,7 +29,7 @@ from storage_model.health.facts import (
 from storage_model.health.report import Health, Kind
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
-from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.protocol.typed_json import decode_dataclass, encode_dataclass
 from target.backends import BackingStore, is_stalled
@@ -269,7 +268,7 @@ class HealthMonitor:
 
 def _count_stale_hosts(unit: LogicalUnit) -> int:
     """Count the sessions with a stale LUN mapping, except those of shims, whose pair control is not affected."""
-    return sum(not fnmatchcase(nexus.initiator_name, SHIM_INITIATOR_NAME.format("*")) for nexus in unit.stale_nexuses)
+    return sum(not is_shim_name(nexus.initiator_name) for nexus in unit.stale_nexuses)
 
 
 def _get_service(replica: Replica) -> Service:

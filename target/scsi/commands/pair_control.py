@@ -5,7 +5,6 @@ A rejected request ends with CHECK CONDITION. ``storage_model.pair.states.Refusa
 
 from dataclasses import replace
 from enum import Enum
-from fnmatch import fnmatchcase
 
 from storage_model.errors import CheckCondition, UserError
 from storage_model.fault import parse_faults
@@ -14,7 +13,6 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_cdb import (
-    SHIM_INITIATOR_NAME,
     PairControlOut,
     PairIn,
     PairOption,
@@ -22,6 +20,7 @@ from storage_model.protocol.pair_cdb import (
     decode_claim,
     decode_copy_rate,
     decode_pair_control_in,
+    is_shim_name,
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -140,7 +139,7 @@ def _is_shim_arbitration(context: CommandContext, command: PairControlOut) -> bo
     """
     server, nexus, lu = context.server, context.task.nexus, context.lu
     if (
-        not fnmatchcase(nexus.initiator_name, SHIM_INITIATOR_NAME.format("*"))
+        not is_shim_name(nexus.initiator_name)
         or command.service_action not in _ARBITRATION_ACTIONS
         or command.options
         or not command.parameter_list_length

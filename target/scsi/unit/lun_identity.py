@@ -8,6 +8,7 @@ must not write to the new one until it has read the new identity.
 from collections.abc import Callable, Iterable, Mapping
 
 from storage_model.nexus import ITNexus
+from storage_model.protocol.pair_cdb import is_shim_name
 from storage_model.standards.scsi_pages import VpdPage
 from target.scsi.unit.logical_unit import LogicalUnit
 
@@ -38,9 +39,10 @@ class LunIdentities:
         return self._active.get(nexus) or self._lost.get(nexus, {})
 
     def list_users(self, unit: LogicalUnit) -> list[ITNexus]:
-        """Return the logged-in nexuses that have used or identified the LU under its current WWID."""
+        """Return the logged-in nexuses of hosts that have used or identified the LU under its current WWID."""
         wwid = _get_wwid(unit)
-        return [nexus for nexus, units in self._active.items() if units.get(unit.lun) == wwid]
+        users = (nexus for nexus, units in self._active.items() if units.get(unit.lun) == wwid)
+        return [nexus for nexus in users if not is_shim_name(nexus.initiator_name)]
 
     def on_nexus_established(self, nexus: ITNexus) -> None:
         self._active[nexus] = self._lost.pop(nexus, {})
