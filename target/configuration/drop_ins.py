@@ -4,7 +4,8 @@ The merged document goes through the same parser as a single file. Drop-ins appl
 
 - The keys of a table replace those of earlier documents. ``[witness]`` is replaced as a whole.
 - ``[[volumes]]`` and ``[[pairs]]`` merge by ``name``, and ``[[portal_groups]]`` by ``tag``. An entry with
-  ``overlay = true`` only changes an existing entry, and is ignored once that entry has been removed.
+  ``overlay = true`` only changes an existing entry, and is ignored once that entry has been removed. Of its
+  ``size`` and that of the entry, the larger one applies.
 - ``[[access]]`` rules of drop-ins precede the hand-written rules, because they name single initiators.
 """
 
@@ -13,6 +14,7 @@ from pathlib import PurePath
 from typing import Any, TypeAlias
 
 from storage_model.errors import UserError
+from storage_model.options.sizes import parse_size
 
 Document: TypeAlias = dict[str, Any]
 """A parsed TOML file."""
@@ -51,6 +53,9 @@ def _merge_entries(entries: list[Document], changes: list[Document], key: str) -
         is_overlay = change.pop("overlay", False)
         position = next((number for number, entry in enumerate(merged) if entry.get(key) == change[key]), None)
         if position is not None:
+            if is_overlay and "size" in change and "size" in merged[position]:
+                where = f"volume {change[key]}: size"
+                change["size"] = max(change["size"], merged[position]["size"], key=lambda size: parse_size(size, where))
             merged[position] = _merge_table(merged[position], change)
         elif not is_overlay:
             merged.append(change)

@@ -99,12 +99,17 @@ class Growth:
         finally:
             self._task, self.problem = None, ""
 
-    def _can_grow(self) -> bool:
+    @property
+    def is_possible(self) -> bool:
+        """True if the state of the pair lets its leader enlarge it."""
         replica, record = self._replica, self._replica.record
         awaits_epoch = record.committed.should_arm or record.committed.is_joining
         is_settled = replica.state in (PairState.PAIR, PairState.PSUS) and not awaits_epoch
         has_fault = record.rolled_back or record.disk_failed or replica.group.is_partitioned
-        return replica.is_leader and replica.is_connected and is_settled and not has_fault
+        return replica.is_connected and is_settled and not has_fault
+
+    def _can_grow(self) -> bool:
+        return self._replica.is_leader and self.is_possible
 
     async def _try_to_grow(self, size_bytes: int) -> bool:
         """Make the range up to ``size_bytes`` equal on both volumes, and commit that size. Return False to retry."""

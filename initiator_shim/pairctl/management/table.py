@@ -7,6 +7,7 @@ from initiator_shim.pairctl.management import (
     link,
     portal,
     site,
+    volume_grow,
     volume_replace,
     volumes,
     witness,
@@ -15,6 +16,7 @@ from initiator_shim.pairctl.management import (
 COMMANDS = [
     *events.COMMANDS,
     *volumes.COMMANDS,
+    *volume_grow.COMMANDS,
     *volume_replace.COMMANDS,
     *site.COMMANDS,
     *link.COMMANDS,

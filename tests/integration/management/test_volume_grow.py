@@ -1,0 +1,142 @@
+"""``pairctl volume grow`` on two arrays with hand-written volumes. ``-s`` shows the measured times."""
+
+import asyncio
+import os
+import random
+import time
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from initiator_shim.initiator.session_errors import SessionError
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
+from storage_model.errors import UserError
+from storage_model.pair.protection import Protection
+from storage_model.protocol.management import JsonObject
+from storage_model.protocol.pair_cdb import PairOut
+from tests.support.management import local_pairctl, manage
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_reload import write
+
+pytestmark = pytest.mark.slow
+
+KILLS = int(os.environ.get("PAIRVOL_GROW_KILLS", "2"))
+MIB, TIB = 1 << 20, 1 << 40
+DATA = b"d" * BLOCK
+READ_CAPACITY_16 = bytes.fromhex("9e10 0000000000000000 00000020 0000")
+
+
+@pytest.fixture
+async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+    """The stretched pair db of 4 MiB at LUN 0, and the pair big at LUN 1, which has not been created."""
+    async with WitnessProcess(tmp_path) as witness:
+        specs = [PairSpec(name, stretched=True) for name in ("db", "big")]
+        arrays = PairOfArrays(tmp_path, specs, witnesses=witness.urls)
+        try:
+            await arrays.start()
+            await arrays.create()
+            await until_protected(arrays, 0)
+            yield arrays
+        finally:
+            await arrays.stop()
+
+
+async def grow(array: ArrayUnderTest, name: str, size: str | None) -> JsonObject:
+    return await manage(array.state, "volume grow", name=name, size=size)
+
+
+async def capacity(array: ArrayUnderTest, lun: int = 0) -> int:
+    return (int.from_bytes((await array.execute(lun, READ_CAPACITY_16, b"", 32)).data_in[:8]) + 1) * BLOCK
+
+
+async def until_protected(arrays: PairOfArrays, lun: int) -> None:
+    async def is_protected() -> bool:
+        return all([(await each.status(lun)).protection is Protection.PROTECTED for each in (arrays.a, arrays.b)])
+
+    await wait_until(is_protected, within=60, what=f"LUN {lun} to be protected")
+
+
+async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: PairOfArrays) -> None:
+    a, b = arrays.a, arrays.b
+    for name, size, message in (
+        ("db", "2M", r"has 4MiB at .*, and cannot shrink to 2MiB"),
+        ("db", "5000000", "not a whole number of 512-byte blocks"),
+        ("db", "13T", "the limit for a paired volume"),
+        ("db", "+1G", "is not a size"),
+        ("bd", "8M", "there is no volume bd"),
+    ):
+        with pytest.raises(UserError, match=message):
+            await grow(a, name, size)
+    assert not list(a.state.glob("config.d/volume-*")) and len(a.file("db")) == len(b.file("db")) == 4 * MIB
+
+    grown = await local_pairctl(b.state, "volume", "grow", "db", "8M")
+    assert grown.status == 0 and grown.output.startswith("volume db has grown from 4MiB to 8MiB at "), grown
+    assert "multipathd resize map 36" in grown.output and await capacity(a) == await capacity(b) == 8 * MIB
+    assert not (await grow(a, "db", "8M"))["is_changed"]
+
+    a.config.write_text(a.config.read_text().replace('"4MiB"', '"16MiB"', 1))
+    await manage(a.state, "reload")
+    assert len(a.file("db")) == 16 * MIB, "the larger size of the hand-written file applies"
+    assert (await grow(b, "db", None))["size_bytes"] == await capacity(a) == 16 * MIB
+    assert "tiebreak started" not in a.log + b.log and "PSUE" not in a.log + b.log
+
+    await b.kill()
+    with pytest.raises(UserError, match=r"is not connected, so nothing was changed"):
+        await grow(a, "db", "32M")
+    await manage(a.state, "volume add", name="local", size="1M")
+    assert (await grow(a, "local", "2M"))["size_bytes"] == 2 * MIB and len(a.file("db")) == 16 * MIB
+
+
+async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArrays) -> None:
+    sites, draw, started = (arrays.a, arrays.b), random.Random(), time.monotonic()
+    await grow(arrays.a, "db", "5M")
+    duration = time.monotonic() - started
+    for number in range(KILLS):
+        old, new, victim = (5 + number) * MIB, (6 + number) * MIB, sites[number % 2]
+        running, delay = asyncio.create_task(grow(draw.choice(sites), "db", str(new))), draw.uniform(0, duration)
+        await asyncio.sleep(delay)
+        await victim.kill()
+        with suppress(UserError, SessionError, OSError):
+            await running
+        seen = await capacity(sites[1 - number % 2])
+        print(f"killed {victim.site} after {delay:.3f} of {duration:.3f} s; the pair had grown: {seen == new}")
+        await victim.start()
+        await until_protected(arrays, 0)
+        assert min([await capacity(each) for each in sites]) >= seen >= old
+        assert (await grow(draw.choice(sites), "db", str(new)))["size_bytes"] == new
+        await write(victim, 0, new // BLOCK - 1, DATA)
+        assert arrays.equal(0) and victim.file("db")[old - BLOCK : old] == (DATA if number else bytes(BLOCK))
+    assert "internal error" not in arrays.a.log + arrays.b.log
+
+
+async def test_thin_pairs_of_10_tib_are_grown_and_created_without_a_long_pause(arrays: PairOfArrays) -> None:
+    a, b = arrays.a, arrays.b
+
+    async def measure(what: str, work: Coroutine[Any, Any, object]) -> None:
+        """Run ``work`` while hosts at both sites write to db. Copying the holes would take half an hour."""
+        running, waits, started = asyncio.create_task(work), [0.0], time.monotonic()
+
+        async def keep_writing(array: ArrayUnderTest) -> None:
+            while not running.done():
+                sent = time.monotonic()
+                await write(array, 0, 0, DATA * 8)
+                waits.append(time.monotonic() - sent)
+
+        await asyncio.wait_for(asyncio.gather(running, keep_writing(a), keep_writing(b)), 60)
+        print(f"{what}: {time.monotonic() - started:.2f} s; longest write to db: {max(waits) * 1000:.0f} ms")
+
+    async def create() -> None:
+        await a.control(1, PairOut.CREATE)
+        await until_protected(arrays, 1)
+
+    await measure("grow db to 10 TiB", grow(a, "db", "10T"))
+    await grow(a, "big", "10T")
+    await write(a, 1, 0xFFFFFFF0, DATA)
+    await measure("create big with 10 TiB", create())
+    assert await capacity(b, 0) == await capacity(b, 1) == 10 * TIB and (await b.read(1, 0xFFFFFFF0)).data_in == DATA
+    assert all(file.stat().st_blocks * 512 < MIB for file in b.state.glob("*.vol"))
