@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from storage_model.errors import UserError
-from storage_model.volume import Volume
+from storage_model.volume import AtomicVolume, Volume
 from target.ceph.gateway import Gateway
 from target.ceph.gateway_unit import GatewayUnit
 from target.ceph.rbd_image import ImageName
@@ -157,6 +157,11 @@ def get_volume_id(store: BackingStore) -> str:
     An in-memory volume is empty after every start, so hosts must not mistake it for the previous disk.
     """
     return persistent_volume_id(store) or generate_volume_id()
+
+
+def has_atomic_writes(store: Volume) -> bool:
+    """Return True if the backing store supports WRITE ATOMIC. A block device has no place for the log."""
+    return isinstance(store, AtomicVolume) and not (isinstance(store, FileVolume) and is_block_device(store.path))
 
 
 def is_stalled(store: Volume) -> bool:

@@ -17,6 +17,7 @@ from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.volume import Volume
 from target.backends import (
     BackingStore,
+    has_atomic_writes,
     persistent_volume_id,
 )
 from target.configuration.config import ArrayConfig
@@ -80,7 +81,9 @@ def _replace_command(array: ArrayConfig, pair: PairConfig) -> str:
     return f"pairctl volume replace {pair.volume} --site {array.site or array.serial}"
 
 
-def _make_identity(array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str) -> PairIdentity:
+def _make_identity(
+    array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str, volume: BackingStore
+) -> PairIdentity:
     assert array.remote_copy is not None
     return PairIdentity(
         pair.name,
@@ -96,6 +99,7 @@ def _make_identity(array: ArrayConfig, config: VolumeConfig, pair: PairConfig, w
         pair.uses_read_lease,
         config.thin,
         config.physical_block_length or 0,
+        has_atomic_writes(volume),
     )
 
 
@@ -199,7 +203,7 @@ class PairFactory:
         """
         wwid = unit.identity.serial
         assert self._state_dir
-        identity = _make_identity(array, config, pair, wwid)
+        identity = _make_identity(array, config, pair, wwid, volume)
         file = BitmapFile(self._state_dir / f"{pair.name}.bitmap", self._store.watchdog)
         self._bitmaps[pair.name] = file
         record = reset_if_other_volume(self._store.load_pair(pair.name), array.serial, wwid)

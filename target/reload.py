@@ -17,8 +17,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
-from storage_model.standards.scsi_sense import AscAscq
-from storage_model.volume import AtomicVolume, VolumeError
+from storage_model.volume import VolumeError
 from target.array import Array
 from target.backends import backing_size_bytes, is_stalled
 from target.configuration.config import ArrayConfig
@@ -219,7 +218,6 @@ async def _change_pairs(
     old, peer = array.config, array.peer
     changed = {pair.name: units[pair.volume] for pair in (*pairs.removed, *pairs.added)}
     array.reloading_pairs = frozenset(changed)
-    was_atomic = {name: isinstance(unit.volume, AtomicVolume) for name, unit in changed.items()}
     retired: list[PairControl] = []
     attached: Sequence[PairConfig] = ()
     for unit in changed.values():
@@ -247,9 +245,7 @@ async def _change_pairs(
             if peer is not None and (successor := peer.controls.get(control.replica.identity.name)):
                 successor.inherit_from(control)
         array.reloading_pairs = frozenset()
-        for name, unit in changed.items():
-            if isinstance(unit.volume, AtomicVolume) is not was_atomic[name]:  # the Block Limits page has changed
-                unit.unit_attentions.establish(AscAscq.INQUIRY_DATA_HAS_CHANGED)
+        for unit in changed.values():
             unit.tasks.open()
         if peer is not None and (retired or attached):
             peer.advertise(changed.keys(), {pair.group for pair in (*pairs.removed, *pairs.added)})
@@ -296,12 +292,6 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
             raise UserError(
                 f"{source}: pair {pair.name} cannot change while hosts have reserved volume {pair.volume} or are"
                 " registered with it"
-            )
-    for pair in pairs.added:
-        if writers := sorted({nexus.initiator_name for nexus in units[pair.volume].atomic_writers}):
-            raise UserError(
-                f"{source}: pair {pair.name} cannot be added, because a paired volume has no WRITE ATOMIC, which"
-                f" {', '.join(writers)} uses on volume {pair.volume}; log that host out first"
             )
     if stalled := [pair.volume for pair in pairs.removed if is_stalled(array.volumes[pair.volume])]:
         raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled; reload again when it has recovered")

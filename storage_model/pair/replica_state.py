@@ -36,6 +36,8 @@ class PairIdentity:
     is_thin: bool = True
     physical_block_length: int = 0
     """The physical block length that hosts see, in bytes; 0 if it equals the logical block length."""
+    has_atomic_writes: bool = False
+    """True if the local volume supports WRITE ATOMIC, which it then keeps while it is paired."""
 
     @property
     def is_won_by_claim(self) -> bool:

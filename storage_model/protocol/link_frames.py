@@ -192,6 +192,8 @@ class WriteFlag(IntFlag):
     """The write of a COMPARE AND WRITE or ORWRITE that the receiver has forwarded. The P-VOL already has the data."""
     GROWTH = 8
     """The frame, which may also be FLUSH or HOLES, concerns the range that the pair is about to grow into."""
+    ATOMIC = 16
+    """The write of a WRITE ATOMIC. The receiver applies all of it or none, if its volume supports that."""
 
 
 class StateFlag(IntFlag):

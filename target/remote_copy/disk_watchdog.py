@@ -9,10 +9,10 @@ import logging
 from asyncio import Future, Task, create_task
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
-from storage_model.volume import Buffer, Extent, InTransition, Volume
+from storage_model.volume import AtomicVolume, Buffer, Extent, InTransition, Volume
 from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.pair")
@@ -129,6 +129,10 @@ class DiskWatchdog:
     def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> Awaitable[None]:
         """Write to the volume, with a timeout."""
         return self._run_with_timeout(self._volume.write(offset_bytes, data, fua=fua))
+
+    def write_atomic(self, offset_bytes: int, data: Buffer) -> Awaitable[None]:
+        """Write atomically to the volume, which must be an ``AtomicVolume``, with a timeout."""
+        return self._run_with_timeout(cast(AtomicVolume, self._volume).write_atomic(offset_bytes, data))
 
     def flush(self) -> Awaitable[None]:
         """Flush the volume, with the longer timeout for flushes."""

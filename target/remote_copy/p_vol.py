@@ -37,6 +37,7 @@ T = TypeVar("T")
 
 # Enum operations are slow in Python 3.11.
 _ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
+_ATOMIC = int(WriteFlag.ATOMIC)
 
 _PEER_CANNOT_READ = "the block is only on the S-VOL, which has a medium error there"
 
@@ -163,12 +164,15 @@ class PrimaryVolume:
         """Run ``work`` in a background task."""
         self._tasks.add(create_task(work))
 
-    async def write(self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool) -> None:
+    async def write(
+        self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool, atomic: bool = False
+    ) -> None:
         """Write a byte range of the P-VOL and, while mirroring, of the S-VOL. If ``data`` is None, unmap the range.
 
-        This is the general path, which may wait. The caller holds the host write gate.
+        This is the general path, which may wait. The caller holds the host write gate. With ``atomic``, each replica
+        gets all of the data or none.
         """
-        replica = self._replica
+        replica, flags = self._replica, (_FUA if fua else 0) | (_ATOMIC if atomic else 0)
         if replica.is_fetching:
             await self.fetch(offset_bytes, length_bytes)
         # Serialize overlapping writes, so that both replicas apply them in the same order.
@@ -186,9 +190,9 @@ class PrimaryVolume:
                 )  # the roles were swapped while the write waited, so the host must retry
             check_write(replica)
             if replica.state in MIRRORED_STATES:
-                await self._mirror(offset_bytes, length_bytes, data, fua)
+                await self._mirror(offset_bytes, length_bytes, data, flags)
             else:
-                await self._write_unmirrored(offset_bytes, length_bytes, data, fua)
+                await self._write_unmirrored(offset_bytes, length_bytes, data, flags)
         except MediumFailure as error:  # of the volume or of the state directory
             replica.raise_if_failing_over(error)
             raise
@@ -264,21 +268,21 @@ class PrimaryVolume:
         await replica.suspend(reason)
         return False
 
-    async def _mirror(self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool) -> None:
+    async def _mirror(self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int) -> None:
         replica = self._replica
         regions = replica.dirty.bitmap.regions(offset_bytes, length_bytes)
         if not replica.dirty.try_begin_write(regions):
             await replica.dirty.begin_write(regions)
         # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
         # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
-        await self._write_both(offset_bytes, length_bytes, data, fua, regions, peer_fua=replica.is_fetching)
+        await self._write_both(offset_bytes, length_bytes, data, flags, regions, peer_fua=replica.is_fetching)
 
     async def _write_both(
         self,
         offset_bytes: int,
         length_bytes: int,
         data: Buffer | None,
-        fua: bool,
+        flags: int,
         regions: range,
         *,
         peer_fua: bool = False,
@@ -288,15 +292,15 @@ class PrimaryVolume:
         This method makes the matching ``end_write`` call, whether the write succeeds or fails.
         """
         replica = self._replica
-        flags = (_FUA if fua or peer_fua else 0) | (_ZEROS if data is None else 0)
+        peer_flags = flags | (_FUA if peer_fua else 0) | (_ZEROS if data is None else 0)
         once = self.local_writes.by_offset.get(offset_bytes)
         frame = self._replica.make_frame(
-            FrameType.WRITE, offset_bytes, length_bytes, flags, b"" if data is None else data
+            FrameType.WRITE, offset_bytes, length_bytes, peer_flags, b"" if data is None else data
         )
         # Send in parallel with the local write, unless the peer may rely on the P-VOL having the data.
         pending_reply = None if replica.identity.uses_leases or once is not None else replica.link.request(frame)
         try:
-            await self._write_local(offset_bytes, length_bytes, data, fua)
+            await self._write_local(offset_bytes, length_bytes, data, flags)
         except BaseException as error:
             replica.dirty.end_write(regions, equal=False)
             if once is not None and isinstance(error, DiskStalled):
@@ -330,14 +334,14 @@ class PrimaryVolume:
             await replica.suspend(fault)
             await self.admit_unmirrored_write()
 
-    async def _write_unmirrored(self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool) -> None:
+    async def _write_unmirrored(self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int) -> None:
         replica = self._replica
         if replica.state is PairState.PSUE:
             await self.admit_unmirrored_write()
         elif replica.state is PairState.PSUS:
             await self._mark_peer_stale()
         await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
-        await self._write_local(offset_bytes, length_bytes, data, fua)
+        await self._write_local(offset_bytes, length_bytes, data, flags)
 
     async def admit_unmirrored_write(self) -> None:
         """Raise an exception unless a write that only the P-VOL has may be acknowledged.
@@ -355,11 +359,13 @@ class PrimaryVolume:
         await replica.save_ahead(replica.identity.serial)
         await replica.send_suspended(_STALE)
 
-    async def _write_local(self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool) -> None:
+    async def _write_local(self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int) -> None:
         if data is None:
             await self._replica.watched_disk.unmap(offset_bytes, length_bytes)
+        elif flags & _ATOMIC:
+            await self._replica.watched_disk.write_atomic(offset_bytes, data)
         else:
-            await self._replica.watched_disk.write(offset_bytes, data, fua=fua)
+            await self._replica.watched_disk.write(offset_bytes, data, fua=flags & _FUA != 0)
 
     async def check_fence_level(self) -> None:
         """Wait for any tiebreak, then raise an exception if the fence level or the peer's takeover blocks writes."""

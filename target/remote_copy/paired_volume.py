@@ -4,12 +4,12 @@ While the pair is in SMPL, commands go directly to the local volume.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import Buffer, DirectVolume, Extent, FileRange, InTransition, VectoredVolume
+from storage_model.volume import AtomicVolume, Buffer, DirectVolume, Extent, FileRange, InTransition, VectoredVolume
 from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.host_access import check_read, check_write
 from target.remote_copy.p_vol import PrimaryVolume
@@ -23,7 +23,7 @@ class PairedVolume:
     """The volume that hosts read and write. It routes each operation by the replica's role: SMPL, P-VOL or S-VOL.
 
     It implements ``Volume`` and ``MirroredVolume``. It also supports the non-blocking I/O of ``DirectVolume`` and
-    ``VectoredVolume`` if the local volume does.
+    ``VectoredVolume``, and the atomic writes of ``AtomicVolume``, if the local volume does.
     """
 
     def __init__(self, replica: Replica, primary: PrimaryVolume, secondary: SecondaryVolume) -> None:
@@ -32,6 +32,10 @@ class PairedVolume:
         if isinstance(replica.volume, VectoredVolume):
             self._vectored = replica.volume
             self.readv_now, self.writev_now = self._readv_now, self._writev_now
+        if replica.identity.has_atomic_writes:
+            self.write_atomic = self._write_atomic
+            self.erase_atomic_journal = cast(AtomicVolume, replica.volume).erase_atomic_journal
+        self._atomic_writes = secondary.atomic_writes
         self._primary = primary
         self._secondary = secondary
         self._confirmed_reads = ConfirmedReads(replica, self._read_again)
@@ -46,6 +50,8 @@ class PairedVolume:
         """Read without blocking, in any role. Return None if the data may be stale or would need waiting for."""
         if self._direct is None or not (self._replica.can_read_locally or self._replica.can_read_by_lease):
             return None
+        if self._atomic_writes.is_in_use:
+            return None
         data = self._direct.read_now(offset_bytes, length_bytes)
         return (
             data
@@ -55,7 +61,7 @@ class PairedVolume:
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         """Return a file range for a zero-copy send, or None unless the replica can be read without further checks."""
-        if self._direct is None or not self._replica.can_read_locally:
+        if self._direct is None or not self._replica.can_read_locally or self._atomic_writes.is_in_use:
             return None
         return self._direct.file_range_now(offset_bytes, length_bytes)
 
@@ -87,6 +93,8 @@ class PairedVolume:
     def _readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         """Read into several buffers without blocking. Return False if the read would block or the data may be stale."""
         replica = self._replica
+        if self._atomic_writes.is_in_use:
+            return False
         if replica.can_read_locally:
             return self._vectored.readv_now(offset_bytes, buffers)
         if not replica.can_read_by_lease or not self._vectored.readv_now(offset_bytes, buffers):
@@ -135,6 +143,8 @@ class PairedVolume:
             check_read(replica)
         if replica.role is PairRole.P_VOL:
             return await self._primary.read(offset_bytes, length_bytes)
+        if replica.role is PairRole.S_VOL:
+            return await self._atomic_writes.read(offset_bytes, length_bytes)
         return await replica.volume.read(offset_bytes, length_bytes)
 
     async def _read_again(self, offset_bytes: int, length_bytes: int) -> Buffer:
@@ -158,6 +168,8 @@ class PairedVolume:
         Return an awaitable that yields ``result(data)``, or None if the caller must use :meth:`read` instead.
         """
         if self._direct is None or not self._replica.is_active_active or self._replica.current.wins_by_default:
+            return None
+        if self._atomic_writes.is_in_use:
             return None
         return self._confirmed_reads.submit_read(self._direct, offset_bytes, length_bytes, result)
 
@@ -185,11 +197,17 @@ class PairedVolume:
         """Write ``data`` on the general path. While the pair is mirroring, return only when both replicas have it."""
         await self._write_or_unmap(offset_bytes, len(data), data, fua)
 
+    async def _write_atomic(self, offset_bytes: int, data: Buffer) -> None:
+        """Write ``data`` durably, so that each replica has all of it or none, even after a crash."""
+        await self._write_or_unmap(offset_bytes, len(data), data, True, atomic=True)
+
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """Deallocate a byte range. The operation is mirrored like a write."""
         await self._write_or_unmap(offset_bytes, length_bytes, None, False)
 
-    async def _write_or_unmap(self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool) -> None:
+    async def _write_or_unmap(
+        self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool, *, atomic: bool = False
+    ) -> None:
         replica = self._replica
         owner, was_paired = replica.record.committed.owner, replica.role is not PairRole.SMPL
         if replica.host_gate.close_count:
@@ -203,7 +221,7 @@ class PairedVolume:
                 )  # the owner changed after the access check, so the host must retry
             role = replica.role
             if role is PairRole.P_VOL:
-                await self._primary.write(offset_bytes, length_bytes, data, fua=fua)
+                await self._primary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic)
                 return
             if was_paired:
                 self._check_wwid_kept()
@@ -211,9 +229,11 @@ class PairedVolume:
                 raise InTransition("the P-VOL has moved to the peer; the host must retry")
             check_write(replica)
             if role is PairRole.S_VOL:
-                await self._secondary.write(offset_bytes, length_bytes, data, fua=fua)
+                await self._secondary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic)
             elif data is None:
                 await replica.volume.unmap(offset_bytes, length_bytes)
+            elif atomic:
+                await cast(AtomicVolume, replica.volume).write_atomic(offset_bytes, data)
             else:
                 await replica.volume.write(offset_bytes, data, fua=fua)
         finally:

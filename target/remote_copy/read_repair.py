@@ -5,6 +5,7 @@ as failed and the pair continues without it.
 """
 
 import logging
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from storage_model.pair.states import PairRole
@@ -23,7 +24,8 @@ _PAGE_OFFSET_MASK: Final = 4095
 class ReadRepair:
     """Read repair for one replica, used while the pair is active/active."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, read_local: Callable[[int, int], Awaitable[Buffer]]) -> None:
+        self._read_local = read_local
         self._replica = replica
         self._has_logged = False
 
@@ -34,7 +36,7 @@ class ReadRepair:
         """
         replica, epoch = self._replica, self._replica.record.committed.epoch
         try:
-            return await replica.watched_disk.read(offset_bytes, length_bytes)
+            return await self._read_local(offset_bytes, length_bytes)
         except VolumeError as error:
             fault = error
         data = b"".join(

@@ -22,6 +22,7 @@ from storage_model.protocol.link_frames import (
 )
 from storage_model.volume import Buffer, DirectVolume, InTransition, MediumFailure, SpaceExhausted, VolumeError
 from target.link.interface import LinkDown
+from target.remote_copy.atomic_writes import AtomicWrites
 from target.remote_copy.forwarded_writes import ForwardedWrites
 from target.remote_copy.holes import answer_holes, is_hole
 from target.remote_copy.host_access import write_rejection
@@ -37,7 +38,7 @@ log = logging.getLogger("pairvol.pair")
 _ZEROS, _FUA, _OF_FORWARDED_COMMAND = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(WriteFlag.FORWARDED)
 _WRITES, _FORWARDED = FrameType.WRITES, FrameType.FORWARDED
 
-_GROWTH = int(WriteFlag.GROWTH)
+_GROWTH, _ATOMIC = int(WriteFlag.GROWTH), int(WriteFlag.ATOMIC)
 _PROBED_STATES = (PairState.PSUE,)
 _GROWING_STATES = (PairState.PAIR, PairState.PSUS)
 _MAX_INLINE_WRITE_BYTES = 256 << 10
@@ -59,7 +60,8 @@ class SecondaryVolume:
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self.forwarded_writes = ForwardedWrites(replica)
         self.awaited_writes = AwaitedWrites(replica)
-        self.read_repair = ReadRepair(replica)
+        self.atomic_writes = AtomicWrites(replica)
+        self.read_repair = ReadRepair(replica, self.atomic_writes.read)
 
     def try_apply_write(self, frame: Frame) -> bool:
         """Apply the peer's write frame to the S-VOL without blocking, and return True on success.
@@ -237,6 +239,9 @@ class SecondaryVolume:
 
     async def _apply_write(self, frame: Frame) -> None:
         volume, fua = self._replica.volume, frame.flags & _FUA != 0
+        if frame.type is FrameType.WRITE and frame.flags & _ATOMIC:
+            await self.atomic_writes.apply(*self._decode_writes(frame)[0])
+            return
         if frame.type in (_WRITES, _FORWARDED) or (frame.type is FrameType.WRITE and not frame.flags & _ZEROS):
             await gather_all(self._write(offset, data, fua=fua) for offset, data in self._decode_writes(frame))
             if frame.type is _FORWARDED:
@@ -361,7 +366,9 @@ class SecondaryVolume:
         if replica.hooks.has_peer_paths():
             raise write_rejection(replica)
 
-    async def write(self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool) -> None:
+    async def write(
+        self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool, atomic: bool = False
+    ) -> None:
         """Apply a host's write to an S-VOL that was split read-write, and mark the written regions out of sync.
 
         If ``data`` is None, the range is unmapped.
@@ -370,6 +377,8 @@ class SecondaryVolume:
         await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
         if data is None:
             await replica.volume.unmap(offset_bytes, length_bytes)
+        elif atomic:
+            await self.atomic_writes.apply(offset_bytes, data)
         else:
             await replica.volume.write(offset_bytes, data, fua=fua)
 

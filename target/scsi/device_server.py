@@ -636,7 +636,6 @@ class DeviceServer:
         lu.stale_nexuses.pop(nexus, None)
         lu.announced_groups.pop(nexus, None)
         lu.omits_lun_in_cdb.discard(nexus)
-        lu.atomic_writers.discard(nexus)
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:
         """Handle I_T nexus loss: abort its tasks, then clear its SCSI-2 reservations and other per-nexus state.

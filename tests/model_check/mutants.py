@@ -172,15 +172,15 @@ def _suspended_writes_are_not_marked() -> Patches:
 
 
 def _marks_are_not_merged() -> Patches:
-    async def merge(self: DirtyRegions, bits: bytes) -> None:
+    async def merge(self: DirtyRegions, other: Any) -> None:
         return
 
     return [(DirtyRegions, "merge", merge)]
 
 
 def _acknowledged_without_the_mirror() -> Patches:
-    async def mirror(self: PrimaryVolume, offset_bytes: int, length_bytes: int, data: Any, fua: bool) -> None:
-        await self._write_local(offset_bytes, length_bytes, data, fua)
+    async def mirror(self: PrimaryVolume, offset_bytes: int, length_bytes: int, data: Any, flags: int) -> None:
+        await self._write_local(offset_bytes, length_bytes, data, flags)
 
     return [(PrimaryVolume, "_mirror", mirror), (PrimaryVolume, "submit_write", lambda *ignored: None)]
 

@@ -1,13 +1,16 @@
 """WRITE ATOMIC(16) (SBC-4 5.48, 4.29) and ORWRITE(16) (SBC-3 5.6). [C]
 
 Both commands lock their blocks exclusively. WRITE ATOMIC also excludes reads (SBC-4 4.29.3.2), and writes all of its
-data or none, even after a crash. That guarantee requires an ``AtomicVolume``. A paired volume is not one, because the
-peer may split the write.
+data or none, even after a crash. That guarantee requires an ``AtomicVolume``. A pair sends the write in one frame.
 """
 
 from asyncio import Event
+from collections.abc import Awaitable, Callable
+from functools import partial
 
+from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_cdb import FUA, OperationCode
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import AtomicVolume
 from target.scsi.commands.block import (
     CHUNK_BYTES,
@@ -15,12 +18,13 @@ from target.scsi.commands.block import (
     check_same_epoch,
     get_data_out,
     parse_transfer,
+    wait_for_link,
     write_once,
 )
 from target.scsi.commands.supported import check_supported
 from target.scsi.unit.command_context import CommandContext, invalid_field
-from target.scsi.unit.logical_unit import MAXIMUM_ATOMIC_WRITE_BYTES, LogicalUnit
-from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.scsi.unit.logical_unit import MAXIMUM_ATOMIC_WRITE_BYTES, LogicalUnit, PairCoordinator
+from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
 
 _NON_READING_OPCODES = (
     OperationCode.WRITE_ATOMIC_16,
@@ -53,15 +57,35 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     if len(task.data_out) != length:
         # Unlike WRITE, reject a residual, because partial data cannot be written atomically.
         raise invalid_field(12)
-    lu.atomic_writers.add(task.nexus)
+    epoch = lu.pair_epoch
     await _enable_read_locking(lu, task)
     held = await lu.range_lock.acquire_exclusive(lba, lba + count)
     try:
-        if not task.is_aborted:
-            await volume.write_atomic(lba * lu.block_length, task.data_out)
+        write = partial(volume.write_atomic, lba * lu.block_length, task.data_out)
+        if lu.pair is not None:
+            await _write_in_turn(lu, lu.pair, task, epoch, write)
+        elif not task.is_aborted:
+            await write()
     finally:
         lu.range_lock.release(held)
     return TaskOutcome(transfer_length_bytes=length)
+
+
+async def _write_in_turn(
+    lu: LogicalUnit, pair: PairCoordinator, task: ScsiTask, epoch: int, write: Callable[[], Awaitable[None]]
+) -> None:
+    """Call ``write`` for a command that was admitted in ``epoch``, after earlier atomic writes and the link's queue.
+
+    A volume executes one atomic write at a time. If they queued there, the disk watchdog would take that for a stall.
+    """
+    async with lu.atomic_write_lock:
+        with pair.link_transfer(from_peer=task.nexus is PEER_NEXUS) as transfer:
+            if not task.is_aborted:
+                await wait_for_link(task, transfer, len(task.data_out), is_divisible=False)
+            if not pair.is_write_still_valid(epoch):
+                raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+            if not task.is_aborted:
+                await write()
 
 
 def _check_aligned(lu: LogicalUnit, lba: int, count: int) -> None:

@@ -16,7 +16,7 @@ def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
     """Return True if the LU supports the command.
 
     UNMAP and BLOCK ERASE require a thin LU (SBC-3 4.7.2), and CRYPTOGRAPHIC ERASE an encrypted volume. WRITE ATOMIC
-    requires an ``AtomicVolume``; a paired volume is not one, because the peer may split the write.
+    requires an ``AtomicVolume``.
     """
     block_erase = (row.operation_code, row.service_action) == (OperationCode.SANITIZE, Sanitize.BLOCK_ERASE)
     if block_erase or row.operation_code == OperationCode.UNMAP:

@@ -1,5 +1,6 @@
-"""A SCSI logical unit (LU): its volume, its identity and its per-LU state (SAM-5 4.7.4)."""
+"""A SCSI logical unit (LU): its volume, its identity and its per-LU state (SAM-5 4.7.4). [C]"""
 
+from asyncio import Lock
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
@@ -324,11 +325,11 @@ class LogicalUnit:
         """The target port groups that each nexus knows or has a unit attention for (``alua_report``)."""
         self.tasks = TaskSet()
         self.range_lock = BlockRangeLock()
+        self.atomic_write_lock = Lock()
         self.copies = CopyOperations()
         self.error_counters = ErrorCounters()
         self.diagnostic_buffers = DiagnosticBuffers()
         self.removal_preventers: set[ITNexus] = set()
-        self.atomic_writers: set[ITNexus] = set()  # the logged-in nexuses that have used WRITE ATOMIC
         self.omits_lun_in_cdb: set[ITNexus] = set()
         """Nexuses whose latest TEST UNIT READY had no SCSI-2 LUN field. Bits 7:5 of their CDB byte 1 are never a LUN.
 

@@ -155,16 +155,18 @@ async def next_payload(client: aiomqtt.Client) -> bytes:
     return message.payload
 
 
-async def test_pair_is_not_added_while_a_host_uses_atomic_writes(array: Array, tmp_path: Path) -> None:
-    """Linux reads the atomic write limits only once, so its atomic writes would fail from then on."""
+async def test_adding_a_pair_changes_neither_the_commands_nor_the_limits(array: Array, tmp_path: Path) -> None:
+    """Linux reads the atomic write limits only once, so its atomic writes would fail if they were withdrawn."""
     server, unit = array._server, array.units[0]
     unit.unit_attentions.take(NEXUS)
+    pages = [f"1201{page}100000" for page in ("00", "80", "83", "86", "8f", "b0", "b1", "b2")]
+
+    async def describe() -> list[bytes]:
+        tasks = (ScsiTask(NEXUS, 0, 1, bytes.fromhex(cdb), b"", 4096) for cdb in ("a30c0000000000001000 0000", *pages))
+        return [bytes((await server.execute(task)).data_in) for task in tasks]
+
+    before = await describe()
+    await reload_array(array, config(tmp_path, 2, PAIR))
+    assert unit.unit_attentions.take(NEXUS) is None and await describe() == before and before[0]
     write_atomic = bytes.fromhex("9c00 0000000000000000 0000 0008 0000")
     assert (await server.execute(ScsiTask(NEXUS, 0, 1, write_atomic, bytes(4096)))).status == ScsiStatus.GOOD
-    with pytest.raises(UserError, match=r"no WRITE ATOMIC, which iqn.* uses on volume v0; log that host out"):
-        await reload_array(array, config(tmp_path, 2, PAIR))
-    await server.nexus_lost(NEXUS)
-    server.nexus_established(NEXUS)
-    unit.unit_attentions.take(NEXUS)
-    await reload_array(array, config(tmp_path, 2, PAIR))
-    assert unit.unit_attentions.take(NEXUS) == 0x3F03  # INQUIRY DATA HAS CHANGED

@@ -1,0 +1,65 @@
+"""WRITE ATOMIC on a pair: each replica applies it atomically, and no read at either array sees a part of it."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import Buffer
+from tests.support.pair_in_memory import BLOCK, Site
+from tests.support.stretched_in_memory import Registers, Stretched, execute
+
+WRITE_ATOMIC, READ = "9c00 0000000000000008 0000 0002 0000", "2800 00000008 00 0002 00"
+DATA = b"n" * 2 * BLOCK
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Stretched]:
+    pair = Stretched(Registers())
+    for site in (pair.a, pair.b):
+        site.identity = replace(site.identity, has_atomic_writes=True)
+    await pair.start()
+    await pair.mirror()
+    yield pair
+    await pair.stop()
+
+
+def pause_in_atomic_write(site: Site) -> tuple[asyncio.Event, asyncio.Event]:
+    """Make the site's atomic writes set the first event after one block, and wait for the second."""
+    volume, paused, resume = site.disk.volume, asyncio.Event(), asyncio.Event()
+
+    async def write_atomic(offset_bytes: int, data: Buffer) -> None:
+        await volume.write(offset_bytes, data[:BLOCK])
+        paused.set()
+        await resume.wait()
+        await volume.write(offset_bytes, data)
+
+    volume.write_atomic = write_atomic  # type: ignore[method-assign]
+    return paused, resume
+
+
+@pytest.mark.parametrize("slow", ["a", "b"])
+@pytest.mark.parametrize("writer", ["a", "b"])
+async def test_read_at_either_array_never_sees_part_of_an_atomic_write(pair: Stretched, writer: str, slow: str) -> None:
+    paused, resume = pause_in_atomic_write(getattr(pair, slow))
+    writing = asyncio.create_task(execute(getattr(pair, writer), WRITE_ATOMIC, DATA))
+    await asyncio.wait_for(paused.wait(), 10)
+    reads = [asyncio.create_task(execute(site, READ)) for site in (pair.a, pair.b)]
+    await pair.quiet()
+    resume.set()
+    assert (await writing).status is ScsiStatus.GOOD
+    assert [bytes((await each).data_in) for each in reads] == [DATA, DATA]
+    assert pair.a.replica.is_failover_ready
+
+
+async def test_atomic_write_of_a_standalone_array_is_resynced(pair: Stretched) -> None:
+    await pair.a.crash()
+    await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover")
+    assert (await execute(pair.b, WRITE_ATOMIC, DATA)).status is ScsiStatus.GOOD
+    await pair.start_one(pair.a)
+    await pair.connect()
+    await pair.armed()
+    assert await pair.a.disk.volume.read(8 * BLOCK, len(DATA)) == DATA
