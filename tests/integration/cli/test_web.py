@@ -23,6 +23,7 @@ from target.web.metrics import render_metrics as metrics_of
 from target.web.status import build_status
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import ArrayProcess, running_array
+from tests.support.management import manage
 
 WEB = ROOT / "target" / "web"
 HTTP = "--http", "127.0.0.1:0"
@@ -110,6 +111,17 @@ async def test_token_is_accepted_as_bearer_or_basic_authentication(tmp_path: Pat
         scraper = {"Host": "san.example.org:8080", "Authorization": "Bearer a long enough password"}
         assert (await get(f"{url}metrics", headers=scraper))[0] == 200, "with the password, any name is accepted"
         assert (await get(url, headers=scraper | {"Authorization": "Bearer wrong"}))[0] == 421, "no password prompt"
+
+
+async def test_reload_reads_the_password_again(tmp_path: Path) -> None:
+    token, state = tmp_path / "token", tmp_path / "state"
+    token.touch(mode=0o600)
+    token.write_text("the first password")
+    async with array_with_web_ui(tmp_path, "--http-token-file", str(token), "--state-dir", str(state)) as (_, url):
+        token.write_text("the second password")
+        assert (await manage(state, "reload"))["changes"] == ["http.token_file: the contents have changed"]
+        for word, expected_status in (("first", 401), ("second", 200)):
+            assert (await get(url, headers={"Authorization": f"Bearer the {word} password"}))[0] == expected_status
 
 
 async def test_request_for_an_unknown_host_name_is_rejected(tmp_path: Path) -> None:

@@ -173,6 +173,7 @@ async def test_refused_commands_change_nothing(
                     await command()
         assert [await manage(array.state, "config show") for array in (a, b)] == before
         assert not [*a.state.glob("secrets/*"), *b.state.glob("secrets/*")]
+        assert "link certificate of array 30096 expires" in (await local_pairctl(a.state, "health")).output
         assert (await manage(b.state, "link rekey", key_only=True))["certificates"] is False
 
 

@@ -16,6 +16,7 @@ from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess
 from storage_model.options.secret import Secret
 from target.link.proxy import CutMode, LinkProxy
+from target.link.tls import read_certificates
 from target.witness import cluster, member
 from target.witness.embedded import EmbeddedWitness
 from target.witness.endpoint import Endpoint
@@ -201,6 +202,7 @@ async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_inva
     creates = (store.create_guarded(f"pairvol/r{number}", "a", "pairvol/mark", "1") for number in range(256))
     assert set(await asyncio.gather(*creates)) == {GuardedResult("1", "a")}
     assert sent == ["auth/authenticate", "kv/txn", "kv/txn"]
+    assert [*store.certificates.values()] == [[*read_certificates(str(files.certificate))]]
 
     path.delay = 0.0
 
