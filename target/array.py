@@ -456,8 +456,7 @@ class Array:
         unit, volume = self.units[config.lun], self._volumes[config.name]
         if isinstance(unit.pair, PairControl):
             assert self.peer is not None and self._pair_factory is not None
-            await self._pair_factory.reserve_bitmap(unit.pair.replica.identity.name, size_bytes)
-            await unit.pair.growth.grow_volume(lambda: volume.grow(size_bytes))
+            await self._pair_factory.grow(unit.pair, volume, size_bytes)
             self.peer.advertise((), ())
         else:
             await volume.grow(size_bytes)

@@ -302,9 +302,10 @@ class PairFactory:
             )
         return record, parameters
 
-    async def reserve_bitmap(self, pair_name: str, size_bytes: int) -> None:
-        """Extend a pair's bitmap file before its volume grows to ``size_bytes``. Raises UserError."""
-        await self._bitmaps[pair_name].reserve_in_thread(size_bytes)
+    async def grow(self, control: PairControl, volume: BackingStore, size_bytes: int) -> None:
+        """Extend the bitmap file of a pair, and then its local ``volume``, to ``size_bytes``. Raises UserError."""
+        await self._bitmaps[control.replica.identity.name].reserve_in_thread(size_bytes)
+        await control.growth.grow_volume(lambda: volume.grow(size_bytes))
 
     def close_bitmap(self, pair_name: str) -> None:
         """Close the bitmap file of a pair that has been detached."""

@@ -54,6 +54,8 @@ class VolumeFacts:
     peer_size_bytes: int | None = None
     """The size that the connected peer advertises for its volume."""
     stale_lun_sessions: int = 0
+    growth_problem: str = ""
+    """The reason why the pair cannot grow, although both volumes have."""
     unfinished_command: str = ""
     """``add`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
 

@@ -48,7 +48,9 @@ def check_protection(view: VolumeView) -> Iterator[Finding]:
 
 def _check_settings(view: VolumeView) -> Iterator[Finding]:
     volume = view.volume
-    if volume.peer_size_bytes not in (None, volume.size_bytes) and view.status and view.status.role != PairRole.SMPL:
+    if volume.growth_problem:
+        yield view.report(Kind.SIZES_DIFFER, "the pair is smaller than its volumes", volume.growth_problem)
+    elif volume.peer_size_bytes not in (None, volume.size_bytes) and view.status and view.status.role != PairRole.SMPL:
         sizes = volume.size_bytes, volume.peer_size_bytes or 0
         text = f"{format_bytes(sizes[0])} at {view.site}, but {format_bytes(sizes[1])} at {view.peer}"
         fix = Fix("To complete the growth", f"pairctl volume grow {volume.name} {format_exact_size(max(sizes))}")

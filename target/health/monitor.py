@@ -216,6 +216,7 @@ class HealthMonitor:
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
             mismatch=mismatch and self._array.config.site_names.apply(mismatch),
             peer_size_bytes=advertised.size_bytes if advertised else None,
+            growth_problem="" if control is None else control.growth.problem,
             stale_lun_sessions=_count_stale_hosts(unit),
             unfinished_command="" if config.pending is None else config.pending.command,
         )

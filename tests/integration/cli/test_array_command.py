@@ -371,7 +371,7 @@ async def test_unmodified_test_configuration_is_valid(site: Site, tmp_path: Path
         ('fence = "data"', 'fence = "high"', ["pairs[0].fence = 'high'"]),
         ('fence = "data"', '[[pairs]]\nname = "other"\nvolume = "quorum"', ["pairs[1].volume", "two pairs"]),
         ('file = "quorum.img"', "memory = true", ["pairs[0].volume", "memory"]),
-        ('size = "4MiB"\nfile = "quorum.img"', 'size = "5TiB"\nfile = "quorum.img"', ["quorum", "limit"]),
+        ('size = "4MiB"\nfile = "quorum.img"', 'size = "13TiB"\nfile = "quorum.img"', ["quorum", "limit"]),
         ('peer_serial = "30095"', 'peer_serial = "30096"', ["remote_copy.peer_serial = '30096'"]),
         ('peer_serial = "30095"', "", ["remote_copy.peer_serial", "missing"]),
         ("[remote_copy]", "[events]", ["events"]),

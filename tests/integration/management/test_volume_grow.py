@@ -3,8 +3,9 @@
 import asyncio
 import os
 import random
+import subprocess
 import time
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -19,8 +20,9 @@ from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairOut
+from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.management import local_pairctl, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 from tests.support.pair_reload import write
 
 pytestmark = pytest.mark.slow
@@ -90,6 +92,24 @@ async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: 
         await grow(a, "db", "32M")
     await manage(a.state, "volume add", name="local", size="1M")
     assert (await grow(a, "local", "2M"))["size_bytes"] == 2 * MIB and len(a.file("db")) == 16 * MIB
+
+
+async def test_pair_follows_its_enlarged_device_and_discards_old_content_of_the_s_vol(
+    attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    device, image = attach_loop(), tmp_path / "disk.img"
+    backends = {"a": {"size": str(LOOP_BYTES), "file": "db.vol"}, "b": {"file": str(device)}}
+    async with pair_of_arrays(tmp_path, PairSpec("db", backends=backends)) as arrays:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        with pytest.raises(UserError, match=rf"{device} at .* has only 8MiB; enlarge it to 12MiB"):
+            await grow(a, "db", "12M")
+        assert len(a.file("db")) == LOOP_BYTES
+        with image.open("ab") as file:
+            file.write(b"old!" * MIB)
+        subprocess.run([require_tool("losetup"), "--set-capacity", device], check=True)
+        assert (await grow(a, "db", None))["size_bytes"] == await capacity(b) == 12 * MIB
+        assert image.read_bytes() == a.file("db") == bytes(12 * MIB)
 
 
 async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArrays) -> None:

@@ -11,6 +11,7 @@ from scripts.harness.processes import ChildProcess
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted
+from target.remote_copy.holes import find_holes
 from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser
@@ -76,6 +77,17 @@ async def test_qcow2_volume_survives_a_restart_of_qemu_nbd(
         assert (first, second[::2]) == ((0, 128, False), (128, True))
         assert await host.flush() == GOOD
         await host.session.logout()
+
+
+async def test_holes_of_a_large_export_are_found_and_not_overwritten(server: Server) -> None:
+    os.truncate(server.file, 8 << 30)
+    await server.start("nbdkit", "--filter=nozero", "file", server.file, "zeromode=emulate")
+    volume = await server.volume()
+    await volume.write(5 << 30, X, fua=True)
+    assert await find_holes(volume, 0, 8 << 30) == (((0, 5 << 30), ((5 << 30) + len(X), 8 << 30)), 8 << 30)
+    await volume.unmap(0, 64 << 20)
+    await volume.close()
+    assert server.file.stat().st_blocks * 512 < 1 << 20
 
 
 async def test_no_acknowledged_write_is_lost_however_often_the_server_dies(server: Server) -> None:

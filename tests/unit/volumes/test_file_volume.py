@@ -78,6 +78,17 @@ async def test_unmap_without_hole_punching_writes_zeros(tmp_path, monkeypatch, t
     await volume.close()
 
 
+async def test_unmap_without_hole_punching_allocates_no_space(tmp_path, monkeypatch):
+    """A thin LV cannot punch holes. Writing zeros over its holes would fill the pool during an initial copy."""
+    volume = FileVolume.open(tmp_path / "v.img", 8 << 20, create=True)
+    monkeypatch.setattr(volume, "_can_unmap", False)
+    await volume.write(3 << 20, b"x" * 512)
+    await volume.unmap(0, 8 << 20)
+    assert await volume.read(3 << 20, 512) == bytes(512)
+    await volume.close()
+    assert volume.path.stat().st_blocks * 512 < 1 << 20
+
+
 async def test_contents_survive_close_and_open(tmp_path):
     path = tmp_path / "v.img"
     volume = FileVolume.open(path, SIZE, create=True)
