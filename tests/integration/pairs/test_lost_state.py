@@ -109,8 +109,8 @@ async def test_rebuilt_array_serves_nothing_until_it_is_paired_again(tmp_path: P
         arrays.a.session = await arrays.a.connect("iqn.2026-11.org.pairvol:new-host")
         assert sense_of(await arrays.a.read(0, 7)) == NEEDS_OPERATOR
         for array, options in ((arrays.a, PairOption.NONE), (arrays.b, PairOption.REMOTE_P_VOL)):
-            assert await create_refusal(array, options) is Refusal.RECORD_LOST
-        await arrays.b.control(0, PairOut.CREATE)
+            assert await create_refusal(array, options | PairOption.OVERWRITE) is Refusal.RECORD_LOST
+        await arrays.b.control(0, PairOut.CREATE, PairOption.OVERWRITE)
         await arrays.mirroring()
         assert arrays.a.file("data")[7 * BLOCK : 8 * BLOCK] == RECORD
 

@@ -11,7 +11,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairState
-from storage_model.protocol.pair_cdb import PairOut
+from storage_model.protocol.pair_cdb import PairOption, PairOut
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
@@ -98,7 +98,7 @@ async def test_stretched_setting_changes_only_while_the_pair_is_deleted(arrays: 
             await a.control(7, PairOut.DELETE)
             await reload_both(arrays, VOLUME.format(2), PAIR, *sections)
             await both_linked(arrays)
-            await a.control(7, PairOut.CREATE)
+            await a.control(7, PairOut.CREATE, PairOption.OVERWRITE)
             await b.until(7, PairState.PAIR)
             await (until_failover_ready(arrays) if sections else a.until(7, PairState.PAIR))
             assert (await b.status(7)).arbiter is arbiter

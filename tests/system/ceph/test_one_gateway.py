@@ -18,7 +18,7 @@ from scripts.harness.waiting import wait_until
 from scripts.libiscsi_suite.kinds import Kind
 from scripts.libiscsi_suite.suite_run import Tool, list_tests, run_kind
 from storage_model.pair.states import PairState
-from storage_model.protocol.pair_cdb import PairOut
+from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.volume import InTransition
 from target.ceph import membership
 from target.ceph.gateway import Gateway
@@ -242,7 +242,8 @@ async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gatew
         a, b = arrays.a, arrays.b
         await a.write(0, 0, data)
         await b.write(0, 4 * OBJECT, X)  # the initial copy must erase this
-        await arrays.create()
+        await a.control(0, PairOut.CREATE, PairOption.OVERWRITE)
+        await arrays.mirroring()
         await a.control(0, PairOut.SPLIT)
         await a.write(0, 128, data)
         assert await content() == data.rstrip(b"\0")
