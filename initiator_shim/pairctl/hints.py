@@ -38,7 +38,7 @@ _DEFAULT_HINTS = {
     Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
     Refusal.OWNED: "; the P-VOL moves when a host of the other site wins a RESERVE",
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
-    Refusal.RECORD_LOST: "; name the replica at the other array as the source (see pairctl status there)",
+    Refusal.RECORD_LOST: "; only the surviving replica can be the source; see pairctl status at its site",
     Refusal.OFFLINE: "; see pairctl status for the cause; fix it and run pairctl reload, or run pairctl volume replace",
     Refusal.STALE: "; use --force to make it the resync source anyway",
     Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
