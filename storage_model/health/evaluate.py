@@ -35,6 +35,8 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
     found += (finding for site in sites for finding in check_site(site))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
+    if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
+        found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
     findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
     findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
     health = Health(

@@ -75,6 +75,8 @@ class LinkFacts:
     """The commands that accept a peer that has lost its state, while such a peer tries to connect."""
     retirement: str = ""
     """A message for the operator if the peer has replaced this array with a new one."""
+    is_replacement_awaited: bool = False
+    """True from the join of a replacement for the peer until its array has connected."""
     settings_problem: str = ""
     """A message for the operator if the link is up, but a new connection with the current settings would fail."""
 

@@ -74,6 +74,10 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
         detail = "a rebuild keeps the WWIDs and reservations"
         yield Finding(Kind.PEER_LOST_STATE, peer, text, detail, site=peer, fixes=rebuilds)
         return
+    if link.is_replacement_awaited:
+        detail = "start its array, and the volumes are copied to it" + (link.down_reason and f" ({link.down_reason})")
+        yield Finding(Kind.LINK_DOWN, peer, "the replacement has not connected yet", detail, site=peer)
+        return
     is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
     detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
     detail += link.down_reason and f" ({link.down_reason})"

@@ -244,6 +244,7 @@ class HealthMonitor:
             pairs_only_here=peer.missing_pairs,
             pairs_only_at_peer=peer.pairs_only_at_peer,
             rebuild_commands=peer.replacement.list_rebuild_commands(),
+            is_replacement_awaited=peer.replacement.is_awaited,
             retirement=name_sites(peer.replacement.retirement),
             settings_problem=name_sites(link.probe.problem),
         )

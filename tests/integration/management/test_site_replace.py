@@ -133,6 +133,8 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
         await commands.join(new.state, new.options, JoinToken.decode(token), {"scratch": "x"})
     file = sites.directory / "db.img"
     new.settings = await commands.join(new.state, new.options, JoinToken.decode(token), {"db": str(file)})
+    health = (await survivor.pairctl("health")).output
+    assert "the replacement has not connected yet" in health and "resync" not in health
     await new.start()
     await until_protected(survivor, new)
     await until_state(new, ARCHIVE, PairState.PAIR)
