@@ -63,6 +63,10 @@ class _Site:
         portal = Address(options.host, options.iscsi_port or _port_of(old and portal_of(old), ISCSI_PORT))
         http = options.http or (split_address(old["http"]["listen"]) if old and "http" in old else None)
         self.document = site_document(options.name, self.serial, portal, http)
+        if old and self.link and not self.record.pending_token:  # pairctl may have changed the portals
+            if options.iscsi_port not in (None, split_address(portal_of(old)).port):
+                raise UserError(f"{options.name} serves hosts at {portal_of(old)}; see pairctl portal set")
+            self.document = old | {key: value for key, value in self.document.items() if key == "http"}
         if self.link and str(self.listen) != old_listen:
             raise UserError(f"{options.name} has its link at {old_listen}; to change that, run pairctl link move")
         if not is_stopped and (self.document != old or str(self.listen) != old_listen):

@@ -59,6 +59,11 @@ async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp
         writer.close()
     assert (joined["status"], joined["witness"]) == ("joined", [WITNESS])
     assert (await paris.join(text))["status"] == "unchanged"
+    moved = SiteDirectory(paris.state).read_all()["site"]
+    moved["portal_groups"][0]["portals"].append("127.0.0.3:3260")  # as pairctl portal set does
+    SiteDirectory(paris.state).write({"site": moved})
+    await paris.join(text)
+    assert SiteDirectory(paris.state).read_all()["site"] == moved
     for used in (text, spare):
         with pytest.raises(UserError, match=r"already been used; .* at berlin: pairctl site replace paris$"):
             await rome.join(used)
