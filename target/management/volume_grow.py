@@ -18,6 +18,7 @@ from target.configuration.pair_parameters import check_sizes
 from target.configuration.volumes import VolumeConfig
 from target.management.context import Arguments, Command, Context, PeerSession
 from target.management.volume_steps import find_control, find_pair, find_volume, take_name
+from target.pairs.growth import RETRY_SECONDS
 from target.volumes.block_device import is_block_device
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
@@ -46,6 +47,8 @@ class SizeFacts:
     copied_bytes: int
     """The offset up to which this array has copied the added range to the peer."""
     problem: str
+    is_progressing: bool
+    """True if the pair can grow, or will be able to when its running resync has ended."""
 
 
 async def grow_volume(context: Context, arguments: Arguments) -> JsonObject:
@@ -108,6 +111,7 @@ async def _wait_for_pair(context: Context, name: str, pair: str, size_bytes: int
     """Wait until both sites serve ``size_bytes``. Raises UserError if the pair cannot grow at present."""
     clock = asyncio.get_running_loop().time
     report_at, deadline = clock() + PROGRESS_SECONDS, clock() + SUSPENDED_TIMEOUT_SECONDS
+    retried_at = clock() + 2 * RETRY_SECONDS  # an earlier problem may have been fixed before this command
     pending = f"volume {name} has grown at both sites, but hosts do not see that yet"
     while True:
         try:
@@ -117,17 +121,16 @@ async def _wait_for_pair(context: Context, name: str, pair: str, size_bytes: int
         local, control = await _measure(context, _require_volume(context, name)), find_control(context.array, name)
         if control is None or min(local.served_bytes, peer.served_bytes) >= size_bytes:
             return
-        if problem := local.problem or peer.problem:
+        if (problem := local.problem or peer.problem) and clock() > retried_at:
             raise UserError(f"{pending}: {problem}")
-        replica = control.replica
-        if replica.is_connected and (replica.state is PairState.COPY or control.growth.is_possible):
+        if local.is_progressing and peer.is_progressing:
             deadline = clock() + SUSPENDED_TIMEOUT_SECONDS
         elif clock() > deadline:
             raise UserError(f"{pending}: pair {pair} grows after its resync; see pairctl health")
         if clock() >= report_at:
             report_at, done = clock() + PROGRESS_SECONDS, max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
             copying = f"copying the added range, {format_bytes(max(0, size_bytes - done))} left"
-            waiting = f"waiting for the resync of pair {pair}, which is in {replica.state.name}"
+            waiting = f"waiting for the resync of pair {pair}, which is in {control.replica.state.name}"
             context.progress(f"{name}: {copying if control.growth.is_possible else waiting}")
         await asyncio.sleep(POLL_SECONDS)
 
@@ -157,6 +160,7 @@ async def _measure(context: Context, volume: VolumeConfig) -> SizeFacts:
         is_extendable,
         0 if control is None else control.growth.copied_to,
         "" if control is None else control.growth.problem,
+        control is not None and (control.growth.is_possible or control.replica.state is PairState.COPY),
     )
 
 

@@ -23,7 +23,7 @@ from target.link.interface import LinkDown
 from target.link.scheduler import Traffic
 from target.pairs.pair import Pair
 from target.pairs.requests import Requests
-from target.remote_copy.holes import find_holes, find_peer_holes, request_done, send_sparse
+from target.remote_copy.holes import PeerDiskError, find_holes, find_peer_holes, request_done, send_sparse
 
 log = logging.getLogger("pairvol.pair")
 
@@ -46,10 +46,11 @@ class Growth:
         self._task: Task[None] | None = None
         self._epoch = 0  # in which the running attempt began
         self._unflushed_bytes = 0
+        self._logged_problem = ""
         self.copied_to = 0
         """The offset up to which the running attempt has made the volumes equal."""
         self.problem = ""
-        """The reason why the last attempt failed, for the operator; empty if it did not."""
+        """The disk error that has ended the last attempt, for the operator. Empty once the next one starts."""
         pair.start_growth = self.start
 
     @property
@@ -92,12 +93,13 @@ class Growth:
         replica = self._replica
         try:
             while self.target_bytes > replica.size_bytes:
+                self.problem = ""
                 if not self._can_grow():
                     await replica.copy.throttle.sleep(POLL_SECONDS)
                 elif not await self._try_to_grow(self.target_bytes):
                     await replica.copy.throttle.sleep(RETRY_SECONDS if self.problem else POLL_SECONDS)
         finally:
-            self._task, self.problem = None, ""
+            self._task, self.problem, self._logged_problem = None, "", ""
 
     @property
     def is_possible(self) -> bool:
@@ -122,21 +124,18 @@ class Growth:
             await replica.flush()
             request = PairRequest(PairVerb.GROW, replica.identity.serial, self._epoch, size_bytes=size_bytes)
             await self._requests.request(replica.identity.name, request, self._can_grow)
-        except PairRefused:
-            return False  # Requests has logged the cause
-        except (LinkDown, VolumeError) as error:
-            problem = f"cannot grow to {size_bytes} bytes: {error}; check the disks and free space at both sites"
-            if self._is_unchanged() and problem != self.problem:
-                self.problem = problem
-                log.warning("pair %s: %s; retrying", replica.identity.name, problem)
+        except (PeerDiskError, VolumeError) as error:
+            self.problem = f"cannot grow to {size_bytes} bytes: {error}; check the disks and free space at both sites"
+            if self.problem != self._logged_problem:
+                self._logged_problem = self.problem
+                log.warning("pair %s: %s; retrying", replica.identity.name, self.problem)
             return False
+        except (PairRefused, LinkDown):
+            return False  # another change of the pair, or a link loss, came first
         return True
 
-    def _is_unchanged(self) -> bool:
-        return self._can_grow() and self._replica.record.committed.epoch == self._epoch
-
     def _check_unchanged(self) -> None:
-        if not self._is_unchanged():
+        if not self._can_grow() or self._replica.record.committed.epoch != self._epoch:
             raise LinkDown("the pair has changed")
 
     async def _copy_next_extents(self, size_bytes: int) -> None:

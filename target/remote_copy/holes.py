@@ -15,6 +15,10 @@ MAX_SCANNED_EXTENTS = 32
 """The number of extents after which a search for holes starts no further query. Host writes may be waiting for it."""
 
 
+class PeerDiskError(LinkDown):
+    """The peer failed a request because of its disk, not because the pair or the link has changed."""
+
+
 async def find_holes(volume: Volume, start: int, end: int) -> tuple[Extents, int]:
     """Return the holes of at least one region from byte ``start`` on, and the offset at which the search has ended.
 
@@ -79,5 +83,6 @@ async def request_done(replica: Replica, frame: Frame) -> Frame:
         raise LinkDown("the peer no longer serves the pair")
     reply = await replica.link.request(frame)
     if reply.flags != Answer.DONE:
-        raise LinkDown(f"the peer failed the request ({reply.answer_name})")
+        kind = LinkDown if reply.flags in (Answer.STALE_EPOCH, Answer.NO_SUCH_PAIR) else PeerDiskError
+        raise kind(f"the peer failed the request ({reply.answer_name})")
     return reply

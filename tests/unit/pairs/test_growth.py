@@ -100,6 +100,20 @@ async def test_failed_copy_of_the_added_range_is_retried_without_suspending_the_
     assert await are_equal(stretched)
 
 
+async def test_growth_overtaken_by_another_epoch_is_retried_without_a_warning(
+    pair: Pair, caplog: pytest.LogCaptureFixture
+) -> None:
+    await pair.mirror()
+    with pair.wire.slow_from(pair.b, once=lambda: pair.b.replica.state is PairState.PSUS):
+        splitting = asyncio.create_task(pair.a.do(PairVerb.SPLIT))
+        await pair.proposed()
+        await grow_both(pair)
+        await pair.quiet()
+    await splitting
+    await until_served(pair, NEW)
+    assert "cannot grow" not in caplog.text
+
+
 @pytest.mark.parametrize("victim", ["a", "b"])
 @pytest.mark.parametrize("lost", ["flush", "proposal", "vote"])
 async def test_size_never_decreases_when_an_array_dies_during_growth(
