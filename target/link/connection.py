@@ -281,7 +281,7 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         if error is not None:
-            self._close_reason = _describe_tls_error(error) if isinstance(error, ssl.SSLError) else str(error)
+            self._close_reason = describe_network_error(error)
         elif self._owner.tls is not None and not self._has_received:
             # TLS 1.3 verifies the client certificate last, and some Python versions do not send the resulting alert.
             self._close_reason = "TLS: the peer closed the connection; check its log for a certificate error"
@@ -560,6 +560,15 @@ def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
         taken.append(first)
         left -= len(first)
     return taken
+
+
+def describe_network_error(error: Exception) -> str:
+    """Return the cause of a failed or lost connection in words, without an error number."""
+    if isinstance(error, ssl.SSLError):
+        return _describe_tls_error(error)
+    if isinstance(error, OSError) and error.errno:
+        return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)  # resolver errors are negative
+    return str(error) or "timeout"
 
 
 def _describe_tls_error(error: Exception) -> str:

@@ -41,7 +41,7 @@ from storage_model.protocol.hello_frames import (
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.volume import VolumeError
 from target.link.backpressure import MAX_INFLIGHT_READS
-from target.link.connection import RECEIVE_BUFFER_BYTES, LinkConnection
+from target.link.connection import RECEIVE_BUFFER_BYTES, LinkConnection, describe_network_error
 from target.link.inflight_limit import InflightLimit
 from target.link.interface import LinkDown
 from target.link.probe import LinkProbe
@@ -610,7 +610,7 @@ class LinkTransport:
 
 
 def _describe_unreachable(peer: tuple[str, int], error: Exception) -> str:
-    return f"{format_address(peer)} cannot be reached: {str(error) or 'timeout'}"
+    return f"{format_address(peer)} cannot be reached: {describe_network_error(error)}"
 
 
 def _link_down_error() -> LinkDown:

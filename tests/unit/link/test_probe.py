@@ -56,7 +56,7 @@ async def test_listener_moves_without_closing_the_connection() -> None:
         old, new, connection = b.transport.listen_address, ("127.0.0.1", free_port()), a.connection
         await b.transport.listen(new)
         b.transport.reconfigure([old], None, None, None)
-        await until_reported(ends, f"127.0.0.1:{old[1]} cannot be reached")
+        await until_reported(ends, f"127.0.0.1:{old[1]} cannot be reached: Connection refused")
         a.transport.reconfigure([new], None, None, None)
         await until_reported(ends, "")
         assert a.connection is connection
