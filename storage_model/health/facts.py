@@ -53,6 +53,8 @@ class VolumeFacts:
     """The setting in which the peer's volume differs, with both values."""
     peer_size_bytes: int | None = None
     """The size that the connected peer advertises for its volume."""
+    growth_problem: str = ""
+    """The reason why the pair cannot grow, although both of its volumes have."""
     stale_lun_sessions: int = 0
     growth_problem: str = ""
     """The reason why the pair cannot grow, although both volumes have."""
@@ -151,6 +153,6 @@ class SiteFacts:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_name, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
         witness = replace(self.witness, reason="", endpoints=())
-        visible = tuple(replace(each, cause="") for each in volumes)
+        visible = tuple(replace(each, cause="", growth_problem="") for each in volumes)
         isolation = self.isolation and "its state directory has failed"
         return SiteFacts(self.name, self.serial, visible, link, witness, (), (), isolation, self.isolation_since)

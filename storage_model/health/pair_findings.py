@@ -55,6 +55,8 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
         text = f"{format_bytes(sizes[0])} at {view.site}, but {format_bytes(sizes[1])} at {view.peer}"
         fix = Fix("To complete the growth", f"pairctl volume grow {volume.name} {format_exact_size(max(sizes))}")
         yield view.report(Kind.SIZES_DIFFER, f"the sizes differ: {text}", "", fix)
+    elif volume.growth_problem:
+        yield view.report(Kind.SIZES_DIFFER, "the volumes have grown, but the pair has not", volume.growth_problem)
     elif volume.mismatch:
         detail = "they cannot be mirrored until both arrays are configured with the same value"
         yield view.report(Kind.SETTINGS_DIFFER, f"the volumes do not match: {volume.mismatch}", detail)
@@ -149,7 +151,7 @@ def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
 def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     """Yield the most specific finding for a suspended pair whose replicas are undamaged."""
     since, is_connected = status.suspended_at or None, view.has(StatusFlag.LINK_UP)
-    outlook = "" if is_connected or status.state is PairState.PSUS else "it resyncs when the sites reconnect"
+    outlook = "" if is_connected or status.state is PairState.PSUS else "it resyncs when the replicas reconnect"
     inconsistent = [_site_of(view, side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):

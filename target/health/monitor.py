@@ -53,7 +53,7 @@ log = logging.getLogger("pairvol.array")
 
 SAMPLE_SECONDS = 1.0
 SPACE_CHECK_SECONDS = 5.0
-_VOLUMES_PER_SECOND = 512
+_VOLUMES_PER_SECOND = 256
 """An array with more volumes samples less often, so that sampling takes at most a percent of its time."""
 _SERVICES = {
     HostService.READ_WRITE: Service.READ_WRITE,

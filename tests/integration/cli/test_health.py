@@ -1,7 +1,10 @@
 """``pairctl health`` and ``pairctl status`` against running arrays with named sites."""
 
+import asyncio
 import json
+import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -11,7 +14,9 @@ from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from tests.support.array_process import running_array
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
+from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.link_certificates import Authority
+from tests.support.pair_of_arrays import PairOfArrays, write_cdb
 from tests.support.pairctl import pairctl
 
 pytestmark = pytest.mark.slow
@@ -23,11 +28,11 @@ def name_sites(arrays: PairOfArrays) -> None:
         array.config.write_text(text.replace("[remote_copy]\n", f'[remote_copy]\npeer_site = "{peer}"\n'))
 
 
-async def until_health(array: ArrayUnderTest, exit_status: int, *patterns: str) -> None:
+async def until_health(port: int, exit_status: int, *patterns: str) -> None:
     seen = [(0, "", "")]
 
     async def is_reported() -> bool:
-        seen[0] = status, output, _ = await pairctl(array.port, "health")
+        seen[0] = status, output, _ = await pairctl(port, "health")
         return status == exit_status and all(re.search(pattern, output) for pattern in patterns)
 
     try:
@@ -44,15 +49,17 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
         try:
             await arrays.start()
             await arrays.create()
-            await until_health(paris, 0, "^HEALTHY")
+            await until_health(paris.port, 0, "^HEALTHY")
             _, output, _ = await pairctl(paris.port, "status")
             assert re.search(r"^db +0 +4.0 MiB +active/active +shop +paris, berlin +in sync", output, re.MULTILINE)
 
             await witness.kill()
-            await until_health(paris, 1, "^AT RISK", r"witness +127.0.0.1:\d+ .* since ", "seen from berlin")
+            await until_health(paris.port, 1, "^AT RISK", r"witness +127.0.0.1:\d+ .* since ", "seen from berlin")
             await berlin.kill()
             takeover = "If berlin is certainly off: pairctl takeover shop --force\n"
-            await until_health(paris, 2, "^NO SERVICE at paris since .*: db\n", "berlin +no answer since", takeover)
+            await until_health(
+                paris.port, 2, "^NO SERVICE at paris since .*: db\n", "berlin +no answer since", takeover
+            )
             assert (await pairctl(paris.port, "status"))[0] == 0
             _, _, warning = await pairctl(paris.port, "takeover", "shop", "--force", "--yes-i-know", "shop")
             assert "berlin" in warning and "30095" not in warning
@@ -64,6 +71,41 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
     assert "stopping the only current replica of db" in paris.log
     assert "link to berlin is up" in paris.log and "link to berlin is down" in paris.log
     assert not re.search("array 3009[56]|the peer", paris.log)
+
+
+async def test_either_site_reports_an_offline_volume_and_an_expiring_certificate(tmp_path: Path) -> None:
+    arrays, authority = PairOfArrays(tmp_path, [PairSpec("db")]), Authority(tmp_path)
+    name_sites(arrays)
+    for array, serial, days in ((arrays.a, "30095", 365), (arrays.b, "30096", 10)):
+        files = authority.issue(array.site, serial, ends=days).toml()
+        array.config.write_text(array.config.read_text().replace("[remote_copy]\n", f"[remote_copy]\n{files}"))
+    try:
+        await arrays.start()
+        await arrays.create()
+        await arrays.b.stop()
+        (arrays.b.state / "db.vol").unlink()
+        await arrays.b.start()
+        expected = "offline at paris since .*db.vol", "volume replace db --site paris", "of paris expires in 10 days"
+        await until_health(arrays.a.port, 1, *expected, "berlin has the only current replica")
+        await until_health(arrays.b.port, 2, *expected)
+    finally:
+        await arrays.stop()
+
+
+async def test_full_and_frozen_file_system_is_reported(
+    disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    space = os.statvfs(disk)
+    with (disk / "filler").open("wb") as filler:
+        os.posix_fallocate(filler.fileno(), 0, (space.f_bavail - space.f_blocks // 50) * space.f_frsize)
+    async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--volume", f"1GiB,file={disk}/db.img") as array:
+        session = await array.connect()
+        await session.execute(0, bytes(6))  # a unit attention
+        with frozen(require_tool("fsfreeze"), disk):
+            write = asyncio.create_task(session.execute(0, write_cdb(0, 8), PAGE, timeout=120))
+            await until_health(array.address[1], 1, "disk I/O is stalled", f"{disk} has only .* free")
+        assert (await write).status == 0
+        await session.logout()
 
 
 async def test_host_gets_the_health_of_only_its_own_volumes(tmp_path: Path) -> None:

@@ -173,6 +173,7 @@ def test_interrupted_commands_are_reported() -> None:
     assert one_sided.summary == "logs: the pair is configured at berlin, but not at paris"
     grown = with_volume(PARIS, replace(DB, peer_size_bytes=200 * GIB))
     assert commands(evaluate(grown)) == ["pairctl volume grow db 200GiB"]
+    assert kinds(evaluate(with_volume(PARIS, replace(DB, growth_problem="no space")))) == [Kind.SIZES_DIFFER]
 
 
 def test_witness_problem_of_one_site_names_that_site_and_does_not_suggest_a_new_witness() -> None:
