@@ -51,12 +51,15 @@ async def choose_new_file(state_dir: Path, volume: VolumeConfig, old: Path | Non
 
     An empty file that an interrupted command has left behind is used again.
     """
-    directory = state_dir
+    directory, needed_bytes = state_dir, size_bytes
     with suppress(OSError):
         if old is not None and await _run(partial(_is_missing_file, old)):
             directory = old.parent
     is_moving = old is None or old.parent != directory
-    if is_moving and (await _run(partial(shutil.disk_usage, state_dir))).free < size_bytes:
+    with suppress(OSError):
+        if is_moving and volume.thin and old is not None and await _run(old.is_file):
+            needed_bytes = (await _run(old.stat)).st_blocks * 512
+    if is_moving and (await _run(partial(shutil.disk_usage, state_dir))).free < needed_bytes:
         raise UserError(f"{state_dir} has no space for volume {volume.name}; run the command at that site with --file")
     for number in range(2, MAX_GENERATED_NAMES):
         path = directory / f"{volume.name}.{number}.img"
