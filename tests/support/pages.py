@@ -15,7 +15,7 @@ from textwrap import dedent
 
 from scripts.harness.processes import ROOT
 
-__all__ = ["ROOT", "Block", "Page", "page", "pages"]
+__all__ = ["ROOT", "Block", "Page", "masked", "page", "pages"]
 DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests")
 
 _FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
@@ -89,6 +89,12 @@ class Page:
             cells = re.split(r"(?<!\\)\|", line)[1:-1]
             rows.append(tuple(cell.strip() for cell in cells))
         return rows
+
+
+def masked(line: str) -> str:
+    """Return ``line`` without the parts that vary between runs: numbers, spacing and site names."""
+    line = re.sub(r"\b(site|host)( [AB]|-[ab])\b", r"\1", line)
+    return " ".join(re.sub(r"\d+(\.\d+)?", "N", line).split())
 
 
 def pages() -> list[Page]:

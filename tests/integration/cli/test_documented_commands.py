@@ -18,7 +18,7 @@ import pytest
 
 from scripts.harness.processes import ChildProcess, end_all, free_port
 from scripts.harness.waiting import wait_until
-from tests.support.pages import ROOT, Block, Page, page, pages
+from tests.support.pages import ROOT, Block, Page, masked, page, pages
 
 COMMAND_SECONDS = 120.0
 READY_SECONDS = 20.0
@@ -33,8 +33,13 @@ NOT_RUN = {
 }
 """The number of excluded blocks on each page. Exclude a block only if it needs root, other software or hours."""
 
-_SYSTEM_PAGES = ("tests/system/linux/README.md", "tests/system/clusters/README.md", "target/docs/ceph.md")
-"""Pages whose commands all need root or a Ceph cluster."""
+_SYSTEM_PAGES = (
+    "tests/system/linux/README.md",
+    "tests/system/clusters/README.md",
+    "target/docs/ceph.md",
+    "target/docs/running-two-sites.md",
+)
+"""Pages whose commands all need root or a Ceph cluster. The last one has a test of its own, with Linux guests."""
 _INSTALL_COMMAND = "pip install ."
 """Not run, because the package is already importable; ``test_wheel.py`` tests the installation."""
 _SERVER = re.compile(r"pairvol-(array|shim) ")
@@ -47,12 +52,6 @@ _TOOLS = {"qemu-io": "qemu-io", "iscsi-ls": "iscsi-ls", "openssl": "openssl", "s
 
 def commands_of(each: Page) -> list[Block]:
     return [block for block in each.blocks if block.language in COMMANDS]
-
-
-def masked(line: str) -> str:
-    """Return ``line`` without the parts that vary between runs: numbers, spacing and site names."""
-    line = re.sub(r"\b(site|host)( [AB]|-[ab])\b", r"\1", line)
-    return " ".join(re.sub(r"\d+(\.\d+)?", "N", line).split())
 
 
 def module_of(launcher: str) -> str:

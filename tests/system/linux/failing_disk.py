@@ -9,9 +9,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-_DISK_BYTES = 16 << 20
-_ROOM = "24m"
-
 
 @dataclass(frozen=True)
 class FailingDisk:
@@ -32,17 +29,17 @@ class FailingDisk:
 
 
 @contextmanager
-def failing_disk(parent: Path) -> Iterator[FailingDisk]:
+def failing_disk(parent: Path, size_bytes: int = 16 << 20) -> Iterator[FailingDisk]:
     """Mount a failing disk under ``parent`` for the duration of the block."""
-    tmpfs, disk = parent / "room", parent / "disk"
+    tmpfs, disk = parent / "tmpfs", parent / "disk"
     image = tmpfs / "image"
     tmpfs.mkdir()
     disk.mkdir()
     with ExitStack() as undo:
-        _run("mount", "-t", "tmpfs", "-o", f"size={_ROOM}", "none", tmpfs)
+        _run("mount", "-t", "tmpfs", "-o", f"size={size_bytes * 3 // 2}", "none", tmpfs)
         undo.callback(_run, "umount", "-l", tmpfs)
         with image.open("wb") as file:
-            file.truncate(_DISK_BYTES)
+            file.truncate(size_bytes)
         _run("mkfs.ext2", "-q", "-b", "4096", image)
         _run("mount", "-o", "loop", image, disk)
         undo.callback(_run, "umount", "-l", disk)

@@ -10,7 +10,7 @@ import sys
 import time
 
 LENGTH = 512
-PAUSE_SECONDS = 0.2
+PAUSE_SECONDS = float(os.environ.get("PAUSE_SECONDS", "0.2"))
 
 
 def main() -> None:

@@ -1,0 +1,143 @@
+"""The machines of the guide "Running two sites": two arrays, two witnesses and two Linux hosts, at its addresses."""
+
+import asyncio
+import re
+import shutil
+import sys
+from pathlib import Path
+
+from scripts.harness.arrays import Array
+from scripts.harness.processes import ROOT, ChildProcess
+from scripts.harness.waiting import wait_until
+from tests.system.clusters.records import Acknowledged, parse
+from tests.system.linux.guest import Guest, Step
+from tests.system.linux.network import Namespace, Network
+
+WITNESSES = ("192.0.2.9", "192.0.2.10")
+_COMMAND_SECONDS = 180.0
+_SERVICE = re.compile(r"systemctl (enable --now|restart|stop|start) pairvol-array")
+
+
+async def start_witnesses(network: Network, directory: Path) -> list[ChildProcess]:
+    """Start one etcd with TLS at each address. Their self-signed certificate is ``directory/etcd-ca.pem``."""
+    certificate, key = str(directory / "etcd-ca.pem"), str(directory / "etcd.key")
+    await network.run(
+        *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "400"),
+        *("-subj", "/CN=etcd", "-addext", f"subjectAltName={','.join(f'IP:{each}' for each in WITNESSES)}"),
+        *("-keyout", key, "-out", certificate),
+    )
+    witnesses = []
+    for number, address in enumerate(WITNESSES):
+        await network.run("ip", "address", "add", f"{address}/24", "dev", "br0")
+        command = network.inside(
+            *("etcd", f"--data-dir={directory}/etcd-{number}", f"--cert-file={certificate}", f"--key-file={key}"),
+            *(f"--{option}-client-urls=https://{address}:2379" for option in ("listen", "advertise")),
+            f"--listen-peer-urls=http://127.0.0.1:{2380 + number}",
+        )
+        witnesses.append(await ChildProcess.start(f"etcd-{number}", command, directory))
+    return witnesses
+
+
+class ArrayMachine:
+    """The machine of one site. Its default state directory is ``state``, and it emulates the systemd unit."""
+
+    def __init__(self, site: str, namespace: Namespace, directory: Path) -> None:
+        self.namespace = namespace
+        self.state = directory / site
+        self._directory = directory
+        path = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin"
+        self._prefix = namespace.inside("env", f"PAIRVOL_STATE_DIR={self.state}", f"PYTHONPATH={ROOT}", f"PATH={path}")
+        self.array = Array(directory, name=site, wrapper=self._prefix)
+
+    @classmethod
+    async def plug_in(cls, site: str, address: str, network: Network, directory: Path) -> "ArrayMachine":
+        namespace = await Namespace.make(f"machine-{site}", directory)
+        await network.run(
+            "ip", "link", "add", site, "type", "veth", "peer", "name", "eth0", "netns", str(namespace.pid)
+        )
+        await network.run("ip", "link", "set", site, "master", "br0", "up")
+        await namespace.run("ip", "address", "add", f"{address}/24", "dev", "eth0")
+        await namespace.run("ip", "link", "set", "eth0", "up")
+        return cls(site, namespace, directory)
+
+    async def run(self, command: str) -> tuple[int, str]:
+        """Run a shell command, and return its exit status and its output."""
+        if service := _SERVICE.fullmatch(command):
+            if service[1] in ("restart", "stop"):
+                await self.array.stop()
+            if service[1] != "stop":
+                await self.array.start()
+            return 0, ""
+        process = await asyncio.create_subprocess_exec(
+            *self._prefix, "bash", "-c", f"exec {command}".replace("/var/lib/pairvol", str(self.state)),
+            cwd=self._directory, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
+        )  # fmt: skip
+        try:
+            async with asyncio.timeout(_COMMAND_SECONDS):
+                output, _ = await process.communicate()
+        except BaseException:
+            process.kill()
+            raise
+        assert process.returncode is not None
+        return process.returncode, output.decode()
+
+    async def destroy(self) -> None:
+        """Kill the array and erase its disk, which leaves an empty machine at the same address."""
+        await self.array.kill()
+        shutil.rmtree(self.state)
+
+    async def stop(self) -> None:
+        await self.array.stop()
+        await self.namespace.stop()
+
+
+class HostMachine:
+    """A Linux guest that runs ``guest/records_on_multipath.sh``."""
+
+    def __init__(self, guest: Guest, directory: Path) -> None:
+        self.guest = guest
+        self._share = directory / guest.name
+        self._step: Step | None = None
+
+    async def start_writing(self, initiator: str, wwid: str, host_add_output: str) -> None:
+        """Apply the settings and run the commands that ``pairctl host add`` has printed, and start writing records."""
+        configuration = re.search(r"^devices \{$.*?^\}$", host_add_output, re.MULTILINE | re.DOTALL)
+        assert configuration is not None, host_add_output
+        (self._share / "multipath.conf").write_text(f"defaults {{\n  find_multipaths no\n}}\n{configuration[0]}\n")
+        (self._share / "login.sh").write_text("".join(re.findall(r"^iscsiadm .*\n", host_add_output, re.MULTILINE)))
+        number = self.guest.number
+        variables = {"NUMBER": number, "ADDRESS": f"192.0.2.{100 + number}", "INITIATOR": initiator, "WWID": wwid}
+        self._step = await self.guest.start("records_on_multipath.sh", variables)
+        await self._step.announces("ready")
+        await self.until_next_record()
+
+    async def ask(self, request: str) -> str:
+        """Send a request to the script, and return the rest of its reply."""
+        assert self._step is not None
+        await self._step.tell(request)
+        return await self._step.announces("done" if request == "command" else request)
+
+    async def run(self, command: str) -> tuple[int, str]:
+        """Run a shell command, and return its exit status and its output."""
+        (self._share / "command.sh").write_text(command)
+        return int(await self.ask("command")), self._output
+
+    async def read(self, what: str) -> str:
+        """Return the ``reservations`` that the arrays report, or the ``records`` on the disk."""
+        await self.ask(what)
+        return self._output
+
+    @property
+    def _output(self) -> str:
+        return (self._share / "output").read_text()
+
+    def acknowledged(self) -> list[Acknowledged]:
+        """Return the records whose fsync has succeeded. Raises AssertionError if the writer had an I/O error."""
+        path = self._share / "acknowledged"
+        log = path.read_text() if path.exists() else ""
+        assert "#" not in log, f"{self.guest.name} had an I/O error: {log.splitlines()[-1]}"
+        return parse(log, self.guest.number - 1)
+
+    async def until_next_record(self) -> None:
+        count = len(self.acknowledged())
+        await wait_until(lambda: len(self.acknowledged()) > count + 1, within=120, interval=0.1, what="a new record")

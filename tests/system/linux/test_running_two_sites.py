@@ -1,0 +1,171 @@
+"""Every procedure of the guide "Running two sites", while two Linux hosts with multipath write numbered records.
+
+The test runs the page's own commands, and compares the output that it shows. With ``-s`` it prints the longest pause of
+each host during each procedure.
+"""
+
+import asyncio
+import itertools
+import re
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from tests.support.pages import Page, masked, page
+from tests.system.clusters.records import missing
+from tests.system.linux.failing_disk import failing_disk
+from tests.system.linux.guest import Guest
+from tests.system.linux.guest_files import GuestFiles
+from tests.system.linux.guide_machines import ArrayMachine, HostMachine, start_witnesses
+from tests.system.linux.network import Network
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+
+MAX_PAUSE_SECONDS = 20.0
+"""Far above the usual pause, so that only a stall fails the test on a busy machine."""
+_PLACEHOLDERS = {"TOKEN": re.compile(r"\bpv1[a-z0-9]{40,}"), "WWID": re.compile(r"\b3[0-9a-f]{32}\b")}
+
+
+def procedures(guide: Page) -> dict[str, list[tuple[str, str, list[str]]]]:
+    """Return the machine, the command and the output shown for each command of the guide, by heading."""
+    headings = {number: line[3:] for number, line in enumerate(guide.text.splitlines(), 1) if line.startswith("## ")}
+    commands: dict[str, list[tuple[str, str, list[str]]]] = {heading: [] for heading in headings.values()}
+    for block in guide.blocks:
+        heading = headings[max(number for number in headings if number < block.line)]
+        for line in block.text.splitlines():
+            if prompt := re.fullmatch(r"(\w+)\$ (.+)", line):
+                commands[heading].append((prompt[1], prompt[2], []))
+            elif line != "…":
+                commands[heading][-1][2].append(line)
+    return commands
+
+
+class Installation:
+    """The guide's machines by name, and the values of its placeholders. ``cleanup`` stops everything."""
+
+    def __init__(self, directory: Path, cleanup: AsyncExitStack) -> None:
+        self.directory = directory
+        self.cleanup = cleanup
+        self.arrays: dict[str, ArrayMachine] = {}
+        self.hosts: dict[str, HostMachine] = {}
+        self.values: dict[str, str] = {}
+        self.outputs: dict[str, str] = {}
+
+    async def start(self, files: GuestFiles) -> None:
+        network = await Network.start(self.directory)
+        self.cleanup.push_async_callback(network.stop)
+        self.witnesses = await start_witnesses(network, self.directory)
+        for witness in self.witnesses:
+            self.cleanup.push_async_callback(witness.kill)
+        for number, site in enumerate(("berlin", "paris"), 1):
+            self.arrays[site] = await ArrayMachine.plug_in(site, f"192.0.2.{number}", network, self.directory)
+            self.cleanup.push_async_callback(self.arrays[site].stop)
+        for guest in await asyncio.gather(*(Guest.boot(number, files, network, self.directory) for number in (1, 2))):
+            self.cleanup.push_async_callback(guest.kill)
+            self.hosts[f"node{guest.number}"] = HostMachine(guest, self.directory)
+
+    async def run(self, machine: str, command: str, shown: list[str]) -> None:
+        for name, value in self.values.items():
+            command = command.replace(name, value)
+        if command == "systemctl restart pairvol-array":
+            await self.until_healthy()  # as the guide tells the reader
+        status, output = await (self.arrays | self.hosts)[machine].run(command)
+        assert status == 0, f"{machine}$ {command}\n{output}"
+        self.outputs[command] = output
+        for name, pattern in _PLACEHOLDERS.items():
+            if (found := pattern.search(output)) and (name == "TOKEN" or name not in self.values):
+                self.values[name] = found[0]
+            output = pattern.sub(name, output)
+        assert {masked(line) for line in shown} <= {masked(line) for line in output.splitlines()}, output
+
+    async def until_health(self, status: int) -> None:
+        async def has_status() -> bool:
+            return (await self.arrays["berlin"].run("pairctl health"))[0] == status
+
+        try:
+            await wait_until(has_status, within=90, interval=0.2, what=f"exit status {status} of pairctl health")
+        except Exception as error:
+            error.add_note((await self.arrays["berlin"].run("pairctl health"))[1])
+            raise
+
+    async def until_healthy(self) -> None:
+        await self.until_health(0)
+        await asyncio.gather(*(host.ask("paths") for host in self.hosts.values()))
+
+    async def log_in_hosts(self) -> None:
+        async def log_in(name: str) -> None:
+            (output,) = (output for command, output in self.outputs.items() if f":{name} " in command)
+            await self.hosts[name].start_writing(f"iqn.1993-08.org.debian:{name}", self.values["WWID"], output)
+
+        await asyncio.gather(*map(log_in, self.hosts))
+
+    async def prepare(self, heading: str) -> None:
+        """Bring about the situation that the procedure under ``heading`` starts from."""
+        paris = self.arrays["paris"]
+        if heading == "Change an address":
+            await paris.namespace.run("ip", "address", "add", "192.0.2.22/24", "dev", "eth0")
+        elif heading == "Replace the witness":
+            await self.witnesses[0].kill()
+            await self.until_health(1)
+        elif heading == "Replace a failed disk":
+            disk = self.cleanup.enter_context(failing_disk(self.directory, 96 << 20))
+            await self.run("paris", f"pairctl volume replace db --site paris --file {disk.directory}/db.img", [])
+            await self.until_healthy()
+            disk.fail()
+            await self.until_health(1)
+        elif heading == "Replace a lost site":
+            await paris.destroy()
+            await self.until_health(1)
+
+    async def mark(self) -> list[int]:
+        """Wait until both hosts are writing, and return the number of records of each."""
+        await asyncio.gather(*(host.until_next_record() for host in self.hosts.values()))
+        return [len(host.acknowledged()) for host in self.hosts.values()]
+
+    def report_pauses(self, label: str, begin: list[int], end: list[int]) -> None:
+        pauses = []
+        for host, first, last in zip(self.hosts.values(), begin, end, strict=True):
+            records = host.acknowledged()[first - 1 : last]
+            pauses.append(max(after.time - before.time for before, after in itertools.pairwise(records)))
+        print(f"| {label} | {' | '.join(f'{pause:.2f} s' for pause in pauses)} |", flush=True)
+        assert max(pauses) < MAX_PAUSE_SECONDS, label
+
+
+async def test_every_procedure_keeps_hosts_writing(
+    linux_files: GuestFiles, linux_directory: Path, require_tool: Callable[[str], str]
+) -> None:
+    """the procedures of "Running two sites" under I/O: no error, no lost record, the reservation unchanged"""
+    for tool in ("etcd", "openssl", "mkfs.ext2"):
+        require_tool(tool)
+    (directory := linux_directory / "guide").mkdir()
+    (_, setup), *routine = procedures(page("target/docs/running-two-sites.md")).items()
+    async with AsyncExitStack() as cleanup:
+        installation = Installation(directory, cleanup)
+        await installation.start(linux_files)
+        for command in setup:
+            await installation.run(*command)
+        await installation.log_in_hosts()
+        await installation.until_healthy()
+        node1 = installation.hosts["node1"]
+        reservations = await node1.read("reservations")
+        assert reservations.count("Write Exclusive, registrants only") == 2, "both arrays report the reservation"
+        print("\n| longest pause | node1 | node2 |")
+        for heading, commands in routine:
+            before = await installation.mark()
+            await installation.prepare(heading)
+            begin = await installation.mark()
+            for command in commands:
+                await installation.run(*command)
+            await installation.until_healthy()
+            installation.report_pauses(heading, begin, await installation.mark())
+            if heading.startswith(("Replace a", "Replace the witness")):
+                installation.report_pauses("  (the failure before it)", before, begin)
+            assert await node1.read("reservations") == reservations, heading
+        assert await node1.ask("size") == str(200 << 30)
+        for host in installation.hosts.values():
+            acknowledged = host.acknowledged()
+            assert not missing(acknowledged, await host.read("records"))
+        assert not any("Traceback" in machine.array.log for machine in installation.arrays.values())
