@@ -6,6 +6,8 @@ import os
 import re
 import tomllib
 from collections.abc import Mapping
+from copy import deepcopy
+from functools import lru_cache
 from pathlib import Path
 
 from storage_model.errors import UserError
@@ -21,6 +23,12 @@ _FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,240}")
 
 DropInChanges = Mapping[str, Document | None]
 """New drop-ins by name, without ``.toml``. None removes a drop-in."""
+
+
+@lru_cache(maxsize=8192)
+def _parse_cached(text: str) -> Document:
+    """Parse a drop-in. Each reload reads them all, and even in a thread the parser delays host I/O, by the GIL."""
+    return tomllib.loads(text)
 
 
 class DropInStore:
@@ -46,7 +54,7 @@ class DropInStore:
     @staticmethod
     def _read(path: Path) -> Document:
         try:
-            return tomllib.loads(path.read_text(encoding="utf-8"))
+            return deepcopy(_parse_cached(path.read_text(encoding="utf-8")))
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}") from None
         except (ValueError, RecursionError) as error:

@@ -116,8 +116,8 @@ class ServedFiles:
         return volume.remote_url or ("" if volume.file is None else self._stored_path(volume.file))
 
     def _stored_path(self, file: str) -> str:
-        base, path = os.path.abspath(self._base), os.path.abspath(self._base / file)
-        return os.path.relpath(path, base) if Path(path).is_relative_to(base) else path
+        base = os.path.join(os.path.abspath(self._base), "")
+        return os.path.abspath(os.path.join(base, file)).removeprefix(base)
 
 
 def _file_size(path: Path) -> int | None:
