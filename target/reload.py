@@ -40,6 +40,8 @@ from target.volumes.worker_threads import WorkerThreads
 
 log = logging.getLogger("pairvol.array")
 
+MAX_LOGGED_CHANGES = 8
+
 _UnitsByVolume = Mapping[str, LogicalUnit]
 
 
@@ -128,11 +130,13 @@ class Reloader:
                 log.debug("reload", exc_info=error)
                 failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
                 raise UserError(failure) from None
-            log.info("configuration reloaded")
             reread = [
                 f"{key}: the contents have changed" for key in changed_secrets(digests, self._array.secret_digests)
             ]
-            return await self._threads.run(partial(describe_changes, before, self.config)) + reread
+            lines = await self._threads.run(partial(describe_changes, before, self.config)) + reread
+            logged = lines if len(lines) <= MAX_LOGGED_CHANGES else [*lines[:MAX_LOGGED_CHANGES], "and more"]
+            log.info("configuration reloaded%s", f": {'; '.join(logged)}" if logged else "")
+            return lines
 
     async def _apply(self, changes: DropInChanges, prepare: Preparation | None) -> None:
         drop_ins = self.drop_ins if changes else self._drop_ins
