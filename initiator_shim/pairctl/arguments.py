@@ -10,7 +10,7 @@ from initiator_shim.chap_arguments import add_chap_arguments
 from initiator_shim.pairctl.cci import parse_instance, translate_cci_options
 from initiator_shim.pairctl.display import STATES
 from initiator_shim.pairctl.exit_codes import EX_ENORMT, STATUS_CODE_VERBS, USER_ERROR
-from initiator_shim.pairctl.management.registry import add_commands
+from initiator_shim.pairctl.management.registry import NOUNS, add_commands
 from initiator_shim.pairctl.management.table import COMMANDS
 from initiator_shim.pairctl.profile import find_profile
 from storage_model import __version__
@@ -55,7 +55,7 @@ The Hitachi CCI names (paircreate, pairsplit, ...) are aliases, and also work as
 
 exit status:
   0    success
-  2    invalid arguments, no such pair, or the array is unreachable
+  2    invalid arguments, no such pair, a refused management command, or the array is unreachable
   3    wait: the state was not reached in time
   130  Ctrl-C
   221  the array rejected the command (CCI's EX_CMDRJE, command rejected)
@@ -231,7 +231,7 @@ def argument_parser(
 ) -> argparse.ArgumentParser:
     parser = _Parser(
         prog="pairctl",
-        description="Control the replicated volume pairs of a pairvol array, in-band over iSCSI.",
+        description="Manage pairvol arrays: their health, volumes, hosts and replicated pairs.",
         epilog=EPILOG,
         allow_abbrev=False,  # otherwise a verb's --mutual would be an ambiguous abbreviation of these options
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -245,6 +245,7 @@ def argument_parser(
     _add_display(
         _add_verb(verbs, "status", "show the sites, the witness, the volumes and their health", _STATUS_EPILOG)
     )
+    management_parsers = add_commands(verbs, COMMANDS)
     _add_display(_add_verb(verbs, "display", "show the pairs of the array in CCI's table (pairdisplay)"))
     _add_state_change_verbs(verbs)
     _add_takeover(_add_verb(verbs, "takeover", "make this array's volume the P-VOL (horctakeover)", _TAKEOVER_EPILOG))
@@ -271,12 +272,12 @@ def argument_parser(
     _add_verify_and_rate(verbs)
     _add_array_verbs(verbs)
     _add_watch(_add_verb(verbs, "watch", "show copy and verify progress until all have finished"))
-    pair_verbs = set(verbs.choices.values())
+    pair_verbs = {verb for name, verb in verbs.choices.items() if name not in NOUNS}
     for name in (*PAIR_LIST_VERBS, "curchk", "fault", "activate"):
         verbs.choices[name].add_argument("--json", action="store_true", help="print the result as JSON")
     parser.failure_status = failure_status
     parser.set_defaults(management=None)
-    for verb in {*pair_verbs, *add_commands(verbs, COMMANDS)}:
+    for verb in {*pair_verbs, *management_parsers}:
         # No defaults here: they would override options given before the verb.
         _add_session_options(verb, argparse.SUPPRESS, argparse.SUPPRESS)
         add_chap_arguments(verb, argparse.SUPPRESS)

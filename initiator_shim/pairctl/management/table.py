@@ -18,10 +18,10 @@ COMMANDS = [
     *volumes.COMMANDS,
     *volume_grow.COMMANDS,
     *volume_replace.COMMANDS,
+    *hosts.COMMANDS,
     *site.COMMANDS,
     *link.COMMANDS,
     *portal.COMMANDS,
     *witness.COMMANDS,
     *configuration.COMMANDS,
-    *hosts.COMMANDS,
 ]
