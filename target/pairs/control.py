@@ -31,7 +31,7 @@ from target.pairs.reservations import RESERVATION_FRAMES, PairReservations
 from target.remote_copy import host_access
 from target.remote_copy.confirmed_reads import handle_confirm
 from target.remote_copy.copy_report import handle_report
-from target.remote_copy.replica import Replica, ReplicaHooks
+from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ClosedGates
 from target.remote_copy.status_report import build_pair_status
 from target.remote_copy.throttle import VerifyProgress
@@ -400,15 +400,13 @@ class PairControl:
 
         I/O that completes later, on a disk that was stalled, then affects neither the pair record nor the successor.
         """
-        replica = self.replica
-        replica.saving.retire()
-        replica.hooks, replica.group = ReplicaHooks(), self.group.replicas.make_detached(replica)
+        self.replica.detach(self.group.replicas.make_detached(self.replica))
         self.pair.resync.stop()
 
     def continue_from(self, before: "PairControl") -> None:
         """Take over the connection and the change lock of ``before``, which was abandoned. The peer notices nothing."""
         self.inherit_from(before)
-        self.replica.change_lock, self.replica.owner.current = before.replica.change_lock, before.replica.owner.current
+        self.replica.succeed(before.replica)
         self.pair.handshake.continue_from(before.pair.handshake)
 
     async def stop(self) -> None:

@@ -72,6 +72,10 @@ class OwnerNexus:
         self._nexuses: UnitNexuses = _NoNexuses()
         self._pair_name = pair
 
+    def continue_from(self, before: "OwnerNexus") -> None:
+        """Keep the nexus that acted for the owner in ``before``, which this object replaces."""
+        self.current = before.current
+
     def attach(self, nexuses: UnitNexuses) -> None:
         """Start using the logical unit's sessions to decide whether the owner has logged out.
 

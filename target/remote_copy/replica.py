@@ -172,10 +172,6 @@ class Replica:
         self.can_read_by_lease = now.read is ReadMode.LEASE
         self.is_active_active = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
         self.is_failover_ready = now.arbiter is not Arbiter.NONE
-        self.is_joining = self.record.committed.is_joining and not self.is_failover_ready
-        """True for a new stretched pair that does not fail over with its consistency group yet."""
-        self.is_member = now.role is not PairRole.SMPL and not self.is_joining
-        """True if the pair suspends and fails over together with its consistency group."""
         self.is_mirror_source = now.write is WriteMode.MIRROR
         self.forwards_writes = now.write is WriteMode.FORWARD and self.is_failover_ready
         """True for a failover-ready S-VOL, which sends host writes to the peer in batches, not as SCSI commands."""
@@ -211,6 +207,26 @@ class Replica:
     def size_bytes(self) -> int:
         """The capacity that hosts see: that of the pair, even if its creation is in doubt, or else of the volume."""
         return self.record.committed.size_bytes or self.record.required_bytes or self.volume.size_bytes
+
+    @property
+    def is_joining(self) -> bool:
+        """True for a new stretched pair that does not fail over with its consistency group yet."""
+        return self.record.committed.is_joining and not self.is_failover_ready
+
+    @property
+    def is_member(self) -> bool:
+        """True if the pair suspends and fails over together with its consistency group."""
+        return self.role is not PairRole.SMPL and not self.is_joining
+
+    def detach(self, group: "ConsistencyGroup") -> None:
+        """Stop saving and notifying, and move to ``group``, which has no other member and no peer."""
+        self.saving.retire()
+        self.hooks, self.group = ReplicaHooks(), group
+
+    def succeed(self, before: "Replica") -> None:
+        """Take over the change lock and the quorum owner of ``before``, the detached replica of the same pair."""
+        self.change_lock = before.change_lock
+        self.owner.continue_from(before.owner)
 
     @property
     def quorum_owner(self) -> Owner | None:
