@@ -56,8 +56,6 @@ class VolumeFacts:
     growth_problem: str = ""
     """The reason why the pair cannot grow, although both of its volumes have."""
     stale_lun_sessions: int = 0
-    growth_problem: str = ""
-    """The reason why the pair cannot grow, although both volumes have."""
     unfinished_command: str = ""
     """``add`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
 
