@@ -238,7 +238,7 @@ async def _plan_create(context: Context, request: _Request, sites: Sequence[Site
             f"volume {name} is at {source.name}, but the P-VOLs of group {group} are at {group_site[0].name}; choose"
             f" another --group, or first run pairctl takeover {group} at {source.name}"
         )
-    return PairRequest(PairVerb.CREATE, config.serial, remote_p_vol=source is peer, no_copy=not existing)
+    return PairRequest(PairVerb.CREATE, config.serial, remote_p_vol=source is peer, no_copy=not (existing or with_data))
 
 
 def _require_replica(context: Context, name: str) -> Replica:

@@ -192,7 +192,7 @@ async def inspect(context: Context, arguments: Arguments) -> JsonObject:
 async def probe(context: Context, arguments: Arguments) -> JsonObject:
     """Return whether the volume ``name`` has data, by the same test as ``pairctl create``."""
     volume = _require_volume(context, take_name(arguments))
-    return {"has_data": volume.pending is not Pending.CREATE and await has_data(context.array.volumes[volume.name])}
+    return {"has_data": await has_data(context.array.volumes[volume.name])}
 
 
 async def configure(context: Context, arguments: Arguments) -> JsonObject:
