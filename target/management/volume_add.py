@@ -183,7 +183,7 @@ async def _add_pair(context: Context, request: _Request, before: _Facts) -> None
             created[site] = await _configure(request, site, request.settings | {"physical": physical}, numbers[site])
         replica = await wait_until_settled(context, request.name)
         if replica.role is PairRole.SMPL:
-            await change_pair(context, request.name, await _plan_create(context, request, list(before)))
+            await change_pair(context, request.name, await _plan_create(context, request, before))
     except PeerUnavailable:
         raise
     except UserError:
@@ -209,15 +209,18 @@ def _check_group(context: Context, request: _Request) -> None:
         raise UserError(f"group {group} consists of {other} volumes; use --{other}, or another --group")
 
 
-async def _plan_create(context: Context, request: _Request, sites: Sequence[Site]) -> PairRequest:
+async def _plan_create(context: Context, request: _Request, before: _Facts) -> PairRequest:
     """Choose the P-VOL's site: that of the data, of the hosts, of an existing file, of the group, or this one."""
-    name, (peer, here), config = request.name, sites, context.array.config
+    name, (peer, here), config = request.name, before, context.array.config
     volumes = _list_volumes(await _inspect((here, peer), name))
     with_data = [site for site in volumes if (await site.run("volume.probe", name=name))["has_data"]]
     if len(with_data) > 1:
+        fix = f"volume remove {name} at the site whose data you do not need"
+        if sum(each.has_pair for each in _list_volumes(before).values()) > 1:  # that would remove both volumes
+            fix = f"create {name} --overwrite at the site whose data you want to keep"
         raise UserError(
             f"volume {name} has data at both {here.name} and {peer.name}, and pairing would overwrite one of them; run"
-            f" pairctl volume remove {name} at the site whose data you do not need, and then repeat this command"
+            f" pairctl {fix}, and then repeat this command"
         )
     control = find_control(context.array, name)
     assert control is not None
