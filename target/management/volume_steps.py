@@ -8,6 +8,7 @@ import asyncio
 import os
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -20,15 +21,18 @@ from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.array import Array
 from target.configuration.config import ArrayConfig
 from target.configuration.drop_ins import Document
+from target.configuration.pair_parameters import check_sizes
 from target.configuration.pairs import PairConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import Pending, VolumeConfig, check_name
 from target.management.context import Arguments, Command, Context, PeerSession
 from target.management.portals import list_portals
 from target.pairs.control import PairControl
+from target.reload import Preparation
 from target.remote_copy.data_scan import has_data
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.atomic_write_log import log_path
+from target.volumes.file_opening import probe_file
 from target.volumes.volume_identity import sidecar_path
 
 LOCAL, REPLICATED, STRETCHED = "local", "replicated", "stretched"
@@ -224,7 +228,7 @@ async def configure(context: Context, arguments: Arguments) -> JsonObject:
         }
         drop_in["volumes"] = [{key: value for key, value in entry.items() if value is not None}]
     try:
-        await _apply(context, name, drop_in)
+        await _apply(context, name, drop_in, partial(_check_can_start, context, name))
     except UserError:
         if new_file is not None:
             await asyncio.to_thread(_delete_file, new_file)
@@ -233,6 +237,19 @@ async def configure(context: Context, arguments: Arguments) -> JsonObject:
 
 
 _VOLUME_SETTINGS: dict[str, type] = {"size": str, "block": int, "physical": int, "provisioning": str, "quorum": bool}
+
+
+async def _check_can_start(context: Context, name: str, config: ArrayConfig) -> None:
+    """Raise UserError if the volume ``name`` is too large for ``config``, or if its file is new and unusable.
+
+    This precedes the drop-in, with which the array could not start after a crash. It also keeps a fully provisioned
+    file that does not fit from using up the space of thin volumes.
+    """
+    volume, sizes = find_volume(config, name), {each.name: each.size_bytes or 0 for each in config.volumes}
+    check_sizes(config, sizes)
+    if volume is not None and volume.file is not None and find_volume(context.reloader.config, name) is None:
+        path, size_bytes, block = base_directory(config) / volume.file, volume.size_bytes, volume.block_length
+        await asyncio.to_thread(probe_file, path, size_bytes, block, read_only=False, thin=volume.thin, is_served=False)
 
 
 def _choose_file(context: Context, name: str, requested: str | None) -> str:
@@ -324,9 +341,9 @@ def _drop_in_name(name: str) -> str:
     return f"volume-{name}"
 
 
-async def _apply(context: Context, name: str, drop_in: Document) -> None:
+async def _apply(context: Context, name: str, drop_in: Document, prepare: Preparation | None = None) -> None:
     if drop_in != context.drop_ins.documents.get(_drop_in_name(name), {}):
-        await context.apply({_drop_in_name(name): drop_in or None})
+        await context.reloader.apply({_drop_in_name(name): drop_in or None}, prepare)
 
 
 STEPS = {
