@@ -89,7 +89,9 @@ def _check_removable(name: str, site: Site, volume: VolumeFacts, source: str, *,
         raise UserError(f"{where}: an access rule in {source} lists LUN {volume.lun}; delete it from the rule first")
     if volume.is_offline and volume.has_pair:
         raise UserError(f"{where} is offline, so its pair cannot be deleted; see pairctl health")
-    if erase and not (volume.is_file or volume.is_offline):
+    if erase and volume.is_offline:  # its file may be unmounted, or have been swapped with that of another volume
+        raise UserError(f"{where} is offline, so {volume.location} may not be its file; omit --erase")
+    if erase and not volume.is_file:
         raise UserError(f"{where}: --erase deletes only regular files, not {volume.location}; omit the option")
 
 

@@ -302,9 +302,14 @@ async def drop(context: Context, arguments: Arguments) -> JsonObject:
     if not (facts.is_managed and facts.pending and is_unpaired):
         raise UserError(f"volume {name} is still in use; repeat the command")
     erase = arguments.take("erase", bool, False) and facts.is_file
-    if erase:  # first, because no record of the file remains for a repeated command once the drop-in is gone
-        await asyncio.to_thread(os.truncate, path, 0)
-    await context.apply({**_without_grants(context, name), _drop_in_name(name): None})
+
+    async def prepare(new: ArrayConfig) -> None:
+        if find_volume(new, name) is not None:
+            raise UserError(f"volume {name} is also in {new.source}; delete its sections there, and repeat the command")
+        if erase:  # first, because no record of the file remains for a repeated command once the drop-in is gone
+            await asyncio.to_thread(os.truncate, path, 0)
+
+    await context.reloader.apply({**_without_grants(context, name), _drop_in_name(name): None}, prepare)
     if control is not None:
         await asyncio.to_thread(_delete_file, base_directory(config) / f"{control.replica.identity.name}.bitmap")
     if erase:
