@@ -113,6 +113,9 @@ async def _hide_and_unpair(context: Context, name: str, volumes: Mapping[Site, V
     try:
         for site in volumes:
             await site.run("volume.set-pending", name=name, pending=Pending.REMOVE.value)
+        for site in volumes:  # a host may have registered since the first check
+            if hidden := (await site.inspect(name)).volume:
+                _check_unused(name, site, hidden, force=True)
         if any(volume.is_paired or not volume.is_settled for volume in volumes.values()):
             await change_pair(context, name, PairRequest(PairVerb.DELETE, context.array.config.serial))
     except PeerUnavailable:
