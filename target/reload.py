@@ -146,11 +146,17 @@ class Reloader:
         read_fault_files(config)
         if prepare is not None:
             await prepare(config)
+        sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
         try:
             await self._write(changes)
             await reload_array(self._array, config)
         except Exception:
-            await self._write({name: old.get(name) for name in reversed(list(changes))})
+            # A volume that has grown keeps its drop-in, because it could not be opened again with the old size.
+            volumes = self._array.volumes.items()
+            grown = {f"volume-{name}" for name, each in volumes if each.size_bytes > sizes.get(name, each.size_bytes)}
+            await self._write({name: old.get(name) for name in reversed(list(changes)) if name not in grown})
+            if drop_ins is not None:
+                drop_ins.documents |= {name: new[name] for name in grown if name in new}
             raise
         if drop_ins is not None:
             drop_ins.documents = new
