@@ -45,6 +45,7 @@ class Growth:
         self._requests = requests
         self._task: Task[None] | None = None
         self._epoch = 0  # in which the running attempt began
+        self._connection: AdvertisedPair | None = None  # likewise; each connection has its own object
         self._unflushed_bytes = 0
         self._logged_problem = ""
         self.copied_to = 0
@@ -117,6 +118,7 @@ class Growth:
         """Make the range up to ``size_bytes`` equal on both volumes, and commit that size. Return False to retry."""
         replica = self._replica
         self._epoch, self.copied_to = replica.record.committed.epoch, replica.size_bytes
+        self._connection = replica.peer.pair
         try:
             while self.copied_to < size_bytes:
                 await self._copy_next_extents(size_bytes)
@@ -135,7 +137,10 @@ class Growth:
         return True
 
     def _check_unchanged(self) -> None:
-        if not self._can_grow() or self._replica.record.committed.epoch != self._epoch:
+        """Raise LinkDown after a new epoch or a reconnection. A split pair keeps its epoch if the peer loses power."""
+        replica = self._replica
+        is_same = replica.record.committed.epoch == self._epoch and replica.peer.pair is self._connection
+        if not (is_same and self._can_grow()):
             raise LinkDown("the pair has changed")
 
     async def _copy_next_extents(self, size_bytes: int) -> None:

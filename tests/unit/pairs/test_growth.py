@@ -181,3 +181,21 @@ async def test_only_volumes_of_equal_size_are_paired_and_a_delete_serves_the_who
     assert served(pair.b) == NEW
     await pair.a.do(PairVerb.DELETE)
     assert (served(pair.a), served(pair.b)) == (NEW, 2 * NEW)
+
+
+async def test_growth_of_a_split_pair_starts_again_after_the_peer_has_lost_power(pair: Pair) -> None:
+    a, b = pair.a, pair.b
+    await pair.arm()
+    await grow_both(pair)
+    await a.disk.volume.write(OLD, b"x" * (NEW - OLD))
+    b.disk.volume.hold.clear()
+    await b.disk.volume.writing.wait()
+    a.disk.volume.hold_reads.clear()
+    b.disk.volume.hold.set()
+    await wait_until(lambda: a.control.growth.copied_to > OLD, what="the first chunk")
+    pair.wire.cut()
+    await b.disk.volume.unmap(OLD, NEW - OLD)  # it was not flushed
+    await pair.connect()
+    a.disk.volume.hold_reads.set()
+    await until_served(pair, NEW)
+    assert await are_equal(pair)
