@@ -165,6 +165,15 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     assert (await add(b, "db", **SHOP))["is_changed"] and (await a.read(0, 0)).data_in == DATA
 
     assert (await add(b, "plain", mode="replicated", fence="data"))["warning"] == ""
+    assert (await b.write((await list_volumes(b))["plain"]["lun"], 0, DATA)).status == 0
+    assert (await local_pairctl(b.state, "delete", "plain")).status == 0
+    for array in (a, b):
+        drop_in = DropInStore(array.state).read_all()["volume-plain"]
+        drop_in["volumes"][0]["pending"] = "create"  # the mark does not prove that the volume is empty
+        DropInStore(array.state).write({"volume-plain": drop_in})
+        await manage(array.state, "reload")
+    with pytest.raises(UserError, match=r"has data at both .* run pairctl create plain --overwrite at the site"):
+        await add(b, "plain", mode="replicated", fence="data")
     await b.stop()
     with pytest.raises(UserError, match="not connected, so nothing was changed"):
         await add(a, "new", **SHOP)
