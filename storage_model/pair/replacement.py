@@ -62,3 +62,9 @@ def can_rebuild_peer(record: PairRecord, serial: str) -> bool:
     committed = record.committed
     is_current = not record.may_lack_data(serial) and serial not in record.disk_failed
     return committed.should_rebuild and committed.p_serial == serial and is_current
+
+
+def is_known_to_lack_data(record: PairRecord, serial: str) -> bool:
+    """Return True if the survivor ``serial`` certainly lacks acknowledged writes, which a rebuild would discard."""
+    known = replace(record, ahead=()) if record.is_peer_ahead_assumed else record
+    return record.state is not PairState.SMPL and (known.may_lack_data(serial) or serial in record.disk_failed)

@@ -10,12 +10,12 @@ The survivor takes three durable steps, which it repeats from the start after a 
 
 import logging
 from asyncio import Lock
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair
 from storage_model.pair.record import PairRecord, PairRefused
-from storage_model.pair.replacement import with_empty_peer
+from storage_model.pair.replacement import is_known_to_lack_data, with_empty_peer
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, Refusal, Side
 from storage_model.pair.timeouts import REPLACEMENT_SEEN_SECONDS, REPLACEMENT_WAIT_SECONDS
@@ -114,11 +114,13 @@ class Replacement:
 
     def list_rebuild_commands(self) -> tuple[str, ...]:
         """Return the resync command for each group or pair if an empty peer waits to be accepted."""
-        commands = {
-            f"pairctl resync {control.group.name or name} --good {_side_of(control.replica).name[0].lower()}": None
-            for name, control in self._peer.controls.items()
-            if self.has_candidate and control.replica.role is not PairRole.SMPL
-        }
+        commands = dict[str, None]()
+        for group in self._peer.groups if self.has_candidate else ():
+            force = " --force" if _lacks_data(group.replicas.values()) else ""
+            for name, replica in group.replicas.items():
+                if replica.role is not PairRole.SMPL:
+                    side = _side_of(replica).name[0].lower()
+                    commands[f"pairctl resync {group.name or name} --good {side}{force}"] = None
         return tuple(commands)
 
     async def before_resync(self, control: PairControl, request: PairRequest) -> None:
@@ -127,10 +129,15 @@ class Replacement:
         Returns when the pair has connected, or after a timeout. Raises PairRefused or VolumeError.
         """
         replica, deadline = control.replica, self._clock() + REPLACEMENT_WAIT_SECONDS
-        if not self.has_candidate or replica.role is PairRole.SMPL:
+        is_rebuild = self.has_candidate or replica.record.committed.empty_at == self._serials[1]
+        if not is_rebuild or replica.role is PairRole.SMPL:
             return
         if request.good_side is not _side_of(replica):
             raise PairRefused(Refusal.RECORD_LOST)
+        if not request.force and _lacks_data(control.group.replicas.values() if request.group else [replica]):
+            raise PairRefused(Refusal.STALE)  # the peer's volumes, or its whole state, may still be recoverable
+        if not self.has_candidate:
+            return
         if request.expected_epoch not in (0, replica.record.committed.epoch):
             raise PairRefused(Refusal.EPOCH_CHANGED)
         async with self._lock:
@@ -222,3 +229,7 @@ class Replacement:
 
 def _side_of(replica: Replica) -> Side:
     return Side.P_VOL if replica.role is PairRole.P_VOL else Side.S_VOL
+
+
+def _lacks_data(replicas: Iterable[Replica]) -> bool:
+    return any(is_known_to_lack_data(replica.record, replica.identity.serial) for replica in replicas)

@@ -71,6 +71,36 @@ async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: P
 
 
 @pytest.mark.slow
+async def test_superseded_survivor_needs_force_and_does_not_retire_the_peer_without_it(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, DATA) as arrays:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        await arrays.cut()
+        await a.write(0, 7, bytes(BLOCK))
+        await pairctl(b.port, "takeover", "data", "--force", "--yes-i-know", "data")
+        await b.write(0, 7, RECORD)
+        await arrays.restore_link()
+
+        async def has_status(text: str) -> bool:
+            return text in (await pairctl(a.port, "status"))[1]
+
+        await wait_until(lambda: has_status("pairctl resync data --good p\n"), what="the advice after the handshake")
+        await b.stop()
+        unmounted = b.state.rename(tmp_path / "unmounted")
+        await b.start()
+        await wait_until(lambda: has_status("its state directory was lost"), what="the empty peer")
+        assert await has_status("pairctl resync data --good s --force")
+        status, _, error = await pairctl(a.port, "resync", "data", "--good", "s")
+        assert status != 0 and "--force" in error
+        await b.stop()
+        shutil.rmtree(b.state)
+        unmounted.rename(b.state)
+        await b.start()
+        await arrays.linked()
+        assert (await b.read(0, 7)).data_in == RECORD
+
+
+@pytest.mark.slow
 async def test_wait_fails_if_the_link_is_lost_and_forced_delete_names_what_it_drops(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data", copy_rate="64KiB")) as arrays:
         await arrays.a.write(0, 0, b"x" * (1 << 20))
