@@ -156,7 +156,8 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
         if not view.is_armed:
-            fix = Fix(f"To resume, at {_site_of(view, 'p')}", f"pairctl resync {_command_name(status)}")
+            loss = f" and discard all writes at {_site_of(view, 's')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
+            fix = Fix(f"To resume{loss}, at {_site_of(view, 'p')}", f"pairctl resync {_command_name(status)}")
             yield view.report(Kind.SPLIT, "split: writes are not replicated", "", fix)
     elif inconsistent:
         text = f"inconsistent: the copy to {inconsistent[0]} was interrupted"

@@ -11,6 +11,7 @@ STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
 """The free space that suffices for a state directory, however large its file system is."""
 CERTIFICATE_WARNING_DAYS = 30
 _SECONDS_PER_DAY = 86400
+_SERVING = (Service.READ_WRITE, Service.READ_ONLY)
 _REPLACE_WITNESS = Fix("If the witness is lost for good", "pairctl witness set URL")
 _REKEY = Fix("If pairvol has generated the certificate", "pairctl link rekey")
 _RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairctl reload")
@@ -69,9 +70,12 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.RETIRED, local.name, link.retirement, site=local.name)
         return
     if link.rebuild_commands:
-        rebuilds = tuple(Fix(f"To rebuild it from {local.name}", command) for command in link.rebuild_commands)
         text = "its state directory was lost or replaced"
-        detail = "a rebuild keeps the WWIDs and reservations"
+        detail, condition = "a rebuild keeps the WWIDs and reservations", f"To rebuild it from {local.name}"
+        if not all(each.is_current and each.service in _SERVING for each in local.volumes if each.pair):
+            detail += f", but overwrites the volumes at {peer}, which may be newer; recover the directory if possible"
+            condition = f"If the data of {peer} is lost, to rebuild it from {local.name}"
+        rebuilds = tuple(Fix(condition, command) for command in link.rebuild_commands)
         yield Finding(Kind.PEER_LOST_STATE, peer, text, detail, site=peer, fixes=rebuilds)
         return
     if link.is_replacement_awaited:

@@ -128,6 +128,20 @@ def test_pairs_with_the_same_problem_share_one_finding_and_can_be_selected() -> 
     assert commands(selected) == ["pairctl resync p7"]
 
 
+def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
+    def first_condition(local: SiteFacts, status: PairStatus) -> str:
+        return next(fix.condition for finding in evaluate(local, None, status).findings for fix in finding.fixes)
+
+    split = replace(MIRRORED, state=PairState.PSUS, is_stretched=False, protection=Protection.NONE)
+    writable = replace(split, flags=split.flags | StatusFlag.S_VOL_WRITABLE)
+    assert first_condition(PARIS, split) == "To resume, at paris"
+    assert first_condition(PARIS, writable) == "To resume and discard all writes at berlin, at paris"
+    survivor = replace(PARIS, link=replace(LINK, is_up=False, rebuild_commands=("pairctl resync shop --good p",)))
+    fenced = with_volume(survivor, replace(DB, service=Service.REFUSED, is_current=False))
+    assert first_condition(survivor, SUSPENDED) == "To rebuild it from paris"
+    assert first_condition(fenced, SUSPENDED) == "If the data of berlin is lost, to rebuild it from paris"
+
+
 def test_output_is_short_even_if_each_volume_has_another_cause() -> None:
     many = tuple(VolumeFacts(f"v{lun}", lun, GIB, service=Service.OFFLINE, cause=f"file {lun}") for lun in range(256))
     assert len(format_health(evaluate(replace(PARIS, volumes=many)))) == 8
