@@ -203,10 +203,13 @@ async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
     peer, _ = require_link(context)
     async with context.both_sites() as session:
         mirroring = [replica for replica in peer.replicas if replica.state is PairState.PAIR]
-        for name in (each.identity.name for each in mirroring if each.record.committed.fence is FenceLevel.DATA):
-            raise UserError(
-                f"pair {name} has fence level data, so its hosts would get errors; run pairctl split {name}"
-            )
+        for replica in mirroring:
+            name, fence = replica.identity.name, replica.record.committed.fence
+            if fence is not FenceLevel.NEVER:
+                raise UserError(
+                    f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors; run pairctl"
+                    f" split {name}"
+                )
         if error := (await probe_link(context, session))["error"]:
             raise UserError(f"a test connection failed, so the link was left as it is: {error}")
         old = peer.rpc

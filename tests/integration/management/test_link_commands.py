@@ -22,7 +22,7 @@ from storage_model.protocol.management import JsonObject
 from target.link.certificates import generate_certificate
 from tests.support.link_certificates import Authority
 from tests.support.management import local_pairctl, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 
 KEY = "the first key of the link"
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
@@ -175,6 +175,14 @@ async def test_refused_commands_change_nothing(
         assert not [*a.state.glob("secrets/*"), *b.state.glob("secrets/*")]
         assert "link certificate of array 30096 expires" in (await local_pairctl(a.state, "health")).output
         assert (await manage(b.state, "link rekey", key_only=True))["certificates"] is False
+
+
+@pytest.mark.slow
+async def test_reconnect_is_refused_if_the_fence_level_would_fail_writes(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("db", fence="status")) as arrays:
+        await arrays.create()
+        with pytest.raises(UserError, match="fence level status, so its hosts would get errors"):
+            await manage(arrays.b.state, "link reconnect")
 
 
 @pytest.mark.slow
