@@ -11,7 +11,7 @@ listens:
 import asyncio
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -40,9 +40,20 @@ def require_link(context: Context) -> tuple[Peer, RemoteCopyConfig]:
 
 async def change_link(context: Context, **keys: str | None) -> None:
     """Set keys of ``[remote_copy]`` in the link's drop-in, or remove those that are None, and reload."""
+    check_not_overridden(context, keys)
     document = context.drop_ins.read("link") or {}
     table = {key: value for key, value in (document.get("remote_copy", {}) | keys).items() if value is not None}
     await context.apply({"link": document | {"remote_copy": table}})
+
+
+def check_not_overridden(context: Context, keys: Iterable[str]) -> None:
+    """Raise UserError if a drop-in that is merged after the link's sets one of these ``[remote_copy]`` keys."""
+    for name, document in context.drop_ins.documents.items():
+        for key in document.get("remote_copy", {}).keys() & keys if name > "link" else ():
+            raise UserError(
+                f"{context.drop_ins.store.directory / name}.toml overrides remote_copy.{key}, so a change would have no"
+                " effect; move the key to a file whose name sorts before link.toml, and run pairctl reload"
+            )
 
 
 async def remove_unused_secrets(context: Context, names: re.Pattern[str]) -> None:

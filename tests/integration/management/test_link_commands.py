@@ -175,6 +175,12 @@ async def test_refused_commands_change_nothing(
         assert not [*a.state.glob("secrets/*"), *b.state.glob("secrets/*")]
         assert "link certificate of array 30096 expires" in (await local_pairctl(a.state, "health")).output
         assert (await manage(b.state, "link rekey", key_only=True))["certificates"] is False
+        kept = private_file(tmp_path / "kept", Path((await link_settings(a))["key_file"]).read_text())
+        (a.state / "config.d" / "local.toml").write_text(f'[remote_copy]\nkey_file = "{kept}"\n')
+        await manage(a.state, "reload")
+        with pytest.raises(UserError, match=r"local\.toml overrides remote_copy\.key_file"):
+            await manage(b.state, "link rekey", key_only=True)
+        assert not (await manage(a.state, "link reconnect"))["pending"]
 
 
 @pytest.mark.slow
