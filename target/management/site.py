@@ -14,7 +14,9 @@ from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
 from storage_model.protocol.management import JsonObject
 from target.configuration.config import ArrayConfig
+from target.link.certificates import is_self_signed
 from target.management.context import Arguments, Context
+from target.management.link import check_not_overridden
 from target.peer import Peer
 from target.setup.site_directory import SiteDirectory, read_file
 
@@ -34,9 +36,10 @@ async def replace_site(context: Context, arguments: Arguments) -> JsonObject:
             return result | {"status": "rebuilding"}
         await check_can_rebuild(context)
         site, tls = context.drop_ins.read("site"), config.remote_copy.tls
-        if site is None or tls is None:
+        if site is None or tls is None or not await _needs_token(peer):
             await _accept_waiting_array(context, peer)
             return result | {"status": "rebuilding"}
+        check_not_overridden(context, ("peer", "ca_file"))
         directory = SiteDirectory(context.drop_ins.store.state_dir)
         certificate = (await asyncio.to_thread(read_file, tls.certificate_file)).decode()
         issue = partial(directory.issue_token, site, config.remote_copy.listen, certificate, is_replacement=True)
@@ -62,6 +65,13 @@ def _check_names_peer(config: ArrayConfig, name: str) -> None:
         raise UserError(f"{name} is this site; run the command at the site that survives, {config.peer_site_name}")
     if name not in (known, link.peer_serial):
         raise UserError(f"there is no site {name!r}{did_you_mean(name, [known])}; the other site is {known}")
+
+
+async def _needs_token(peer: Peer) -> bool:
+    """Return False if an empty array already has the link's credentials, or if they are from the operator's CA."""
+    if peer.replacement.has_candidate or peer.link.tls is None:
+        return False
+    return await asyncio.to_thread(is_self_signed, peer.link.tls.certificate)
 
 
 async def _is_rebuilding(context: Context, peer: Peer) -> bool:
@@ -127,11 +137,11 @@ async def accept_replacement(context: Context) -> None:
 
 
 async def _accept_waiting_array(context: Context, peer: Peer) -> None:
-    """Replace a peer with a hand-written configuration, which only its operator can restore."""
+    """Replace the peer with an empty array to which the operator has given its configuration and credentials."""
     if not (peer.replacement.has_candidate or peer.replacement.is_awaited):
         site = context.array.config.peer_site_name
         raise UserError(
-            f"these sites were not set up with pairvol init, so there is no join token; start the new array with the"
-            f" configuration and credentials of {site} and an empty state directory, then repeat this command"
+            "a join token needs sites and certificates from pairvol init; start the new array with the configuration"
+            f" and credentials of {site} and an otherwise empty state directory, then repeat this command"
         )
     await accept_replacement(context)

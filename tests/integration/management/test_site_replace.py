@@ -159,6 +159,20 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
         await old.join(await issue_token(survivor, lost))
 
 
+async def test_site_that_has_lost_only_its_metadata_needs_no_token(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    await paris.kill()
+    for file in paris.state.glob("metadata.sqlite*"):
+        file.unlink()
+    await paris.start()
+
+    async def is_accepted() -> bool:
+        return (await berlin.manage("site replace", name="paris"))["token"] is None
+
+    await wait_until(is_accepted, within=TIMEOUT_SECONDS, interval=0.2, retry_on=(UserError,))
+    await until_protected(berlin, paris)
+
+
 async def replace_site(survivor: ManagedSite, new: ManagedSite, steps: asyncio.Queue[str]) -> None:
     """Follow the procedure from its beginning, and put the name of each step in ``steps`` when it begins."""
     steps.put_nowait("site replace")
