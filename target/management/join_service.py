@@ -207,9 +207,7 @@ class JoinService:
                 f"this state directory belongs to an earlier {request.site}, which has been replaced; choose an empty"
                 " directory with --state-dir"
             )
-        paired = [pair.volume for pair in context.reloader.config.pairs]
-        for name in set(request.volumes).difference(paired):
-            raise UserError(f"--file: {config.site} has no replicated volume {name!r}{did_you_mean(name, paired)}")
+        _check_stores(context, request)
         if link is not None and not is_trusted:
             await check_can_rebuild(context)
 
@@ -234,13 +232,29 @@ class JoinService:
         return asdict(bundle) | {"certificate": certificate.decode()}
 
 
+def _check_stores(context: Context, request: JoinRequest) -> None:
+    """Raise UserError unless each backing store that the joining site has chosen can hold its volume."""
+    array, paired = context.array, [pair.volume for pair in context.reloader.config.pairs]
+    for name, size in request.volumes.items():
+        if name not in paired:
+            guess = did_you_mean(name, paired)
+            raise UserError(f"--file: {array.config.site} has no replicated volume {name!r}{guess}")
+        needed = array.volumes[name].size_bytes if name in array.volumes else size
+        if size and (size < needed or (size > needed and name not in request.devices)):
+            raise UserError(
+                f"--file: the store for {name} has {size} bytes, but the volume has {needed}; name a new file, or a"
+                " device of at least that size"
+            )
+
+
 def _parse_request(message: Message) -> JoinRequest:
     """Check the types in an unauthenticated request. Raises UserError, which repeats nothing from the request."""
-    kinds = {field.name: str for field in fields(JoinRequest)} | {"volumes": list, "has_joined": bool}
+    others = {"volumes": dict, "devices": list, "has_joined": bool}
+    kinds = {field.name: str for field in fields(JoinRequest)} | others
     try:
         arguments = Arguments("join", message)
         request = JoinRequest(**{key: arguments.take(key, kind, required=True) for key, kind in kinds.items()})
-        bytes.fromhex(request.secret), request.retry_secret.encode(), "".join(request.volumes)
+        bytes.fromhex(request.secret), request.retry_secret.encode(), sum(request.volumes.values())
     except (UserError, ValueError, TypeError):
         raise UserError("malformed join request; use the same version of pairvol at both sites") from None
     return request

@@ -1,8 +1,10 @@
 """The joining site's end of a join, shared by ``pairvol join`` and by an array whose join is pending. [IO]"""
 
+import asyncio
 import os
 import time
 from dataclasses import asdict, dataclass
+from pathlib import Path
 
 from storage_model.errors import UserError
 from target.link.certificates import SiteCertificate
@@ -11,6 +13,7 @@ from target.setup.documents import PEER_CERTIFICATE, link_document, peer_serial_
 from target.setup.exchange import IssuerUnavailable, send_request
 from target.setup.site_directory import SetupRecord, SiteDirectory, digest
 from target.setup.token import JoinToken, renewal_hint
+from target.volumes.block_device import is_block_device
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,8 +26,10 @@ class JoinRequest:
     site: str
     listen: str
     certificate: str
-    volumes: list[str]
-    """The volumes for which the site has chosen a backing store."""
+    volumes: dict[str, int]
+    """The size in bytes of each backing store that the site has chosen, by volume name; 0 for a new file."""
+    devices: list[str]
+    """The volumes whose chosen store is a block device, which may be larger than the volume."""
     has_joined: bool
     """True if the site has completed a join before, and so may hold pair records."""
 
@@ -36,14 +41,10 @@ async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: Setu
     Raises UserError if the issuer refuses, or IssuerUnavailable.
     """
     retry_secret = digest(own.private_key.encode())
+    sizes = {name: await asyncio.to_thread(_measure, path) for name, path in record.files.items()}
+    devices = [name for name, path in record.files.items() if is_block_device(Path(path))]
     request = JoinRequest(
-        token.secret.hex(),
-        retry_secret,
-        site,
-        record.listen,
-        own.certificate,
-        [*record.files],
-        bool(record.joined_with),
+        token.secret.hex(), retry_secret, site, record.listen, own.certificate, sizes, devices, bool(record.joined_with)
     )
     try:
         reply = await send_request(token, asdict(request))
@@ -59,9 +60,20 @@ async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: Setu
     for name, path in record.files.items():
         (volume,) = bundle.drop_ins[f"volume-{name}"]["volumes"]
         volume["file"] = path
-        if os.path.exists(path) and not os.path.isfile(path):  # noqa: ASYNC240 - a device has its own size
+        if name in devices:  # a device has its own size
             del volume["size"]
     return bundle, reply["certificate"].encode()
+
+
+def _measure(path: str) -> int:
+    """Return the size of a file or block device in bytes, or 0 if it does not exist. Raises UserError."""
+    try:
+        with open(path, "rb", buffering=0) as store:
+            return store.seek(0, os.SEEK_END)
+    except FileNotFoundError:
+        return 0
+    except OSError as error:
+        raise UserError(f"--file {path}: {error.strerror}") from None
 
 
 def record_joined(directory: SiteDirectory, token: JoinToken) -> SetupRecord:

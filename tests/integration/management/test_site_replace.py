@@ -132,6 +132,10 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
     with pytest.raises(UserError, match="no replicated volume 'scratch'"):
         await commands.join(new.state, new.options, JoinToken.decode(token), {"scratch": "x"})
     file = sites.directory / "db.img"
+    file.write_bytes(b"x" * (5 << 20))
+    with pytest.raises(UserError, match="has 5242880 bytes, but the volume has 4194304"):
+        await commands.join(new.state, new.options, JoinToken.decode(token), {"db": str(file)})
+    file.unlink()
     new.settings = await commands.join(new.state, new.options, JoinToken.decode(token), {"db": str(file)})
     health = (await survivor.pairctl("health")).output
     assert "the replacement has not connected yet" in health and "resync" not in health
