@@ -172,6 +172,10 @@ class JoinService:
         async with context.this_site():
             record, token = await self._check_token(request)  # again, because another join may have used it
             is_trusted = await self._is_trusted(request.certificate)
+            peer = context.array.peer
+            if token.is_replacement and not is_trusted and peer is not None and peer.link.is_up:
+                token.expires_at = 0  # otherwise an array that retries its join would retire the peer at a link flap
+                await asyncio.to_thread(self._directory.save_record, record)
             await self._check_request(context, request, token, is_trusted=is_trusted)
             for each in record.issued:
                 each.used_by = digest(request.retry_secret.encode())

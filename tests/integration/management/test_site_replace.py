@@ -163,6 +163,20 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
         await old.join(await issue_token(survivor, lost))
 
 
+async def test_token_ends_if_the_lost_site_has_returned(sites: ManagedSites) -> None:
+    old = sites.paris
+    await old.stop()
+    token = await issue_token(sites.berlin, "paris")
+    await old.start()
+    await until_protected(sites.berlin, old)
+    new = sites.new_machine("paris")
+    with pytest.raises(UserError, match="paris is connected"):
+        await new.join(token)
+    await old.stop()
+    with pytest.raises(UserError, match="has expired"):
+        await new.join(token)
+
+
 async def test_site_that_has_lost_only_its_metadata_needs_no_token(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
     await paris.kill()
