@@ -60,8 +60,6 @@ async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: Setu
     for name, path in record.files.items():
         (volume,) = bundle.drop_ins[f"volume-{name}"]["volumes"]
         volume["file"] = path
-        if name in devices:  # a device has its own size
-            del volume["size"]
     return bundle, reply["certificate"].encode()
 
 
