@@ -13,12 +13,12 @@ LDEV = 60
 
 def hello(rng: random.Random, size_bytes: int) -> Frame:
     """Return a HELLO frame, which is valid half of the time."""
-    advertised = AdvertisedPair("paired", LDEV, size_bytes, 512, True)
+    advertised = AdvertisedPair("paired", LDEV, size_bytes, 512, True, "fuzz")
     if rng.random() < 0.5:
         return Hello(PEER_SERIAL, SERIAL, (advertised,), identity="fuzz").to_frame()
     advertised = AdvertisedPair(
         rng.choice(("paired", "", "x" * 300)), number(rng, 16, LDEV), number(rng, 64, size_bytes),
-        rng.choice((512, 0, 4096)), rng.random() < 0.5,
+        rng.choice((512, 0, 4096)), rng.random() < 0.5, "fuzz",
     )  # fmt: skip
     made = Hello(
         rng.choice((PEER_SERIAL, SERIAL, "", "99999")), rng.choice((SERIAL, PEER_SERIAL, "1")),

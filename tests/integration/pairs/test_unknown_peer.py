@@ -29,7 +29,7 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays
 
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")
-ADVERTISED_PAIRS = [AdvertisedPair("data", 1, 4 << 20, 512, False).to_json()]
+ADVERTISED_PAIRS = [AdvertisedPair("data", 1, 4 << 20, 512, False, "data").to_json()]
 ACCEPT = Frame(FrameType.AUTHENTICATE)
 
 
@@ -239,7 +239,7 @@ async def test_requests_for_an_unknown_pair_epoch_or_range_get_error_replies(tmp
 
 async def test_new_peer_connection_replaces_the_old_one(tmp_path: Path) -> None:
     """A power failure at the peer leaves the old connection half open."""
-    advertised = AdvertisedPair("data", 1, 4 << 20, 512, False)
+    advertised = AdvertisedPair("data", 1, 4 << 20, 512, False, "data")
     status = Frame(FrameType.PAIR_STATUS, 1, payload=encode_parts(PairEpoch().encode().encode(), b"", b""))
     hello = Hello(SERIALS["a"], SERIALS["b"], (advertised,)).to_frame()
     async with listening_array(tmp_path) as (array, port), LinkClient.connection(port) as old:
