@@ -40,6 +40,9 @@ def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
         return "has a failed disk too"
     if prepared is not None and prepared.state is PairState.COPY and prepared.source is Side.S_VOL:
         return "has a resync from this site in doubt"
+    is_modified = replica.role is PairRole.S_VOL and record.is_s_vol_writable and replica.has_unmirrored_writes
+    if is_modified and not accepts_stale:
+        return "was modified after the split (--force copies it anyway)"
     known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not replica.is_connected else record
     return "is stale" if known.may_lack_data(serial) and not accepts_stale else ""
 

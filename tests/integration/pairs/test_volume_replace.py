@@ -93,6 +93,17 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
 
 
 @pytest.mark.slow
+async def test_p_vol_is_not_rebuilt_from_an_s_vol_that_was_written_after_the_split(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        await arrays.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
+        await arrays.b.until(0, PairState.PSUS)
+        await write(arrays.b, 0, 7, RECORD)
+        with pytest.raises(UserError, match="was modified after the split"):
+            await replace(arrays.a, arrays.a)
+
+
+@pytest.mark.slow
 async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         a, b, file = arrays.a, arrays.b, tmp_path / "new.img"
