@@ -212,6 +212,13 @@ class LinkTransport:
         return self.is_encrypted or (self._connection is not None and KEY_FEATURE in self._connection.hello.required)
 
     @property
+    def is_trusted(self) -> bool:
+        """Whether the established connection was authenticated, or has its other end on this machine's loopback."""
+        if self._connection is None:
+            return False
+        return self.is_authenticated or is_loopback(self.connections.get(self._connection, ""))
+
+    @property
     def is_dialer(self) -> bool:
         """Whether this array initiates the connection, which it does if it has the lower serial number."""
         return self.hello.serial < self.hello.peer_serial

@@ -34,6 +34,15 @@ class PeerUnavailable(UserError):
     """The peer is not connected, or the link was lost during a command."""
 
 
+def require_trusted_link(array: Array) -> None:
+    """Raise UserError unless the peer may change this array. Without authentication, any client can be the peer."""
+    if array.peer is None or not array.peer.link.is_trusted:
+        raise UserError(
+            f"the link to {array.config.peer_site_name} is not authenticated, so it carries no configuration changes;"
+            " at both sites, set remote_copy.key_file and run pairctl reload, then run pairctl link reconnect"
+        )
+
+
 @dataclass(frozen=True, slots=True)
 class PeerSession:
     """The peer array, whose command lock this array holds until the block of :meth:`Context.both_sites` ends."""
@@ -89,13 +98,16 @@ class Context:
             self._lock.release()
 
     @asynccontextmanager
-    async def both_sites(self) -> AsyncIterator[PeerSession]:
+    async def both_sites(self, *, changes_peer: bool = True) -> AsyncIterator[PeerSession]:
         """Exclude other commands at both arrays for the duration of the block. Raises PeerUnavailable.
 
-        The array with the lower serial number is locked first, which prevents a deadlock.
+        The array with the lower serial number is locked first, which prevents a deadlock. If ``changes_peer`` is set,
+        an untrusted link raises UserError before the block changes anything here.
         """
         await self._wait_for_first_connection()
         connection, config, lock_id = self._require_peer(), self.array.config, uuid.uuid4().hex
+        if changes_peer:
+            require_trusted_link(self.array)
         assert config.remote_copy is not None
         is_first = config.serial < config.remote_copy.peer_serial
         async with AsyncExitStack() as locks:

@@ -212,7 +212,7 @@ async def _change_address(context: Context, key: str, address: Address, **other_
 async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
     """Replace the established connection by one with the current settings, if a test connection succeeds."""
     peer, _ = require_link(context)
-    async with context.both_sites() as session:
+    async with context.both_sites(changes_peer=False) as session:
         mirroring = [replica for replica in peer.replicas if replica.state is PairState.PAIR]
         for replica in mirroring:
             name, fence = replica.identity.name, replica.record.committed.fence

@@ -30,7 +30,7 @@ from target.command_log import describe_command
 from target.iscsi.session import SessionKey
 from target.iscsi.transport import PortalConnection
 from target.link.rpc import RpcConnection
-from target.management.context import LOCK, UNLOCK, Arguments, Command, Context
+from target.management.context import LOCK, UNLOCK, Arguments, Command, Context, require_trusted_link
 from target.management.monitoring import keep_peer_events, record_health_changes
 from target.management.table import COMMANDS, PEER_STEPS
 from target.reload import Reloader
@@ -226,6 +226,8 @@ class ManagementService:
         step = PEER_STEPS.get(name)
         if step is None or not isinstance(arguments, dict) or not (step.is_read_only or lock is not None):
             raise UserError(f"{site} cannot run step {name[:40]!r}; upgrade both arrays to the same version")
+        if not step.is_read_only:
+            require_trusted_link(self._array)
         task = self._spawn(self._run(name, step, self.new_context(str(message.get("origin"))), arguments))
         if lock is not None:
             lock.steps.append(task)

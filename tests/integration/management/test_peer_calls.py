@@ -1,0 +1,57 @@
+"""The calls that the management service accepts from the peer, with a stand-in for the array."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from unittest.mock import Mock
+
+import pytest
+
+from storage_model.errors import UserError
+from target.link.rpc import RpcConnection, reject_call
+from target.link.transport import LinkTransport
+from target.management.context import LOCK, STEP, Command
+from target.management.service import ManagementService
+from target.management.table import PEER_STEPS
+
+
+@dataclass
+class Bench:
+    array: Mock
+    service: ManagementService
+    peer: RpcConnection
+
+
+@pytest.fixture
+async def bench() -> AsyncIterator[Bench]:
+    array, call_soon = Mock(), asyncio.get_running_loop().call_soon
+    array.config.serial, array.config.remote_copy.peer_serial = "30095", "30096"
+    service = ManagementService(array, Mock())
+    service._is_started.set()
+    peer = RpcConnection(lambda frame: call_soon(array.peer.rpc.receive, frame), reject_call)
+    array.peer.rpc = RpcConnection(lambda frame: call_soon(peer.receive, frame), service._execute_call)
+    yield Bench(array, service, peer)
+    await service.stop()
+
+
+@pytest.mark.parametrize(
+    ("host", "is_authenticated", "expected"),
+    [("192.0.2.2", True, True), ("127.0.0.2", False, True), ("192.0.2.2", False, False)],
+)
+def test_link_is_trusted_if_authenticated_or_on_loopback(host: str, is_authenticated: bool, expected: bool) -> None:
+    link = Mock(is_authenticated=is_authenticated)
+    link.connections = {link._connection: host}
+    assert vars(LinkTransport)["is_trusted"].fget(link) is expected
+
+
+async def test_untrusted_link_carries_only_read_only_steps(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    bench.array.peer.link.is_trusted = False
+    monkeypatch.setitem(PEER_STEPS, "read", Command(lambda *_: asyncio.sleep(0, {"read": 1}), is_read_only=True))
+    await bench.peer.call(LOCK, {"lock": "1"})
+    assert await bench.peer.call(STEP, {"step": "read", "arguments": {}}) == {"read": 1}
+    for name in (name for name, step in PEER_STEPS.items() if not step.is_read_only):
+        with pytest.raises(UserError, match="is not authenticated"):
+            await bench.peer.call(STEP, {"step": name, "arguments": {}, "lock": "1"})
+    with pytest.raises(UserError, match="is not authenticated"):
+        async with asyncio.timeout(30), bench.service.new_context("root").both_sites():
+            pass
