@@ -18,6 +18,7 @@ from target.link.interface import LinkDown
 log = logging.getLogger("pairvol.link")
 
 MAX_RUNNING_CALLS = 256
+"""The limit for calls with a reply. Notifications have twice this limit, because their sender cannot repeat them."""
 
 RpcHandler = Callable[["RpcConnection", str, JsonObject], Awaitable[JsonObject]]
 """A function that executes the peer's call of a method with its arguments. A UserError is returned to the caller."""
@@ -68,7 +69,7 @@ class RpcConnection:
             log.warning("replication link: ignored a malformed RPC frame: %s", error)
             return
         match message:
-            case {"id": str(call_id), "method": str()} if len(self._running) >= MAX_RUNNING_CALLS:
+            case {"id": str(call_id), "method": str()} if not self._can_run(call_id):
                 self._send_message(id=call_id, error="too many commands are running at the peer; try again later")
             case {"id": str(call_id), "method": str(method), "arguments": dict(arguments)}:
                 task = asyncio.create_task(self._execute(call_id, method, arguments))
@@ -83,6 +84,9 @@ class RpcConnection:
         for reply in self._replies.values():
             if not reply.done():
                 reply.set_result(None)
+
+    def _can_run(self, call_id: str) -> bool:
+        return len(self._running) < MAX_RUNNING_CALLS * (1 if call_id else 2)
 
     async def _execute(self, call_id: str, method: str, arguments: JsonObject) -> None:
         try:

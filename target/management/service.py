@@ -29,7 +29,7 @@ from target.array import Array
 from target.command_log import describe_command
 from target.iscsi.session import SessionKey
 from target.iscsi.transport import PortalConnection
-from target.link.rpc import RpcConnection
+from target.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.management.context import LOCK, UNLOCK, Arguments, Command, Context, require_trusted_link
 from target.management.monitoring import keep_peer_events, record_health_changes
 from target.management.table import COMMANDS, PEER_STEPS
@@ -42,6 +42,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 log = logging.getLogger("pairvol.management")
 
 MAX_TASKS = 1024  # jobs, their polls, and the steps of the peer
+MAX_PEER_LOCKS = MAX_RUNNING_CALLS // 2  # each waiting request is a running call, and the holder's steps need calls too
 MAX_UNSENT_PROGRESS_LINES = 64
 
 T = TypeVar("T")
@@ -212,7 +213,7 @@ class ManagementService:
         lock_id = str(message.get("lock"))
         lock = self._peer_locks.get(lock_id)
         if method == LOCK:
-            if len(self._tasks) >= MAX_TASKS:
+            if len(self._tasks) >= MAX_TASKS or len(self._peer_locks) >= MAX_PEER_LOCKS:
                 raise UserError(f"too many commands are waiting at {self._array.config.site_name}; try again later")
             lock = self._peer_locks[lock_id] = _PeerLock()
             _ = self._spawn(self._hold_lock(connection, lock_id, lock))

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from storage_model.errors import UserError
-from target.link.rpc import RpcConnection, reject_call
+from target.link.rpc import MAX_RUNNING_CALLS, RpcConnection, reject_call
 from target.link.transport import LinkTransport
-from target.management.context import LOCK, STEP, Command
+from target.management.context import LOCK, STEP, UNLOCK, Command
 from target.management.service import ManagementService
 from target.management.table import PEER_STEPS
 
@@ -55,3 +55,20 @@ async def test_untrusted_link_carries_only_read_only_steps(bench: Bench, monkeyp
     with pytest.raises(UserError, match="is not authenticated"):
         async with asyncio.timeout(30), bench.service.new_context("root").both_sites():
             pass
+
+
+async def test_lock_is_released_however_many_commands_wait_for_it(bench: Bench) -> None:
+    async def run_command(lock: str) -> None:
+        try:
+            await bench.peer.call(LOCK, {"lock": lock})
+        finally:
+            bench.peer.notify(UNLOCK, {"lock": lock})
+
+    async with asyncio.timeout(30):
+        await bench.peer.call(LOCK, {"lock": "first"})
+        waiting = [asyncio.create_task(run_command(str(number))) for number in range(MAX_RUNNING_CALLS + 1)]
+        await asyncio.wait(waiting[-1:])  # refused, so all earlier requests have arrived
+        bench.peer.notify(UNLOCK, {"lock": "first"})
+        errors = [each for each in await asyncio.gather(*waiting, return_exceptions=True) if each]
+        assert errors and all("try again later" in str(error) for error in errors)
+        await run_command("last")
