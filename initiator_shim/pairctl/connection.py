@@ -18,7 +18,7 @@ from initiator_shim.management_client import run_command
 from initiator_shim.pairctl.arguments import FROM_PROFILE
 from initiator_shim.pairctl.profile import Endpoint, find_profile, load_profile
 from storage_model.errors import PairvolError, UserError
-from storage_model.options.address import Address
+from storage_model.options.address import Address, format_address
 from storage_model.pair.states import Refusal
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import FIND_ADMIN_SOCKET, ManagementRequest
@@ -52,21 +52,25 @@ class _AnonymousSession(IscsiSession):
             outcome = await super().execute(lun, cdb, data_out, data_in_length, timeout)
             sense = parse_sense(outcome)
             if sense is not None and sense.asc_ascq == Refusal.NOT_ADMIN.asc_ascq:
-                with suppress(PairvolError):
+                with suppress(PairvolError, ValueError):  # ValueError: the path is malformed
                     await self._open_admin_socket(timeout)
             if self._local is None:
                 return outcome
         return await self._local.execute(lun, cdb, data_out, data_in_length, timeout)
 
     async def _open_admin_socket(self, timeout: float) -> None:
-        request = ManagementRequest(FIND_ADMIN_SOCKET)
-        found = await run_command(self, request, timeout)
-        state_dir = str(found.get("state_dir"))
+        """Log in on the socket that the target names, if its array confirms that this TCP connection ends there.
+
+        Otherwise any target could redirect a command to an array of this machine, with the rights of the user.
+        """
+        assert self._transport is not None
+        ends = [format_address(self._transport.get_extra_info(key)[:2]) for key in ("sockname", "peername")]
+        state_dir = str((await run_command(self, ManagementRequest(FIND_ADMIN_SOCKET), timeout)).get("state_dir"))
         local = await _log_in(IscsiSession, _find_admin_socket(state_dir, ""), Endpoint(state_dir), timeout)
         try:
-            if await run_command(local, request, timeout) == found:  # behind a tunnel, the path leads to another array
-                sys.stderr.write(f"pairctl: {Refusal.NOT_ADMIN.text}; using the admin socket in {state_dir}\n")
-                self._local = local
+            await run_command(local, ManagementRequest(FIND_ADMIN_SOCKET, {"connection": ends}), timeout)
+            sys.stderr.write(f"pairctl: {Refusal.NOT_ADMIN.text}; using the admin socket in {state_dir}\n")
+            self._local = local
         finally:
             if self._local is None:
                 local.close()

@@ -27,7 +27,10 @@ MAX_REQUEST_BYTES = 64 << 10
 MAX_REPLY_BYTES = 8 << 20
 POLL_SECONDS = 1.0
 FIND_ADMIN_SOCKET = "find admin socket"
-"""The only command that needs no role. It returns the state directory to a session from the array's own machine."""
+"""The only command that needs no role. It returns the state directory to a session from the array's own machine.
+
+On the admin socket it fails unless ``connection`` has the initiator's and the portal's address of an open session.
+"""
 
 
 def encode_submit(length_bytes: int) -> bytes:

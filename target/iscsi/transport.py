@@ -110,6 +110,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self.ping = SessionPing()
         self.host = self.peer = ""
         """The initiator's address, without and with the TCP port."""
+        self.local_address = ""  # the portal's end of the connection
         self.local_user: str | None = None  # the name of the user, on the admin socket
         self.login_time = 0.0
         """The time of login, in seconds since the Unix epoch."""
@@ -127,13 +128,13 @@ class PortalConnection(asyncio.BufferedProtocol):
         if identified is None or not self._portal.admit(self):
             self._transport.abort()  # the socket is already closed, or the portal is stopping
             return
-        local_address, target, access = identified
+        self.local_address, target, access = identified
         self._transport.set_write_buffer_limits(0)
         self._socket: TransportSocket = transport.get_extra_info("socket")
         self._descriptor = self._socket.fileno()
         self._connection = Connection(
             target,
-            local_address=local_address,
+            local_address=self.local_address,
             now=self._loop.time(),
             limits=self._portal.new_connection_limits(),
             access=access,

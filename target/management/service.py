@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import os
-import uuid
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -83,7 +82,6 @@ class ManagementService:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_started = asyncio.Event()
         self._is_stopping = False
-        self._process_id = uuid.uuid4().hex
         array.set_management(self._execute_task, self._execute_call)
 
     def start(self) -> None:
@@ -147,7 +145,7 @@ class ManagementService:
     async def _run_job(self, job: _Job, request: ManagementRequest, connection: PortalConnection) -> None:
         try:
             if request.command == FIND_ADMIN_SOCKET:
-                job.result = self._find_admin_socket(connection)
+                job.result = self._find_admin_socket(connection, request.arguments.get("connection"))
                 return
             command = self._authorize(request, connection)
             is_local = connection.local_user is not None
@@ -163,12 +161,15 @@ class ManagementService:
         finally:
             job.has_news.set()
 
-    def _find_admin_socket(self, connection: PortalConnection) -> JsonObject:
-        """Return the state directory, and an ID by which ``pairctl`` recognizes this process on the admin socket."""
-        state_dir = self._array.config.state_dir
+    def _find_admin_socket(self, connection: PortalConnection, ends: object) -> JsonObject:
+        """Return the state directory. On the admin socket, first check that a session has these TCP ``ends``."""
+        state_dir, portal = self._array.config.state_dir, self._array.portal
+        assert portal is not None
+        if connection.local_user and not any(ends == [each.peer, each.local_address] for each in portal.logged_in):
+            raise UserError("that connection does not lead to this array")
         if state_dir is None or not (connection.local_user or is_this_machine(connection.host)):
             raise UserError("the admin socket is not available to this session")
-        return {"state_dir": os.path.abspath(state_dir), "process_id": self._process_id}
+        return {"state_dir": os.path.abspath(state_dir)}
 
     def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Command:
         """Return the requested command if the session may run it. Otherwise log the attempt and raise UserError."""
