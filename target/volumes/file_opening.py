@@ -84,6 +84,10 @@ def lock_and_size(
 def preallocate(descriptor: int, path: Path, size_bytes: int, new: bool) -> None:
     """Preallocate the whole volume, so that ENOSPC occurs now instead of during a write. Raises UserError."""
     try:
+        space = os.fstatvfs(descriptor)
+        if new and space.f_blocks and size_bytes > space.f_bavail * space.f_frsize:
+            # The attempt would fill the file system first, so that writes to other volumes would fail meanwhile.
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         os.posix_fallocate(descriptor, 0, size_bytes)
     except OSError as error:
         if new:

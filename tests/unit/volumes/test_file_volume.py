@@ -3,6 +3,7 @@
 import errno
 import os
 import re
+from types import SimpleNamespace
 
 import pytest
 
@@ -176,6 +177,13 @@ def test_failed_allocation_is_a_user_error(tmp_path, monkeypatch):
         path.write_bytes(b"d" * SIZE)
         refused("No space left on device", path, thin=False)
         assert os.stat(path).st_size == SIZE
+
+
+def test_new_volume_that_exceeds_the_free_space_is_refused_without_filling_the_disk(tmp_path, monkeypatch):
+    space = SimpleNamespace(f_blocks=4 * SIZE, f_bavail=SIZE - 1, f_frsize=1)
+    monkeypatch.setattr(os, "fstatvfs", lambda descriptor: space)
+    refused("No space left on device", tmp_path / "v.img", SIZE, create=True, thin=False)
+    assert os.stat(tmp_path / "v.img").st_size == 0
 
 
 async def test_read_only_file_opens_only_as_a_read_only_volume(tmp_path):
