@@ -1,11 +1,11 @@
 """The files that management commands write in a state directory: drop-ins, secrets and the LUN history. [IO]"""
 
-import errno
 import json
 import os
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import lru_cache
 from pathlib import Path
@@ -91,35 +91,47 @@ class DropInStore:
     def write_lun_history(self, history: LunHistory) -> None:
         self._replace_file(self.state_dir, LUN_HISTORY_FILE, json.dumps(history).encode())
 
-    def give_to_owner(self, file: Path | int) -> None:
-        """If root writes to the directory of an array that runs as another user, let that user own ``file``.
+    def give_to_owner(self, descriptor: int) -> None:
+        """If root writes to the directory of an array that runs as another user, let that user own an open file."""
+        if owner := self._find_other_owner():
+            os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
-        Raises OSError, also for a symbolic link, with which that user could redirect the writes of root.
+    def _find_other_owner(self) -> os.stat_result | None:
+        return owner if os.geteuid() == 0 and (owner := self.state_dir.stat()).st_uid != 0 else None
+
+    @contextmanager
+    def _open_directory(self, directory: Path) -> Iterator[int]:
+        """Create ``directory`` if needed, and yield its descriptor. Raises OSError.
+
+        Another owner could redirect the writes of root with a symbolic link, also one that appears after a check.
         """
-        if os.geteuid() == 0 and (owner := self.state_dir.stat()).st_uid != 0:
-            if isinstance(file, Path) and file.is_symlink():
-                raise OSError(errno.ELOOP, f"{file} is a symbolic link")
-            os.chown(file, owner.st_uid, owner.st_gid, follow_symlinks=isinstance(file, int))
+        if not directory.is_dir():
+            directory.mkdir(mode=0o700)
+            sync_parent_directory(directory)
+        no_follow = os.O_NOFOLLOW if directory != self.state_dir and self._find_other_owner() else 0
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | no_follow)
+        try:
+            self.give_to_owner(descriptor)
+            yield descriptor
+        finally:
+            os.close(descriptor)
 
     def _replace_file(self, directory: Path, name: str, data: bytes | None) -> None:
         if not _FILE_NAME.fullmatch(name):
             raise UserError(f"{name!r} is not a valid name; use letters, digits, '_', '-' and '.'")
-        path, temporary = directory / name, directory / f".{name}.new"
+        path, temporary = directory / name, f".{name}.new"
         try:
-            if not directory.is_dir():
-                directory.mkdir(mode=0o700)
-                sync_parent_directory(directory)
-            self.give_to_owner(directory)
-            if data is None:
-                path.unlink(missing_ok=True)
-            else:
-                flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
-                with open(os.open(temporary, flags, 0o600), "wb") as file:
-                    self.give_to_owner(file.fileno())
-                    file.write(data)
-                    file.flush()
-                    os.fsync(file.fileno())
-                temporary.replace(path)
+            with self._open_directory(directory) as parent:
+                with suppress(FileNotFoundError):  # an old temporary file may be a link to another file
+                    os.unlink(name if data is None else temporary, dir_fd=parent)
+                if data is not None:
+                    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+                    with open(os.open(temporary, flags, 0o600, dir_fd=parent), "wb") as file:
+                        self.give_to_owner(file.fileno())
+                        file.write(data)
+                        file.flush()
+                        os.fsync(file.fileno())
+                    os.replace(temporary, name, src_dir_fd=parent, dst_dir_fd=parent)
             sync_parent_directory(path)
         except OSError as error:
             raise UserError(f"cannot write {path}: {error.strerror}") from None
