@@ -5,11 +5,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from storage_model.errors import UserError
 from storage_model.process.secret_files import read_secret
 from target.configuration.config import ArrayConfig
 from target.configuration.document import config_document
 from target.configuration.drop_ins import Document
 from target.link.authentication import MIN_KEY_BYTES
+from target.setup.documents import CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD
 from target.setup.site_directory import read_file
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
@@ -20,6 +22,15 @@ _WITNESS_FILES = {
     "password_file": "witness.password",
 }
 _LOCAL_VOLUME_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user", "faults")
+_SECTIONS = {
+    "admin": ("access",),
+    "host": ("access",),
+    "link": ("remote_copy",),
+    "volume": ("volumes", "pairs"),
+    "witness": ("witness",),
+}
+"""The sections that a received drop-in may have, by the first word of its name."""
+_OWN_SECRETS = (CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD)
 _BYTES_AS_TEXT = "latin-1"
 
 
@@ -41,6 +52,23 @@ class Bundle:
     def list_secrets(self) -> Iterable[tuple[str, bytes]]:
         """Return the name and the contents of each secret file."""
         return ((name, text.encode(_BYTES_AS_TEXT)) for name, text in self.secrets.items())
+
+    def check_received(self, issuer: str) -> None:
+        """Raise UserError if the bundle from ``issuer`` has settings that are this site's own, or names its files."""
+        sent = [f"{SECRETS_DIRECTORY}/{name}" for name in self.secrets]
+        refused = [name for name in self.secrets if name in _OWN_SECRETS]
+        for name, document in self.drop_ins.items():
+            for section, value in document.items():
+                if section not in _SECTIONS.get(name.partition("-")[0], ()):
+                    refused.append(f"{name}.toml")
+                for table in value if isinstance(value, list) else [value]:
+                    refused += [key for key in table if key in _LOCAL_VOLUME_KEYS]
+                    refused += [key for key in table if key.endswith("_file") and table[key] not in sent]
+        if refused:
+            raise UserError(
+                f"{issuer} has sent {refused[0][:40]!r}, which only this site may set; use the same version of pairvol"
+                " at both sites"
+            )
 
     def add_witness(self, table: Document) -> None:
         """Add ``[witness]``, with copies of its files and its password. Raises UserError."""
