@@ -54,11 +54,13 @@ def parse_witness(source: str, values: dict[str, Any]) -> WitnessConfig:
 
 
 def _parse_endpoint(text: str, where: str) -> Endpoint:
+    if "@" in text:  # not echoed, because the log and the event history would get the password
+        raise UserError(f"{where}: a URL must not contain an account; give the user and a password file separately")
     try:
         url = urlsplit(text)
         port = url.port or DEFAULT_PORT
     except ValueError:
         url, port = urlsplit(""), 0
-    if url.scheme not in ("http", "https") or not url.hostname or url.path.strip("/") or url.query or url.username:
+    if url.scheme not in ("http", "https") or not url.hostname or url.path.strip("/") or url.query:
         raise UserError(f"{where}: {text!r} is not the URL of an etcd member (http://HOST:{DEFAULT_PORT}, or https)")
     return Endpoint(url.hostname, port, url.scheme == "https")

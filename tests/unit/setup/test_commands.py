@@ -127,6 +127,11 @@ def test_bad_input_gets_one_line_and_changes_nothing(run: Run, refused: Refused,
         assert message in refused(line), line
 
 
+def test_password_in_a_witness_url_is_not_repeated(refused: Refused, init: str) -> None:
+    line = refused(f"{init} --witness http://etcd:swordfish@192.0.2.9")
+    assert "must not contain an account" in line and "swordfish" not in line
+
+
 def test_init_that_crashes_at_any_write_is_completed_by_repeating_it(
     run: Run, init: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
