@@ -9,6 +9,7 @@ listens:
 """
 
 import asyncio
+import errno
 import json
 import re
 from collections.abc import Callable, Iterable
@@ -185,8 +186,19 @@ async def set_listen(context: Context, arguments: Arguments) -> JsonObject:
     address = split_address(arguments.take("address", str, required=True))
     if is_wildcard_address(previous.host):
         address = Address(previous.host, address.port)
+    if require_link(context)[0].link.is_dialer and address.port != previous.port:
+        await _check_port_is_free(address)
     await _change_address(context, "listen", address)
     return {"previous": str(previous)}
+
+
+async def _check_port_is_free(address: Address) -> None:
+    """Raise UserError if ``address`` is in use. The connecting array needs it only later, for a replacement's join."""
+    try:
+        (await asyncio.get_running_loop().create_server(asyncio.Protocol, *address, start_serving=False)).close()
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise UserError(f"{address} is in use; choose another port") from None
 
 
 async def set_peer(context: Context, arguments: Arguments) -> JsonObject:

@@ -159,6 +159,9 @@ async def test_refused_commands_change_nothing(
         move = partial(manage, a.state, "link move", name=SERIALS["b"])
         with socket.create_server(("127.0.0.1", 0)) as taken:
             refusals: dict[str, Callable[[], Awaitable[object]]] = {
+                "is in use; choose another port": partial(
+                    move, name=SERIALS["a"], address=f"127.0.0.1:{taken.getsockname()[1]}"
+                ),
                 "from your own CA.*--key-only": partial(manage, b.state, "link rekey"),
                 "the sites are 30095 and 30096": partial(move, name="rome", address="127.0.0.1"),
                 "not an address of the machine": partial(move, address="198.51.100.77"),
