@@ -42,6 +42,8 @@ def _parse(texts: list[object], default_port: int) -> tuple[Address, ...]:
         raise UserError(f"ADDRESS: {error}") from None
     if not addresses:
         raise UserError("a portal group needs at least one address")
+    if default_port and not all(address.port for address in addresses):
+        raise UserError(f"ADDRESS: hosts cannot connect to port 0; omit the port to keep {default_port}")
     return addresses
 
 

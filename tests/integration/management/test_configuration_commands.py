@@ -90,6 +90,8 @@ async def test_portal_set_moves_the_listener_and_keeps_the_sessions(array: Array
     await manage(state, "portal set", addresses=[f"127.0.0.1:{port}"])
     with pytest.raises(UserError, match=rf"portal 198.51.100.77:{port}: cannot listen"):
         await manage(state, "portal set", addresses=["127.0.0.2", "198.51.100.77"])
+    with pytest.raises(UserError, match="cannot connect to port 0"):
+        await manage(state, "portal set", addresses=["127.0.0.1:0"])
     socket.create_connection(("127.0.0.1", port)).close()
     for address in (array.address, ("127.0.0.2", port)):
         with pytest.raises(ConnectionRefusedError):
