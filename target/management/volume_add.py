@@ -106,7 +106,8 @@ def _parse_request(context: Context, arguments: Arguments) -> _Request:
         if is_invalid:
             raise UserError(message)
     if mode != LOCAL:
-        settings |= {"group": check_name(group or name, "--group"), "fence": (fence or "never").lower()}
+        group = check_name(name if group is None else group, "--group")
+        settings |= {"group": group, "fence": (fence or "never").lower()}
     return _Request(name, {"size": format_exact_size(size_bytes), **settings}, lun, file or None, peer_file or None)
 
 
