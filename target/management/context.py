@@ -1,6 +1,7 @@
 """The interface between the management service and the handler of a command. [IO]"""
 
 import asyncio
+import json
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -27,6 +28,10 @@ class Arguments(ConfigTable):
     """The arguments of a command. ``take`` checks their types; an argument that is JSON null counts as absent."""
 
     def __init__(self, command: str, values: JsonObject) -> None:
+        try:
+            json.dumps(values, ensure_ascii=False).encode()
+        except UnicodeEncodeError:  # a drop-in cannot store it
+            raise UserError(f"{command}: an argument is not valid UTF-8; use another name or path") from None
         super().__init__(command, "", {key: value for key, value in values.items() if value is not None})
 
 
