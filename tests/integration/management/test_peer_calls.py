@@ -1,13 +1,14 @@
 """The calls that the management service accepts from the peer, with a stand-in for the array."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from unittest.mock import Mock
 
 import pytest
 
 from storage_model.errors import UserError
+from storage_model.protocol.link_frames import Frame
 from target.link.rpc import MAX_RUNNING_CALLS, RpcConnection, reject_call
 from target.link.transport import LinkTransport
 from target.management.context import LOCK, STEP, UNLOCK, Command
@@ -24,7 +25,10 @@ class Bench:
 
 @pytest.fixture
 async def bench() -> AsyncIterator[Bench]:
-    array, call_soon = Mock(), asyncio.get_running_loop().call_soon
+    def call_soon(receive: Callable[[Frame], None], frame: Frame) -> None:
+        asyncio.get_running_loop().call_soon(receive, frame)
+
+    array = Mock()
     array.config.serial, array.config.remote_copy.peer_serial = "30095", "30096"
     service = ManagementService(array, Mock())
     service._is_started.set()
