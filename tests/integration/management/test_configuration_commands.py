@@ -98,3 +98,8 @@ async def test_portal_set_moves_the_listener_and_keeps_the_sessions(array: Array
             socket.create_connection(address)
     assert (await session.execute(0, bytes.fromhex("120000002400"), data_in_length=36)).status == 0
     session.close()
+
+
+async def test_path_that_is_not_utf_8_is_refused(array: Array, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="not valid UTF-8"):
+        await manage(tmp_path / "state", "volume add", name="log", size="1M", file=f"{tmp_path}/caf\udce9.img")

@@ -136,7 +136,6 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
         ("new", SHOP | {"peer_file": str(tmp_path / "new.img")}, "in a directory that already holds volumes"),
         ("new", SHOP | {"file": str(tmp_path / "missing" / "new.img")}, "missing"),
         ("../new", {}, "is not a name"),
-        ("new", {"file": str(tmp_path / "caf\udce9.img")}, "not valid UTF-8"),
         ("new", {"mode": "stretched", "group": ""}, "--group: '' is not a name"),
     ]
     for name, options, message in refusals:
