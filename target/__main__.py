@@ -303,8 +303,11 @@ def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | 
         if not drop_ins:
             return config
         document["volumes"] = [volume_table(volume) for volume in config.volumes]
-    elif not (options.config or options.state_dir or drop_ins):
-        raise UserError("nothing to serve: give --volume SIZE or --config FILE, or run pairvol init (see --help)")
+    elif not (options.config or drop_ins):  # a blank array would report that it is healthy
+        raise UserError(
+            f"nothing to serve: give --volume SIZE or --config FILE, or set up {state_dir} with pairvol init or"
+            " pairvol join (see --help)"
+        )
     if options.access:
         document.pop("access", None)
     if state_dir is not None and isinstance(document.get("array"), dict):

@@ -13,6 +13,7 @@ from scripts.harness.arrays import Array
 from scripts.harness.processes import free_port
 from storage_model.errors import UserError
 from storage_model.protocol.management import ManagementRequest
+from target.__main__ import main
 from target.state.drop_in_store import DropInStore
 from tests.support.management import local_pairctl, manage
 
@@ -103,3 +104,11 @@ async def test_portal_set_moves_the_listener_and_keeps_the_sessions(array: Array
 async def test_path_that_is_not_utf_8_is_refused(array: Array, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="not valid UTF-8"):
         await manage(tmp_path / "state", "volume add", name="log", size="1M", file=f"{tmp_path}/caf\udce9.img")
+
+
+def test_array_does_not_start_on_a_directory_that_was_never_set_up(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["--state-dir", str(tmp_path / "typo"), "--portal", "127.0.0.1:0", "--check"]) == 2
+    assert "pairvol init or pairvol join" in capsys.readouterr().err
+    assert not (tmp_path / "typo").exists()
