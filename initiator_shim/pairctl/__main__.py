@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
@@ -493,7 +494,11 @@ async def _run_management(command: CliCommand, args: argparse.Namespace) -> int:
     """Run a management command. Progress goes to standard error, so that standard output has only the result."""
     request = ManagementRequest(command.name, command.build_request(args))
     async with open_session(args.array, "--array", args) as session:
-        result = await run_command(session, request, args.timeout_seconds, lambda line: print(line, file=sys.stderr))
+        try:
+            result = await run_command(session, request, args.timeout_seconds, partial(print, file=sys.stderr))
+        except asyncio.CancelledError:  # Ctrl-C
+            _print_error(f"interrupted; {command.name} continues in the array, and pairctl events shows its outcome")
+            raise
         _print_result(command, args, result)
         while command.name == "events" and args.follow:
             await asyncio.sleep(_FOLLOW_SECONDS)
