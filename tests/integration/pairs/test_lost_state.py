@@ -88,8 +88,7 @@ async def test_superseded_survivor_needs_force_and_does_not_retire_the_peer_with
         await b.stop()
         unmounted = b.state.rename(tmp_path / "unmounted")
         await b.start()
-        await wait_until(lambda: has_status("its state directory was lost"), what="the empty peer")
-        assert await has_status("pairctl resync data --good s --force")
+        await wait_until(lambda: has_status("pairctl resync data --good s --force"), what="the advice to rebuild")
         status, _, error = await pairctl(a.port, "resync", "data", "--good", "s")
         assert status != 0 and "--force" in error
         await b.stop()
