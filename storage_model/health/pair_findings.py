@@ -27,7 +27,7 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
     if status.role is PairRole.SMPL:
         yield from () if unfinished else _check_unpaired(view, status)
         return
-    if not view.link.rebuild_commands:  # otherwise the rebuild is the repair
+    if not (view.link.rebuild_commands or view.link.retirement):  # otherwise the site's finding has the repair
         damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
         yield from damage or _check_suspension(view, status)
     yield from _check_blocks(view, status)

@@ -142,6 +142,13 @@ def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
     assert first_condition(fenced, SUSPENDED) == "If the data of berlin is lost, to rebuild it from paris"
 
 
+def test_retired_array_suggests_no_resync() -> None:
+    retired = replace(PARIS, link=replace(LINK, is_up=False, retirement="berlin has replaced this array"))
+    status = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.ROLLED_BACK)
+    health = evaluate(with_volume(retired, replace(DB, service=Service.REFUSED)), None, status)
+    assert Kind.RETIRED in kinds(health) and not commands(health)
+
+
 def test_output_is_short_even_if_each_volume_has_another_cause() -> None:
     many = tuple(VolumeFacts(f"v{lun}", lun, GIB, service=Service.OFFLINE, cause=f"file {lun}") for lun in range(256))
     assert len(format_health(evaluate(replace(PARIS, volumes=many)))) == 8
