@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
 from storage_model.errors import UserError
+from storage_model.health.facts import GROUP_CAUSE
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_failover_ready
@@ -129,7 +130,7 @@ class OfflineVolumes:
         causes = [cause for volume, cause in offline.volumes.items() if volume.name not in names]
         causes += [cause for name, cause in offline.orphans.items() if name not in self.current.pairs]
         if causes:
-            raise UserError(min(causes, key=lambda cause: cause.startswith(_GROUP_CAUSE)))
+            raise UserError(min(causes, key=lambda cause: cause.startswith(GROUP_CAUSE)))
 
     async def fence(self, pairs: Collection[str]) -> None:
         """At startup, fence the failover-ready replicas among the offline ``pairs``. Raises MediumFailure.
@@ -180,7 +181,6 @@ class OfflineVolumes:
 
 
 _CODE = AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED
-_GROUP_CAUSE = "its consistency group"
 
 
 def _extend_to_groups(
@@ -198,7 +198,7 @@ def _extend_to_groups(
     while True:
         failed = {group: volume for group, volume in members if volume in extended and volume in paired}
         added = {
-            volume: f"{_GROUP_CAUSE} {group} needs volume {failed[group]}; bring that volume online"
+            volume: f"{GROUP_CAUSE} {group} needs volume {failed[group]}; bring that volume online"
             for group, volume in members
             if group in failed and volume not in extended
         }

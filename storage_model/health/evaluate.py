@@ -37,6 +37,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
         found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
+    found = _defer_to_split_brain(found)
     findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
     findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
     health = Health(
@@ -92,6 +93,17 @@ def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:
         volumes = tuple(name for finding in group for name in finding.volumes)
         fixes = tuple(dict.fromkeys(fix for finding in group for fix in finding.fixes))
         yield replace(group[0], subject=list_names(volumes), since=_earliest(group), volumes=volumes, fixes=fixes)
+
+
+def _defer_to_split_brain(findings: Sequence[Finding]) -> list[Finding]:
+    """Offer the commands that resolve a split brain only there, and not as the repair of a suspended group member."""
+    commands = {fix.command for each in findings if each.kind is Kind.SPLIT_BRAIN for fix in each.fixes}
+    return [
+        replace(each, fixes=tuple(fix for fix in each.fixes if fix.command not in commands))
+        if each.kind in (Kind.STALE, Kind.SUSPENDED)
+        else each
+        for each in findings
+    ]
 
 
 def _earliest(findings: Iterable[Finding]) -> float | None:

@@ -7,6 +7,9 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+GROUP_CAUSE = "its consistency group"
+"""The start of the cause of an intact volume that is offline only because another member of its group is."""
+
 
 class Service(StrEnum):
     """The treatment of hosts' I/O to a volume at one site."""

@@ -14,7 +14,7 @@ from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, sid
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _MAX_SHOWN_EXTENTS = 8
-_IF_SUSPENDED = "If it stays suspended"
+_IF_SUSPENDED = "If it stays suspended (the resync normally starts by itself)"
 
 
 def check_pair(view: VolumeView) -> Iterator[Finding]:
@@ -64,7 +64,8 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
 
 def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
     if verb := view.volume.unfinished_command or (view.remote and view.remote.unfinished_command):
-        fix = Fix("If it was interrupted, repeat it, or run", f"pairctl volume remove {view.volume.name}")
+        condition = "If it was interrupted" + ("" if verb == "remove" else ", repeat it, or run")
+        fix = Fix(condition, f"pairctl volume remove {view.volume.name}")
         yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairctl volume {verb} has not finished", "", fix)
 
 
@@ -127,7 +128,14 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
             " whose data you keep"
         )
         fixes += (Fix(condition, f"pairctl delete {name} --force && pairctl create {name} --overwrite"),)
-    yield view.report(Kind.SPLIT_BRAIN, "SPLIT BRAIN: each replica has data that the other lacks", "", *fixes)
+    detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
+    if status.is_stretched and view.has(StatusFlag.LINK_UP) and view.volume.service is Service.READ_WRITE:
+        detail += (
+            f". Hosts at both sites now use the data of {_site_of(view, 'p')}, so choosing {_site_of(view, 's')} also"
+            " discards what they write now"
+        )
+    detail += " (see recovery.md#split-brain)"
+    yield view.report(Kind.SPLIT_BRAIN, "SPLIT BRAIN: each replica has data that the other lacks", detail, *fixes)
 
 
 def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:

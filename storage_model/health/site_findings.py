@@ -12,7 +12,6 @@ STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
 CERTIFICATE_WARNING_DAYS = 30
 _SECONDS_PER_DAY = 86400
 _SERVING = (Service.READ_WRITE, Service.READ_ONLY)
-_REPLACE_WITNESS = Fix("If the witness is lost for good", "pairctl witness set URL")
 _REKEY = Fix("If pairvol has generated the certificate", "pairctl link rekey")
 _RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairctl reload")
 
@@ -96,6 +95,9 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     for site in sites:
         for kind, text, detail, since in _list_witness_problems(site):
             found.setdefault((kind, text, detail), {})[site.name] = since
+    link = sites[0].link
+    order = f", after {link.peer_name} has returned or been replaced" if link is not None and not link.is_up else ""
+    replace_witness = Fix(f"If the witness is lost for good{order}", "pairctl witness set URL")
     for (kind, text, detail), times in found.items():
         only_at = next(iter(times)) if len(times) < len(sites) else ""
         yield Finding(
@@ -105,7 +107,7 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             "; ".join(filter(None, (only_at and f"seen from {only_at}", detail))),
             min(filter(None, times.values()), default=None),
             site=only_at,
-            fixes=(_REPLACE_WITNESS,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
+            fixes=(replace_witness,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
         )
 
 

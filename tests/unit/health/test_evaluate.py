@@ -9,6 +9,7 @@ import pytest
 from initiator_shim.pairctl.health_view import format_health, format_status
 from storage_model.health.evaluate import evaluate_health, select_pairs
 from storage_model.health.facts import (
+    GROUP_CAUSE,
     CertificateFacts,
     DiskState,
     EndpointFacts,
@@ -164,6 +165,29 @@ def test_offline_replica_is_no_service_at_its_site_and_a_risk_at_the_other() -> 
     )
     assert there.level is Level.AT_RISK and Kind.ONE_SITE_ONLY not in kinds(there)
     assert there.findings[0].describe() == "offline at berlin; db.vol is missing"
+
+
+def test_no_new_disk_is_suggested_for_a_volume_that_is_offline_because_of_its_group() -> None:
+    offline = replace(DB, service=Service.OFFLINE, cause=f"{GROUP_CAUSE} shop needs volume logs")
+    assert commands(evaluate(with_volume(PARIS, offline), BERLIN, SUSPENDED)) == ["pairctl reload"]
+
+
+def test_split_brain_has_the_only_resync_commands_of_its_group() -> None:
+    paris = replace(PARIS, volumes=(DB, VolumeFacts("logs", 1, GIB, "logs")))
+    logs = replace(SUSPENDED, pair_name="logs", flags=MIRRORED.flags | StatusFlag.PEER_SUPERSEDED)
+    db = replace(logs, pair_name="db", flags=logs.flags | StatusFlag.SPLIT_BRAIN)
+    lines = format_health(evaluate_health(paris, BERLIN, {"db": db, "logs": logs}, 0.0))
+    assert "use the data of paris, so choosing berlin also discards what they write now" in lines[1]
+    assert [line for line in lines if "pairctl" in line] == [
+        "  To keep the data of paris: pairctl resync shop --good p",
+        "  To keep the data of berlin: pairctl resync shop --good s",
+    ]
+
+
+def test_witness_is_replaced_after_the_lost_peer() -> None:
+    paris = replace(CUT_OFF, witness=WitnessFacts(is_needed=True, reason="Connection refused"))
+    fix = "  If the witness is lost for good, after berlin has returned or been replaced: pairctl witness set URL"
+    assert fix in format_health(evaluate(paris, None, SUSPENDED))
 
 
 def test_unpaired_volume_that_is_offline_at_the_peer_is_no_service() -> None:

@@ -414,7 +414,8 @@ EITHER_BY_FORCE = [f"{command} --force" for command in EITHER]
 def test_split_brain_is_reported_with_the_data_that_each_command_keeps() -> None:
     superseded = replace(S_VOL, flags=S_VOL.flags | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
     assert health_text(superseded).splitlines()[1:] == [
-        "  quorum    SPLIT BRAIN: each replica has data that the other lacks",
+        "  quorum    SPLIT BRAIN: each replica has data that the other lacks; stop the hosts, then choose the data to"
+        " keep: the other site's writes are discarded (see recovery.md#split-brain)",
         "  To keep the data of array 30095: pairctl resync quorum0 --good p",
         "  To keep the data of array 30096: pairctl resync quorum0 --good s",
     ]
