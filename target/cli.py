@@ -187,6 +187,8 @@ def _format_headline(result: JsonObject) -> str:
         return f"Site {site} is set up, but has not joined yet: {result['reason']}."
     if result.get("status") == "joined":
         return f"Site {site} has joined {peer}."
+    if result.get("reason"):
+        return f"Site {site} is already joined with {peer}.\n{result['reason']}"
     return f"Site {site} is set up." if peer is None else f"Site {site} is already joined with {peer}."
 
 

@@ -183,6 +183,8 @@ class JoinService:
                 await asyncio.to_thread(self._directory.save_record, record)
                 if not request.has_joined:
                     await self._adopt_peer(context, request, is_trusted=is_trusted)
+                elif token.is_replacement:
+                    log.info("site %s: not replaced; it has used the token with its existing state", request.site)
                 return await self._build_reply(context)
             except (UserError, VolumeError, OSError) as error:  # not a refusal: the token is now bound to the sender
                 raise IssuerUnavailable(str(error)) from None

@@ -85,6 +85,8 @@ class _Site:
             return
         site, is_joiner = old["array"]["site"], bool(self.record.pending_token or self.record.joined_with)
         if site != name and not (serial and self.record.pending_token and not self.link):
+            if not self.link:
+                fix += f", or, if {site} was a typing error and has no volumes, delete this one"
             raise UserError(f"{path} belongs to site {site}; {fix}")
         if serial is None and is_joiner and not self.link:
             raise UserError(f"{path} belongs to site {site}, which is joining another site; {fix}")
@@ -163,7 +165,8 @@ async def join(state_dir: Path, options: SiteOptions, token: JoinToken, files: d
             raise UserError(f"{token.issuer} has its link at {token.address}; choose another --address or --link-port")
         if site.link and not site.record.pending_token:
             await _confirm_membership(site, token)
-            return site.describe(peer_site=token.issuer, status="unchanged", reason=None, volumes=[])
+            reason = _explain_unused_replacement(site, token, options.name)
+            return site.describe(peer_site=token.issuer, status="unchanged", reason=reason, volumes=[])
         site.record.pending_token, site.record.files = token.encode(), files or site.record.files
         try:
             bundle, certificate = await _redeem_with_stored_key(site, token)
@@ -207,6 +210,17 @@ async def _confirm_membership(site: _Site, token: JoinToken) -> None:
             raise UserError(f"{error}; then repeat the command") from None
     if site.is_stopped:
         site.save()
+
+
+def _explain_unused_replacement(site: _Site, token: JoinToken, name: str) -> str | None:
+    """Return what has happened if a replacement token was given to the site that it was meant to replace."""
+    if not token.is_replacement or site.record.joined_with == digest(token.secret):
+        return None
+    return (
+        f"This directory has the existing state of {name}, so nothing was replaced, and the token is used up. If its"
+        f" array starts, it resyncs with {token.issuer} as after any outage. To replace it instead, run pairctl site"
+        f" replace {name} at {token.issuer} again, and join with an empty --state-dir."
+    )
 
 
 async def _wait_for_array(site: _Site) -> None:

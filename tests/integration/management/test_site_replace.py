@@ -177,6 +177,13 @@ async def test_token_ends_if_the_lost_site_has_returned(sites: ManagedSites) -> 
         await new.join(token)
 
 
+async def test_join_in_the_old_directory_says_that_nothing_was_replaced(sites: ManagedSites) -> None:
+    await sites.paris.stop()
+    result = await sites.paris.join(await issue_token(sites.berlin, "paris"))
+    assert "nothing was replaced, and the token is used up" in result["reason"]
+    await wait_until(lambda: "site paris: not replaced" in sites.berlin.log, within=TIMEOUT_SECONDS)
+
+
 async def test_site_that_has_lost_only_its_metadata_needs_no_token(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
     await paris.kill()
