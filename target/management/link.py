@@ -98,14 +98,14 @@ async def move(context: Context, arguments: Arguments) -> JsonObject:
     is_here = _is_this_site(context, name)
     if peer.rpc is None:
         async with context.this_site():
-            address = _parse(text, _port(context, is_here=is_here))
+            address = _parse_new_address(context, text, is_here=is_here)
             step = set_listen if is_here else set_peer
             await step(context, Arguments("link move", {"address": str(address)}))
         context.progress(f"changed at {config.site_name}; waiting for {config.peer_site_name} to connect")
         await wait_until(lambda: peer.rpc is not None, CONNECT_WAIT_SECONDS)
     if is_complete := peer.rpc is not None:
         async with context.both_sites() as session:
-            address = _parse(text, _port(context, is_here=is_here))
+            address = _parse_new_address(context, text, is_here=is_here)
             await _move_at_both_sites(context, session, address, is_here=is_here)
     return {
         "site": config.site_name if is_here else config.peer_site_name,
@@ -123,9 +123,15 @@ def _is_this_site(context: Context, name: str) -> bool:
     return name in (own, config.serial)
 
 
-def _port(context: Context, *, is_here: bool) -> int:
-    _, link = require_link(context)
-    return link.listen.port if is_here else link.peer.port
+def _parse_new_address(context: Context, text: str, *, is_here: bool) -> Address:
+    """Return the new address of the moving site, which keeps its port by default. Raises UserError."""
+    config, (_, link) = context.array.config, require_link(context)
+    current, taken = (link.listen, link.peer) if is_here else (link.peer, link.listen)
+    address = _parse(text, current.port)
+    if address == taken:
+        other = config.peer_site_name if is_here else config.site_name
+        raise UserError(f"{address} is the link address of {other}; choose another address or port")
+    return address
 
 
 def _parse(text: str, default_port: int | None = None) -> Address:

@@ -165,6 +165,7 @@ async def test_refused_commands_change_nothing(
                 "from your own CA.*--key-only": partial(manage, b.state, "link rekey"),
                 "the sites are 30095 and 30096": partial(move, name="rome", address="127.0.0.1"),
                 "not an address of the machine": partial(move, address="198.51.100.77"),
+                "is the link address of array 30095": partial(move, address=before[0]["remote_copy"]["listen"]),
                 "cannot connect to 0.0.0.0": partial(move, address="0.0.0.0"),
                 "in use; the address was not changed": partial(move, address=f"127.0.0.1:{taken.getsockname()[1]}"),
                 "not the URL of an etcd member": partial(set_witness, a, "witness"),
