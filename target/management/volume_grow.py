@@ -12,13 +12,16 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes, format_exact_size, parse_size
 from storage_model.pair.states import PairState
 from storage_model.protocol.management import JsonObject
+from storage_model.protocol.pair_status import StatusFlag
 from target.backends import BackingStore
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import check_sizes
 from target.configuration.volumes import VolumeConfig
 from target.management.context import Arguments, Command, Context, PeerSession
 from target.management.volume_steps import find_control, find_pair, find_volume, take_name
+from target.pairs.control import PairControl
 from target.pairs.growth import RETRY_SECONDS
+from target.remote_copy.status_report import build_pair_status
 from target.volumes.block_device import is_block_device
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
@@ -27,6 +30,7 @@ POLL_SECONDS = 0.05
 PROGRESS_SECONDS = 2.0
 SUSPENDED_TIMEOUT_SECONDS = 30.0
 """How long the command waits for the automatic resync of a suspended pair."""
+_NEEDS_OPERATOR = StatusFlag.SPLIT_BRAIN | StatusFlag.ROLLED_BACK | StatusFlag.DISK_FAILED
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +192,7 @@ async def check_size(context: Context, arguments: Arguments) -> JsonObject:
         raise UserError(f"size: {size_bytes} bytes are not a whole number of {volume.block_length}-byte blocks")
     if size_bytes <= facts.volume_bytes:
         return {}
+    _check_needs_no_repair(find_control(array, volume.name))
     if _needs_size_key(volume, facts, size_bytes):
         _ = context.drop_ins  # fails without a state directory
     check_sizes(
@@ -202,6 +207,17 @@ async def check_size(context: Context, arguments: Arguments) -> JsonObject:
                 f" file system has {format_bytes(free)} free; free some space, or give a smaller size"
             )
     return {}
+
+
+def _check_needs_no_repair(control: PairControl | None) -> None:
+    """Raise UserError if the pair cannot grow before an operator has resynced it, or another pair of its group."""
+    for name, replica in () if control is None else control.group.replicas.items():
+        is_suspended = replica.state is PairState.PSUE and not replica.record.committed.empty_at
+        if is_suspended and build_pair_status(replica).flags & _NEEDS_OPERATOR:
+            raise UserError(
+                f"pair {name} is suspended and needs a repair, so nothing was changed; see pairctl health, and repeat"
+                " the command after the resync"
+            )
 
 
 def _needs_size_key(volume: VolumeConfig, facts: SizeFacts, size_bytes: int) -> bool:

@@ -22,6 +22,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairOut
+from storage_model.protocol.pair_status import StatusFlag
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.management import local_pairctl, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
@@ -167,3 +168,23 @@ async def test_thin_pairs_of_10_tib_are_grown_and_created_without_a_long_pause(a
     await measure("create big with 10 TiB", create())
     assert await capacity(b, 0) == await capacity(b, 1) == 10 * TIB and (await b.read(1, 0xFFFFFFF0)).data_in == DATA
     assert all(file.stat().st_blocks * 512 < MIB for file in b.state.glob("*.vol"))
+
+
+async def test_pair_in_split_brain_is_not_grown(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("db")) as arrays:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        await arrays.cut()
+        await write(a, 0, 0, DATA)
+        await local_pairctl(b.state, "takeover", "db", "--force", "--yes-i-know", "db")
+        await write(b, 0, 0, DATA)
+        await arrays.restore_link()
+
+        async def is_split_brain() -> bool:
+            return StatusFlag.SPLIT_BRAIN in (await a.status(0)).flags
+
+        await arrays.linked()
+        await wait_until(is_split_brain, within=60, what="the split brain")
+        with pytest.raises(UserError, match="needs a repair, so nothing was changed"):
+            await grow(a, "db", "8M")
+        assert len(a.file("db")) == len(b.file("db")) == 4 * MIB
