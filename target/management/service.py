@@ -55,10 +55,14 @@ class _Job:
     result: JsonObject | None = None
     error: str | None = None
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
+    last_line: str | None = None
 
     def report(self, line: str) -> None:
-        self.progress.append(line)
-        self.has_news.set()
+        """Queue a progress line, unless it repeats the previous one."""
+        if line != self.last_line:
+            self.last_line = line
+            self.progress.append(line)
+            self.has_news.set()
 
 
 @dataclass(slots=True)
@@ -196,6 +200,8 @@ class ManagementService:
         await self._is_started.wait()
         level = logging.DEBUG if command.is_read_only else logging.INFO
         label = describe_command(name, arguments)
+        if name not in COMMANDS:
+            label = f"step {label} of a command"
         try:
             result = await command.handler(context, Arguments(name, arguments))
         except (PairvolError, VolumeError, OSError) as error:
