@@ -37,7 +37,7 @@ from target.configuration.config import (
 )
 from target.configuration.credentials import load_access_rules, load_link_security, load_web_token, load_witness
 from target.configuration.document import volume_table
-from target.configuration.drop_ins import Document, merge_drop_ins
+from target.configuration.drop_ins import Document, merge_drop_ins, name_drop_in
 from target.configuration.lun_history import assign_numbers
 from target.configuration.portals import parse_portal_option, replace_portals
 from target.configuration.table import parse_address
@@ -316,7 +316,10 @@ def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | 
         history = DropInStore(Path(state_dir)).read_lun_history()
         document["volumes"] = assign_numbers(document.get("volumes", []), history)
     credentials = os.environ.get("CREDENTIALS_DIRECTORY")
-    return parse_document(document, source, os.path.abspath(credentials) if credentials else None)
+    try:
+        return parse_document(document, source, os.path.abspath(credentials) if credentials else None)
+    except UserError as error:
+        raise UserError(name_drop_in(str(error), source, drop_ins, state_dir or "")) from None
 
 
 def _read_document(name: str) -> Document:

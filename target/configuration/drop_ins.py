@@ -9,6 +9,7 @@ The merged document goes through the same parser as a single file. Drop-ins appl
 - ``[[access]]`` rules of drop-ins precede the hand-written rules, because they name single initiators.
 """
 
+import re
 from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any, TypeAlias
@@ -45,6 +46,15 @@ def merge_drop_ins(base: Document, drop_ins: Mapping[str, Document], state_dir: 
     if rules and isinstance(base.get("access", []), list):
         merged["access"] = rules + base.get("access", [])
     return merged
+
+
+def name_drop_in(message: str, source: str, drop_ins: Mapping[str, Document], state_dir: str) -> str:
+    """In the parser's ``message`` about ``SOURCE: TABLE.KEY``, replace the source with the drop-in that sets it."""
+    if found := re.match(rf"{re.escape(source)}: (\w+)\.([\w-]+)", message):
+        for name in sorted(drop_ins, reverse=True):
+            if isinstance(table := drop_ins[name].get(found[1]), dict) and found[2] in table:
+                return f"{state_dir}/config.d/{name}.toml{message.removeprefix(source)}"
+    return message
 
 
 def _merge_entries(entries: list[Document], changes: list[Document], key: str) -> list[Document]:

@@ -9,7 +9,7 @@ from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from target.configuration.config import parse_config, parse_document
 from target.configuration.document import config_document
-from target.configuration.drop_ins import merge_drop_ins
+from target.configuration.drop_ins import merge_drop_ins, name_drop_in
 from tests.support.pages import page
 
 BASE = tomllib.loads("""
@@ -143,6 +143,12 @@ def test_rules_of_drop_ins_come_first() -> None:
 def test_malformed_drop_in_is_named_in_the_error(drop_in: dict[str, Any]) -> None:
     with pytest.raises(UserError, match=r"/state/config\.d/test\.toml"):
         merged(**drop_in)
+
+
+def test_error_names_the_last_drop_in_that_sets_the_key() -> None:
+    drop_ins = {"a": {"array": {"iqn": "x"}}, "local": {"array": {"iqn": "y"}}, "site": {"array": {"site": "z"}}}
+    assert name_drop_in("f: array.iqn: bad", "f", drop_ins, "/s") == "/s/config.d/local.toml: array.iqn: bad"
+    assert name_drop_in("f: array.serial: bad", "f", drop_ins, "/s") == "f: array.serial: bad"
 
 
 def test_rendered_configuration_parses_to_the_same_one() -> None:
