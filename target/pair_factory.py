@@ -158,8 +158,8 @@ class PairFactory:
         stored = self._stored_pairs.get(pair.name)
         if stored is not None and not path.exists() and not is_missing_device(path):
             raise UserError(
-                f"volume file {path} is missing, but pair {pair.name} is {record.state.name}: restore it, or mount its"
-                f" file system. If it is lost, rebuild it from the peer: {_replace_command(array, pair)}"
+                f"volume file {path} is missing; it holds this site's replica of pair {pair.name}. Restore it, or mount"
+                f" its file system. If it is lost, rebuild it from the peer: {_replace_command(array, pair)}"
             )
         self._check_not_truncated(path, pair, record, array)
 

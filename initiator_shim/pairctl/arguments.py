@@ -49,8 +49,8 @@ PAIR_LIST_VERBS = ("create", "split", "resync", "delete", "rate", "wait", "evtwa
 EPILOG = """\
 NAME is a pair or a consistency group; use -g GROUP or -d PAIR to be explicit. A command on a group is atomic: if the
 state of one pair does not allow it, no pair is changed.
---array may be either array of a pair, except that resync and verify need the P-VOL's array. --array,
---timeout-seconds and the CHAP options may also follow the verb.
+--array may be either array of a pair, but verify, and resync without --good or a swap option, need the P-VOL's array.
+--array, --timeout-seconds and the CHAP options may also follow the verb.
 The Hitachi CCI names (paircreate, pairsplit, ...) are aliases, and also work as symbolic links to pairctl.
 
 exit status:
@@ -116,7 +116,7 @@ exit status (for a group, the highest):
   4    PVOL-PSUE: the P-VOL accepts writes again after a forced takeover
   5    SVOL-SSUS: the pair was split, but the swap failed
   221  the array rejected the command
-  223  both replicas were written (EX_VOLCRE); run resync --swap --good p or --good s
+  223  split brain: both replicas were written (EX_VOLCRE); run resync --swap --good p or --good s
   225  the S-VOL is not current, or the peer is unreachable (EX_VOLCUR)
   228  the pair's state does not allow the command
   242  invalid arguments, not confirmed, no such pair, or the array is unreachable

@@ -8,7 +8,7 @@ from initiator_shim.pairctl.display import PairUnit
 from initiator_shim.pairctl.exit_codes import EX_INVSTP, EX_VOLCUR, OK, exit_code_text, refusal_exit_code
 from initiator_shim.pairctl.hints import refusal_hint
 from storage_model.options.sizes import format_bytes
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import RATE_LENGTH, PairControlOut, PairOut, encode_copy_rate
 from storage_model.protocol.pair_status import PairStatus, VerifyState
 
@@ -24,8 +24,9 @@ async def start_verify(executor: CommandExecutor, units: Sequence[PairUnit], tim
     units = [unit for unit in units if unit.status.verify is not VerifyState.RUNNING]
     for unit in units if len(units) > 1 else ():
         if unit.status.role is not PairRole.P_VOL or unit.status.state is not PairState.PAIR:
+            hint = refusal_hint("verify", Refusal.IS_S_VOL if unit.status.role is PairRole.S_VOL else None, unit.status)
             report(f"verify {unit.status.pair_name}: {EX_INVSTP} {exit_code_text(EX_INVSTP)}: not a P-VOL in PAIR;"
-                 " no verify was started for the group")  # fmt: skip
+                 f" no verify was started for the group{hint}")  # fmt: skip
             return EX_INVSTP
     return await _send_to_each(executor, units, PairControlOut(PairOut.VERIFY), b"", "verify", timeout, report)
 

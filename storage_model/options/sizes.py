@@ -19,7 +19,7 @@ def parse_size(text: str, where: str) -> int:
     unit = "" if match is None else _UNIT_ABBREVIATIONS.get(match[2], match[2])
     if match is None or unit not in _UNITS:
         units = ", ".join(unit for unit in _UNITS if unit)
-        raise UserError(f"{where}: {text!r} is not a size (a number and one of {units})")
+        raise UserError(f"{where}: {text!r} is not a size (a number and one of {units}, or K, M, G, T, P)")
     size = int(match[1]) * _UNITS[unit]
     if not 0 < size <= MAX_SIZE_BYTES:
         raise UserError(f"{where}: {text} is out of range (more than 0, at most 1024 PiB)")

@@ -126,7 +126,7 @@ class IscsiPortal:
             # asyncio's message repeats the address, so use the plain OS message. Resolver errors have a negative errno.
             number = error.errno or 0
             reason = os.strerror(number) if number > 0 else error.strerror or str(error)
-            hint = f" (to pick a free port, use --portal {host}:0)" if number == errno.EADDRINUSE else ""
+            hint = "; choose another address or port" if number == errno.EADDRINUSE else ""
             raise UserError(f"portal {address}: cannot listen: {reason}{hint}") from None
         self._servers.append(server)
         bound = [socket_address(socket.getsockname()) for socket in server.sockets]

@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import PurePath
 
 from storage_model.errors import UserError
-from storage_model.options.suggestion import did_you_mean
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
@@ -64,7 +63,7 @@ def _check_names_peer(config: ArrayConfig, name: str) -> None:
     if name in (config.site, config.serial):
         raise UserError(f"{name} is this site; run the command at the site that survives, {config.peer_site_name}")
     if name not in (known, link.peer_serial):
-        raise UserError(f"there is no site {name!r}{did_you_mean(name, [known])}; the other site is {known}")
+        raise UserError(f"there is no site {name!r}; the other site is {known}")
 
 
 async def _needs_token(peer: Peer) -> bool:

@@ -56,7 +56,7 @@ async def remove_volume(context: Context, arguments: Arguments) -> JsonObject:
         volumes = {site: volume for site, volume in volumes.items() if site is here or volume.has_pair}
         if not volumes and not facts[here].was_removed:
             guess = did_you_mean(name, [volume.name for volume in config.volumes])
-            raise UserError(f"there is no volume {name} at {here.name}{guess}; see pairctl volume list")
+            raise UserError(f"there is no volume {name} at {here.name}{guess or '; see pairctl volume list'}")
         for site, volume in volumes.items():
             if volume.has_pair and not needs_peer:
                 raise UserError(f"another command has just paired volume {name}; repeat the command")

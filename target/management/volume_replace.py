@@ -49,7 +49,8 @@ async def replace_volume(context: Context, arguments: Arguments) -> JsonObject:
     file, should_wait = arguments.take("file", str, None), not arguments.take("no_wait", bool, False)
     options = {key: arguments.take(key, bool, False) for key in ("overwrite", "force")}
     if file is not None and not (is_here and context.is_local):
-        raise UserError("--file takes a path; run the command on the machine of that site, or omit --file")
+        site = context.array.config.site_name if is_here else context.array.config.peer_site_name
+        raise UserError(f"--file works only on the machine of {site}; run the command there, or omit --file")
     async with context.both_sites() as peer:
         if is_here:
             result = await _replace_here(context, pair.name, None if file is None else Path(file), **options)

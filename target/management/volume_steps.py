@@ -217,6 +217,9 @@ async def configure(context: Context, arguments: Arguments) -> JsonObject:
     if find_volume(config, name) is None:
         file = await asyncio.to_thread(_choose_file, context, name, arguments.take("file", str))
         path = base_directory(config) / file
+        for other in config.volumes:
+            if other.file is not None and base_directory(config) / other.file == path:
+                raise UserError(f"{path} is the file of volume {other.name}; choose another file")
         new_file = None if await asyncio.to_thread(os.path.lexists, path) else path
         pending = None if mode == LOCAL else Pending.IMPORT if new_file is None else Pending.CREATE
         entry = {

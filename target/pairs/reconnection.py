@@ -48,8 +48,8 @@ class Reconnection:
         if missing := [name for name in unmatched if not self._pairs[name].handshake.reject_reason]:
             log.log(
                 logging.WARNING if is_blocked or not advertised.keys().isdisjoint(missing) else logging.INFO,
-                "pair %s: not configured at the peer, offline there, or in another consistency group there; %s"
-                " disconnected until both arrays serve the pair with the same name and group",
+                "pair %s: not configured at the peer, or offline there; %s disconnected until both arrays serve it in"
+                " the same consistency group",
                 ", ".join(missing),
                 f"all pairs of group {self._group_name} stay" if is_blocked and len(names) > 1 else "it stays",
             )

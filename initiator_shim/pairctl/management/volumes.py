@@ -10,8 +10,9 @@ from storage_model.protocol.management import JsonObject
 _NOT_REPLICATED = 1
 """The exit status of ``volume add`` if the pair exists but is not in PAIR."""
 _ADD_EPILOG = """\
-Without --stretched or --replicated, the volume exists at this site only. With either, an existing local volume of that
-name is paired and keeps its data. Repeat the command to complete it after a crash, or undo it with volume remove.
+Without --stretched or --replicated, the volume exists at this site only. With either, the command pairs an existing
+local volume of that name, which keeps its data. Repeat the command to complete it after a crash, or undo it
+with volume remove.
 
 example:
   pairctl volume add db 100G --stretched --group shop"""

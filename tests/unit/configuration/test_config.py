@@ -154,7 +154,8 @@ WRONG = [
     ('name = "scratch"', 'name = "quorum"', "f.toml: volumes[2].name = 'quorum' is used twice"),
     ('file = "/srv/data.img"', 'file = "quorum.img"', "f.toml: volumes[1].file = 'quorum.img' is used twice"),
     ('size = "16MiB"', 'size = "16 MB"',
-     "f.toml: volumes[0].size: '16 MB' is not a size (a number and one of B, KiB, MiB, GiB, TiB, PiB)"),
+     "f.toml: volumes[0].size: '16 MB' is not a size"
+     " (a number and one of B, KiB, MiB, GiB, TiB, PiB, or K, M, G, T, P)"),
     ('size = "16MiB"', 'size = "0"', "f.toml: volumes[0].size: 0 is out of range (more than 0, at most 1024 PiB)"),
     ('size = "16MiB"', 'size = "513"', "f.toml: volumes[0].size: 513 bytes are not a whole number of 512-byte blocks"),
     ('size = "1GiB"', "", "f.toml: volumes[2].size is missing; it is required unless file, rbd or nbd is set"),
@@ -304,7 +305,7 @@ def test_invalid_volume_option_is_rejected(option: str) -> None:
         ("1MiB,thin,full", "a volume is thin or full, not both"),
         ("block=512", "the size is missing; give it first (such as 1GiB), or name an existing file=PATH"),
         ("1MiB,memory,file=a.img", "a volume is in memory or in a file, not both"),
-        ("1MiB,physical=x", "'x' is not a size (a number and one of B, KiB, MiB, GiB, TiB, PiB)"),
+        ("1MiB,physical=x", "'x' is not a size (a number and one of B, KiB, MiB, GiB, TiB, PiB, or K, M, G, T, P)"),
         ("1MiB,physical=1536", "a physical block of 1536 bytes is not possible (a power of two from 512 to 1048576)"),
         ("1MiB,physical=256", "a physical block of 256 bytes is not possible (a power of two from 512 to 1048576)"),
         ("4MiB,physical=2MiB",

@@ -294,7 +294,7 @@ async def test_bad_portal_address_is_a_user_error(address: str, portal: IscsiPor
 
 async def test_port_in_use_is_a_user_error(portal: IscsiPortal) -> None:
     address = portal.addresses[0]
-    with pytest.raises(UserError, match=f"^portal {address}: cannot listen: Address already in use "):
+    with pytest.raises(UserError, match=f"^portal {address}: cannot listen: Address already in use; choose"):
         await portal.start(address)
 
 
