@@ -8,7 +8,7 @@ If no order explains a response, there were two owners, or a non-owner wrote. Ch
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -71,9 +71,23 @@ class _World:
         won = (p for p in self.pending if p.request is Request.RESERVE and p.stage is _Stage.DONE)
         return any(p.who == release.who and p.number > release.number for p in won)
 
-    def steps(self) -> "Iterable[_World]":
-        for pending in self.pending:
-            yield from self._step(pending)
+    def steps(self, in_flight: Container[int]) -> "Iterable[_World]":
+        """Yield the successors. ``in_flight`` has the numbers of the requests whose response is still to come.
+
+        The other requests need never take effect, so a step of theirs that changes nothing is left out. Of the
+        operator's, which are interchangeable, only the oldest of each type takes a step. Otherwise each timeout would
+        double the number of states.
+        """
+        operator_requests: set[Request] = set()
+        for pending in sorted(self.pending, key=lambda pending: pending.number):
+            if pending.number in in_flight or pending.stage is not _Stage.OPEN:
+                yield from self._step(pending)
+            elif pending.request not in operator_requests:
+                operator_requests |= {pending.request} & {Request.SPLIT, Request.RESYNC}
+                for world in self._step(pending):
+                    has_won = pending.request is Request.RESERVE and pending.at(_Stage.DONE) in world.pending
+                    if has_won or (world.owner, world.armed) != (self.owner, self.armed):
+                        yield world
 
     def _step(self, pending: _Pending) -> "Iterable[_World]":
         owner, armed, who = self.owner, self.armed, pending.who
@@ -108,6 +122,7 @@ class OwnershipHistory:
         self._worlds = {_World(None, False)}
         self._explained = True
         self._numbers = 0
+        self._in_flight: set[int] = set()
         self._tail: deque[str] = deque(maxlen=_TAIL)
 
     def begin(self, request: Request, who: str) -> int:
@@ -116,6 +131,7 @@ class OwnershipHistory:
         if not self._explained:
             return self._numbers
         pending = _Pending(self._numbers, request, who)
+        self._in_flight.add(self._numbers)
         self._tail.append(f"{self._numbers} {who} asks {request.name}")
         self._worlds = {_World(world.owner, world.armed, world.pending | {pending}) for world in self._worlds}
         return self._numbers
@@ -127,11 +143,13 @@ class OwnershipHistory:
         self._tail.append(f"{number} {who} is told {answer.name}")
         pending = _Pending(number, request, who)
         if answer is Answer.UNKNOWN:  # the request stays pending, except a write, which cannot change the state
+            self._in_flight.discard(number)
             if request is Request.WRITE:
                 self._worlds = {_without(world, pending) for world in self._worlds}
             return ""
         done = pending.at(_Stage.DONE)
         worlds = self._reachable()
+        self._in_flight.discard(number)
         if answer is Answer.DONE:
             left = {_without(world, done) for world in worlds if done in world.pending}
             if request is Request.RELEASE:
@@ -178,7 +196,7 @@ class OwnershipHistory:
         seen = set(self._worlds)
         stack = list(seen)
         while stack:
-            for world in stack.pop().steps():
+            for world in stack.pop().steps(self._in_flight):
                 if world not in seen:
                     seen.add(world)
                     stack.append(world)

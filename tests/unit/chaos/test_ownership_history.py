@@ -114,3 +114,10 @@ def test_too_many_possible_states_raise_too_uncertain(armed: SequentialHistory) 
         armed(f"host-{number}", RESERVE, UNKNOWN)
     with pytest.raises(TooUncertain, match="more than 50000 states"):
         armed("operator", SPLIT)
+
+
+def test_timeouts_of_the_operator_do_not_multiply_the_states(armed: SequentialHistory) -> None:
+    for _ in range(20):
+        assert armed("operator", SPLIT, UNKNOWN) == armed("operator", RESYNC, UNKNOWN) == ""
+    answers = [armed(client, RESERVE) for client in "ab" * 11]  # the first race, and one for each split
+    assert not any(answers[:21]) and answers[21]
