@@ -115,7 +115,7 @@ async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_p
         file.write_bytes(b"x" * (4 << 20))
         for at, site, options, message in (
             (b, a, {}, "only current replica"),
-            (a, b, {"file": str(file)}, "run the command on the machine of that site"),
+            (a, b, {"file": str(file)}, "works only on the machine of array 30096"),
             (b, b, {"file": str(file)}, "add --overwrite"),
             (b, b, {"file": str(a.state / "data.vol"), "overwrite": True}, "in use"),
         ):
