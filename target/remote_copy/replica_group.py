@@ -329,7 +329,10 @@ class ReplicaGroup(dict[str, Replica]):
     async def _save_suspension(
         self, change: Callable[[RecordsByPair], RecordsByPair], faults: Mapping[str, str], *, must_be_durable: bool
     ) -> None:
-        paired = [pair for pair, replica in self.items() if replica.role is not PairRole.SMPL]
+        # A pair whose creation is being saved will be mirroring by the time that this save has its locks.
+        paired = [
+            pair for pair, each in self.items() if each.role is not PairRole.SMPL or not each.has_nothing_prepared
+        ]
         for pair in await self.save(change, paired, must_be_durable=must_be_durable, faults=faults):
             self[pair].peer.on_local_suspend(is_connected=self[pair].is_connected)
 
