@@ -95,7 +95,7 @@ async def test_site_that_root_has_initialised_is_served_and_joined(
     if has_run_before:  # then systemd has created the directory, for the dynamic user
         add_drop_in(container, ARRAY, "[Service]\nRestart=no\n")
         assert container.attempt(f"systemctl start {ARRAY}").returncode != 0
-        assert "run pairvol init" in container.journal(ARRAY)
+        assert "with pairvol init" in container.journal(ARRAY)
     container.run(f"pairvol init berlin --address 127.0.0.1 --iscsi-port {free_port()} --link-port {free_port()}")
     container.run(f"systemctl start {ARRAY}")
     paris = ManagedSite(tmp_path, "paris")
