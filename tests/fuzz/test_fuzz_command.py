@@ -46,6 +46,7 @@ async def test_invalid_arguments_exit_2(arguments: tuple[str, ...], message: str
     assert status == 2 and message in output
 
 
+@pytest.mark.slow
 async def test_replay_runs_one_episode() -> None:
     status, output = await run_fuzz("--seed", "1", "--replay", "stream:0:1")
     assert status == 0, output

@@ -47,6 +47,7 @@ async def test_silent_connections_are_evicted_and_sessions_survive(tmp_path: Pat
         first.close()
 
 
+@pytest.mark.slow
 async def test_discovery_sessions_are_evicted_and_do_not_block_hosts(tmp_path: Path) -> None:
     async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
         clients = []
@@ -89,6 +90,7 @@ async def test_a_guest_does_not_take_all_sessions(tmp_path: Path) -> None:
         assert "login refused with status 0302h: the limit of 64 sessions per initiator is reached" in running.log
 
 
+@pytest.mark.slow
 async def test_a_guest_that_invents_names_does_not_take_all_sessions(tmp_path: Path) -> None:
     secret_file(tmp_path / "guest.secret", GUEST_SECRET)
     rules = (

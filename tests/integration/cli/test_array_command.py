@@ -97,6 +97,7 @@ async def test_each_portal_serves_each_volume(tmp_path: Path) -> None:
             await session.logout()
 
 
+@pytest.mark.slow
 async def test_volume_in_a_sparse_file_keeps_its_data(tmp_path: Path) -> None:
     file = tmp_path / "state" / "disk.img"
     arguments = (*ANY, "--state-dir", str(tmp_path / "state"), "--volume", "64MiB,name=disk,block=4096")
@@ -412,6 +413,7 @@ async def test_state_directory_of_another_serial_is_rejected(site: Site, tmp_pat
     assert_user_error(site.with_replacement('serial = "30096"', 'serial = "30097"'), "30096", "30097", "belongs")
 
 
+@pytest.mark.slow
 async def test_volume_may_be_resized_before_its_pair_is_created(site: Site, tmp_path: Path) -> None:
     async with running_array(tmp_path, *site.arguments(site.text)):
         pass
@@ -492,6 +494,7 @@ async def test_pairctl_fault_requires_allow_faults(tmp_path: Path) -> None:
         await session.logout()
 
 
+@pytest.mark.slow
 async def test_array_report_counts_io_and_respects_lun_masks(tmp_path: Path) -> None:
     """The counters include commands on the fast path and on the general path."""
     operator = "initiator=iqn.2026-11.org.pairvol:pairctl"

@@ -35,6 +35,7 @@ async def test_two_unnamed_arrays_get_distinct_iqns_and_wwids(tmp_path: Path) ->
             await session.logout()
 
 
+@pytest.mark.slow
 async def test_unnamed_array_keeps_its_iqn_on_the_same_portal(tmp_path: Path) -> None:
     """Hosts store the IQN with the portal, so it must not change at a restart."""
     names = []
@@ -44,6 +45,7 @@ async def test_unnamed_array_keeps_its_iqn_on_the_same_portal(tmp_path: Path) ->
     assert names[0] == names[1] != names[2]
 
 
+@pytest.mark.slow
 async def test_state_directory_preserves_iqn_and_wwid(tmp_path: Path) -> None:
     arguments = (*ANY, "--volume", "1MiB", "--state-dir", str(tmp_path / "state"))
     first = await ArrayProcess(tmp_path, *arguments).start()
@@ -57,6 +59,7 @@ async def test_state_directory_preserves_iqn_and_wwid(tmp_path: Path) -> None:
         await session.logout()
 
 
+@pytest.mark.slow
 async def test_volume_file_keeps_its_wwid(tmp_path: Path) -> None:
     """The WWID does not depend on the path's spelling, the LUN, the volume name, the array or the use of --config."""
     file = tmp_path / "disk.img"

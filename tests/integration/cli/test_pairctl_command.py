@@ -173,6 +173,7 @@ async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path
         await wait_until(reread, within=10, what="the copy_rate of the configuration")
 
 
+@pytest.mark.slow
 async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
         a, b = arrays.a.port, arrays.b.port

@@ -47,6 +47,7 @@ async def run_commands(berlin: SiteArray, paris: SiteArray) -> None:
     await asyncio.gather(admin.logout(), remote.logout())
 
 
+@pytest.mark.slow
 async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_site(tmp_path: Path) -> None:
     sites = TwoSites(SiteArray, tmp_path, [PairSpec("db"), PairSpec("log")])
     berlin, paris, user = sites.a, sites.b, re.escape(getpass.getuser())

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
@@ -34,6 +36,7 @@ async def both_report(arrays: PairOfArrays, at_a: AccessState, at_b: AccessState
     await wait_until(alike, what=f"{at_a} at A, {at_b} at B")
 
 
+@pytest.mark.slow
 async def test_both_arrays_report_which_port_group_is_optimized(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         await arrays.create()

@@ -129,6 +129,7 @@ async def test_sigkill_during_create_or_delete_leaves_all_pairs_or_none(tmp_path
     print(f"\nkilled {killed}: (GOOD, changed) {ends}")
 
 
+@pytest.mark.slow
 async def test_group_is_created_and_deleted_atomically(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, *sixteen()) as arrays:
         await arrays.b.control(3, PairOut.CREATE)
@@ -153,6 +154,7 @@ async def test_group_is_created_and_deleted_atomically(tmp_path: Path) -> None:
             await arrays.a.until(lun, PairState.SMPL)
 
 
+@pytest.mark.slow
 async def test_size_mismatch_of_one_volume_prevents_creating_the_group(tmp_path: Path) -> None:
     pairs = sixteen()[:3]
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
@@ -171,6 +173,7 @@ async def test_size_mismatch_of_one_volume_prevents_creating_the_group(tmp_path:
             assert {(await array.status(lun)).role for lun in range(3)} == {PairRole.SMPL}
 
 
+@pytest.mark.slow
 async def test_s_vols_are_crash_consistent_after_link_loss(tmp_path: Path) -> None:
     """Dependent writes go to the volumes in turn, so the S-VOLs must hold a prefix of the sequence."""
     async with pair_of_arrays(tmp_path, *sixteen()) as arrays:
@@ -198,6 +201,7 @@ async def test_s_vols_are_crash_consistent_after_link_loss(tmp_path: Path) -> No
             await mirroring(arrays)
 
 
+@pytest.mark.slow
 async def test_reserve_of_the_quorum_volume_takes_the_group_over(tmp_path: Path) -> None:
     """Figure 12 with a group: the shim's swap resync after RESERVE (115 in Figure 5) also swaps the data pairs."""
     quorum = PairSpec("quorum0", "1MiB", quorum=True, group="db")

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from tests.support.pair_of_arrays import BLOCK, pair_of_arrays
@@ -10,6 +12,7 @@ from tests.support.pairctl import pairctl
 RECORD = b"precious".ljust(BLOCK, b".")
 
 
+@pytest.mark.slow
 async def test_create_refuses_a_target_with_data_or_hosts(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("log", group="db"), PairSpec("data", group="db")) as arrays:
         a, b = arrays.a, arrays.b

@@ -34,6 +34,7 @@ def key_file(directory: Path, name: str, text: str) -> str:
     return f'key_file = "{path.name}"\n'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("security", ["key", "tls", "key tls"])
 async def test_pair_mirrors_over_a_secured_link(security: str, tmp_path: Path) -> None:
     authority, port = Authority(tmp_path), free_port()

@@ -23,6 +23,7 @@ NEEDS_OPERATOR = (2, 0x0403)
 RECORD = b"precious".ljust(BLOCK, b".")
 
 
+@pytest.mark.slow
 async def test_array_without_its_state_directory_is_rejected_until_the_pair_is_deleted(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         await arrays.create()
@@ -182,6 +183,7 @@ async def create_refusal(array: ArrayUnderTest, options: PairOption) -> Refusal 
     return await wait_until(attempt, what="a refusal")
 
 
+@pytest.mark.slow
 async def test_missing_bitmap_marks_every_region_dirty(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         await arrays.create()

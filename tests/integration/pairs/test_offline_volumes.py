@@ -24,6 +24,7 @@ async def describe(array: ArrayUnderTest, lun: int) -> tuple[bytes, ...]:
     return tuple([bytes((await array.execute(lun, cdb, b"", 255)).data_in) for cdb in cdbs])
 
 
+@pytest.mark.slow
 async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replacements(tmp_path: Path) -> None:
     specs = PairSpec("lost"), PairSpec("plain", is_paired=False), PairSpec("kept")
     async with pair_of_arrays(tmp_path, *specs) as arrays:

@@ -178,6 +178,7 @@ async def test_truncated_and_extended_volume_is_marked_rolled_back(tmp_path: Pat
         assert (await arrays.a.read(0, 8000)).data_in == NEW and arrays.equal()
 
 
+@pytest.mark.slow
 async def test_volume_is_trusted_again_when_the_original_file_is_back(tmp_path: Path) -> None:
     """The array was started while the file was only partly copied to a new location."""
     async with pair_of_arrays(tmp_path, PairSpec("data"), PairSpec("more")) as arrays:

@@ -45,6 +45,7 @@ async def test_lun_reset_before_reserve_does_not_affect_arbitration(tmp_path: Pa
         assert sorted(await c.race()) == [GOOD, RESERVATION_CONFLICT]
 
 
+@pytest.mark.slow
 async def test_other_volumes_are_not_arbitrated(tmp_path: Path) -> None:
     async with cluster(tmp_path) as c:
         before = await c.arrays.a.status(DATA)
@@ -61,6 +62,7 @@ async def test_no_host_wins_during_link_loss(tmp_path: Path) -> None:
         assert sorted(await c.race()) == [GOOD, RESERVATION_CONFLICT]
 
 
+@pytest.mark.slow
 async def test_reserve_fails_by_the_deadline_on_a_silent_link(tmp_path: Path) -> None:
     async with cluster(tmp_path) as c:
         c.arrays.cable.cut(CutMode.SILENT)

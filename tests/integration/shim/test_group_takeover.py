@@ -118,6 +118,7 @@ async def owned_by_a(directory: Path) -> AsyncIterator[Cluster]:
         yield c
 
 
+@pytest.mark.slow
 async def test_forced_takeover_moves_the_group_after_loss_of_the_owners_array(tmp_path: Path) -> None:
     async with owned_by_a(tmp_path) as c:
         table = await equal_tables(c.arrays, DATA)

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
@@ -18,6 +20,7 @@ async def reserve(host: IscsiSession) -> int:
     return (await host.execute(0, RESERVE_6)).status
 
 
+@pytest.mark.slow
 async def test_ownership_follows_the_initiator_name_across_isids(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("quorum0", quorum=True, fence="never")) as arrays:
         await arrays.create()

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
@@ -9,6 +11,7 @@ from storage_model.pair.states import Arbiter
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays
 
 
+@pytest.mark.slow
 async def test_different_witnesses_make_the_p_vol_the_arbiter(tmp_path: Path) -> None:
     directories = tmp_path / "one", tmp_path / "other"
     for directory in directories:

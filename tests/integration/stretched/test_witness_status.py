@@ -68,6 +68,7 @@ async def test_both_arrays_report_the_tiebreak_result(tmp_path: Path) -> None:
         assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
 
 
+@pytest.mark.slow
 async def test_lost_path_to_the_witness_ends_the_protection_at_both_arrays(tmp_path: Path) -> None:
     web_port = free_port()
 
@@ -99,6 +100,7 @@ async def test_forced_takeover_ends_the_wait_for_the_witness(tmp_path: Path) -> 
         assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["has no [witness]", pytest.param("space exceeded", marks=pytest.mark.system)])
 async def test_unusable_witness_is_logged_once_and_io_continues(
     why: str, tmp_path: Path, request: pytest.FixtureRequest

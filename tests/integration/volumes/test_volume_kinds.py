@@ -3,6 +3,8 @@
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
+
 from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_sense import decode_sense
 from tests.support.array_process import running_array
@@ -37,6 +39,7 @@ async def test_full_volume_allocates_space_and_thin_volume_frees_it(tmp_path: Pa
     assert (thin.stat().st_blocks, full.stat().st_blocks * 512 >= MIB) == (0, True)
 
 
+@pytest.mark.slow
 async def test_a_write_protected_file_is_served_by_several_arrays(tmp_path: Path) -> None:
     image = tmp_path / "a.iso"
     image.write_bytes(b"i" * MIB)

@@ -41,6 +41,7 @@ async def read(directory: Path, *arguments: str, lun: int = 0) -> bytes:
         return bytes(data[:1])
 
 
+@pytest.mark.slow
 async def test_volumes_live_in_the_state_directory(tmp_path: Path) -> None:
     state = ("--state-dir", str(tmp_path / "state"))
     await write_block(tmp_path, *state, "--volume", "1MiB", data=b"k")
@@ -50,6 +51,7 @@ async def test_volumes_live_in_the_state_directory(tmp_path: Path) -> None:
     assert await read(tmp_path, *state, "--volume", "1MiB") == b"k"
 
 
+@pytest.mark.slow
 async def test_configured_volumes_are_stored_under_their_names(tmp_path: Path) -> None:
     config = tmp_path / "array.toml"
     volumes = ['[[volumes]]\nname = "a"\nsize = "1MiB"\n', '[[volumes]]\nname = "b"\nsize = "1MiB"\n']
@@ -109,6 +111,7 @@ async def test_missing_volume_file_is_not_recreated(tmp_path: Path, kind: str) -
     assert await read(tmp_path, *arguments) == b"\0"
 
 
+@pytest.mark.slow
 async def test_unused_file_of_a_renamed_volume_is_logged_once(tmp_path: Path) -> None:
     """The new name gets a new file. This cannot be an error, because a deliberate removal looks the same."""
     state = tmp_path / "state"
