@@ -205,6 +205,7 @@ def sockets_open() -> int:
 @asynccontextmanager
 async def gated_array(limits: Limits | None = None, threads: int = 4) -> AsyncIterator[GatedArray]:
     """Run a ``GatedArray``. On exit, open the gate, close its initiators and stop the portal."""
+    gc.collect()  # GatedArray.settled() must not count the garbage of earlier tests in this process
     volume = GatedVolume(threads)
     units = {
         0: LogicalUnit(0, volume, UnitIdentity("gated")),
