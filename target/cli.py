@@ -164,7 +164,7 @@ def _run(args: argparse.Namespace) -> JsonObject:
         return commands.issue_token(state_dir)
     if args.verb == "init":
         return commands.init(state_dir, _site_options(args), _read_witness(args))
-    token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105
+    token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
     return asyncio.run(commands.join(state_dir, _site_options(args), token, _parse_files(args.file)))
 
 

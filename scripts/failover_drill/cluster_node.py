@@ -256,7 +256,7 @@ class ClusterNode:
 
     async def quiesce(self, _: Fields) -> Fields:
         """Stop the applications. An owner first waits for the result of one renewal, which the checks need."""
-        while self._state is NodeState.OWNER and not self._renewals:  # noqa: ASYNC110
+        while self._state is NodeState.OWNER and not self._renewals:  # noqa: ASYNC110 - no event
             await asyncio.sleep(self._settings.heartbeat_interval)
         return {"last": await self._stop_applications(), "renewals": self._renewals, "part": self._state.value}
 

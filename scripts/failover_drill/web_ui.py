@@ -45,7 +45,7 @@ class WebUi:
     async def _forward(self, request: web.Request) -> web.Response:
         with suppress(TimeoutError):
             async with asyncio.timeout(_REQUEST_TIMEOUT_SECONDS):
-                while (response := await self._fetch(request.path)) is None:  # noqa: ASYNC110
+                while (response := await self._fetch(request.path)) is None:  # noqa: ASYNC110 - no event
                     await asyncio.sleep(_RETRY_INTERVAL)
                 if request.path == "/":
                     self.opened.set()

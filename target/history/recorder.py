@@ -68,7 +68,7 @@ class EventHistory:
         self.local.close()
         self.peer_copy.close()
         deadline = time.monotonic() + CLOSE_TIMEOUT_SECONDS
-        while (self.local.is_writing or self.peer_copy.is_writing) and time.monotonic() < deadline:  # noqa: ASYNC110
+        while (self.local.is_writing or self.peer_copy.is_writing) and time.monotonic() < deadline:  # noqa: ASYNC110 - set by a thread
             await asyncio.sleep(_CLOSE_POLL_SECONDS)
 
     def list_latest(self, count: int) -> list[Event]:

@@ -146,7 +146,7 @@ class Context:
         is_new = array.peer is None or array.peer.identity is None
         if is_new and array.config.state_dir is not None and "site" in self.drop_ins.documents:
             deadline = loop.time() + FIRST_CONNECTION_SECONDS
-            while (array.peer is None or array.peer.rpc is None) and loop.time() < deadline:  # noqa: ASYNC110
+            while (array.peer is None or array.peer.rpc is None) and loop.time() < deadline:  # noqa: ASYNC110 - no event
                 await asyncio.sleep(0.05)
 
     def _require_peer(self) -> RpcConnection:

@@ -85,7 +85,7 @@ async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
     """Poll ``condition`` for at most ``seconds``, and return its last value."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + seconds
-    while not condition() and clock() < deadline:  # noqa: ASYNC110
+    while not condition() and clock() < deadline:  # noqa: ASYNC110 - no event
         await asyncio.sleep(_POLL_SECONDS)
     return condition()
 

@@ -13,8 +13,8 @@ from target.configuration.portals import DEFAULT_GROUP_TAG
 CERTIFICATE = "link.crt"
 PRIVATE_KEY = "link.key"
 PEER_CERTIFICATE = "link-peer.crt"
-ADMIN_SECRET = "admin.chap"  # noqa: S105
-WEB_PASSWORD = "http.token"  # noqa: S105
+ADMIN_SECRET = "admin.chap"  # noqa: S105 - a file name
+WEB_PASSWORD = "http.token"  # noqa: S105 - a file name
 
 
 def peer_serial_of(serial: str) -> str:

@@ -37,7 +37,7 @@ def pause_in_atomic_write(site: Site) -> tuple[asyncio.Event, asyncio.Event]:
         await resume.wait()
         await volume.write(offset_bytes, data)
 
-    volume.write_atomic = write_atomic  # type: ignore[method-assign]
+    volume.write_atomic = write_atomic  # type: ignore[method-assign]  # a test double
     return paused, resume
 
 
