@@ -68,6 +68,12 @@ class DirtyRegions:
         :meth:`premark` should then be called.
         """
         self._was_rewritten = False
+        self._has_coarse_bits = len(bitmap) > 0
+
+    @property
+    def has_coarse_bits(self) -> bool:
+        """True if out-of-sync regions come from write intents after a crash, so that most are probably equal."""
+        return self._has_coarse_bits and len(self._out_of_sync) > 0
 
     def __len__(self) -> int:
         """Return the number of regions that are out of sync. Write intents are not counted."""
@@ -242,6 +248,7 @@ class DirtyRegions:
         Their dirty bits stay set, as write intents, until both disks have been flushed.
         """
         self._out_of_sync.clear_range(regions)
+        self._has_coarse_bits = self.has_coarse_bits
 
     def invalidate_unflushed(self) -> None:
         """Mark all dirty regions out of sync, even mirrored ones, because the local disk lost unflushed data."""
@@ -266,6 +273,7 @@ class DirtyRegions:
             self.bitmap.set_all_dirty()
         else:
             self.bitmap.clear_all()
+        self._has_coarse_bits = False
         self._drop_intents()
         await self.save()
 
