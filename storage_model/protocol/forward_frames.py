@@ -7,8 +7,8 @@ if the command may or may not have taken effect.
 CONFIRM: byte offset (8) and length (4) of each extent that was read. If the arrays are not mirroring, the answer is
 REFUSED and carries ``Frame.reservation_seq``.
 
-FORWARD_WRITES: number (4), byte offset (8) and length (4) of each write, then all their data. Its answer has a one-byte
-``Answer`` code per write, or no payload if all are DONE.
+FORWARD_WRITES: version of the sender's reservation state (8); number (4), byte offset (8) and length (4) of each write;
+then all their data. Its answer has a one-byte ``Answer`` code per write, or no payload if all are DONE.
 """
 
 import struct
@@ -24,6 +24,7 @@ from storage_model.volume import Buffer
 _COMMAND = struct.Struct("!16sQ")
 _OUTCOME = struct.Struct("!BBI")
 _EXTENT = struct.Struct("!QQ")  # GET LBA STATUS confirms ranges of 4 GiB and more
+_VERSION_BYTES = 8
 _WRITE = struct.Struct("!IQI")
 MAX_CONFIRM_EXTENTS = 256
 """The maximum number of extents in a CONFIRM frame."""
@@ -97,16 +98,16 @@ class ForwardedWrite(NamedTuple):
     data: Buffer
 
 
-def encode_forwarded_writes(writes: Sequence[ForwardedWrite]) -> bytes:
+def encode_forwarded_writes(writes: Sequence[ForwardedWrite], reservation_version: int) -> bytes:
     """Encode the payload of FORWARD_WRITES."""
     table = [_WRITE.pack(number, offset, len(data)) for number, offset, data in writes]
-    return b"".join([*table, *(write.data for write in writes)])
+    return b"".join([reservation_version.to_bytes(_VERSION_BYTES), *table, *(write.data for write in writes)])
 
 
-def decode_forwarded_writes(payload: Buffer, count: int) -> list[ForwardedWrite]:
-    """Decode a FORWARD_WRITES payload with ``count`` writes. Raises RemoteProtocolError."""
+def decode_forwarded_writes(payload: Buffer, count: int) -> tuple[list[ForwardedWrite], int]:
+    """Return the ``count`` writes and the reservation version in FORWARD_WRITES. Raises RemoteProtocolError."""
     position = count * _WRITE.size
-    view = memoryview(payload)
+    view = memoryview(payload)[_VERSION_BYTES:]
     if not 0 < position <= len(view):
         raise RemoteProtocolError(
             f"FORWARD_WRITES of {count} writes with a payload of {len(view)} bytes is malformed: expected at least"
@@ -123,7 +124,7 @@ def decode_forwarded_writes(payload: Buffer, count: int) -> list[ForwardedWrite]
             " bytes",
             0,
         )
-    return writes
+    return writes, int.from_bytes(payload[:_VERSION_BYTES])
 
 
 def encode_extents(extents: Sequence[tuple[int, int]]) -> bytes:

@@ -156,18 +156,32 @@ class CommandForwarder:
             await self._wait_for_growth()
         if self._unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
-        outcome = _BUSY_OUTCOME
-        # While standalone, this array may have changed the owner or preempted a host that the peer still admits.
-        peer_is_current = (
+        outcome = await self._execute(self._unit, frame, command, command.reservation_version)
+        return Frame(FrameType.ANSWER, payload=outcome.encode())
+
+    async def _execute(
+        self, unit: ForwardingUnit, frame: Frame, command: ForwardedCommand, reservation_version: int
+    ) -> ForwardedOutcome:
+        """Execute a command of ``frame`` on the general path, or return BUSY if its admission is outdated."""
+        if not self._is_admission_current(frame, reservation_version):
+            return _BUSY_OUTCOME
+        outcome = await unit.execute(command)
+        return _UNKNOWN_OUTCOME if self._replica.is_fenced else outcome  # the tiebreak's winner decides
+
+    def _is_admission_current(self, frame: Frame, reservation_version: int) -> bool:
+        """Return True if the peer admitted the commands of ``frame`` recently, and under the current state.
+
+        While standalone, this array may have changed the owner or preempted a host that the peer still admits (I6).
+        """
+        replica = self._replica
+        return (
             replica.is_connected
             and frame.epoch >= replica.record.committed.epoch
-            and command.reservation_version >= replica.reservation_seq
+            and reservation_version >= replica.reservation_seq
+            and replica.peer.heartbeat is not None
+            and replica.peer.heartbeat.is_fresh(frame.heartbeat_ack)
+            and not replica.is_fenced
         )
-        if peer_is_current and replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and not replica.is_fenced:
-            outcome = await self._unit.execute(command)
-            if replica.is_fenced:
-                outcome = _UNKNOWN_OUTCOME  # the peer won the tiebreak, so its replica decides
-        return Frame(FrameType.ANSWER, payload=outcome.encode())
 
     async def handle_writes(self, frame: Frame) -> None:
         """Start the batch of writes in a FORWARD_WRITES frame. Raises RemoteProtocolError.
@@ -176,14 +190,14 @@ class CommandForwarder:
         would make a single write about 7 % slower.
         """
         replica, unit = self._replica, self._unit
-        writes = decode_forwarded_writes(frame.payload, frame.write_count)
+        writes, version = decode_forwarded_writes(frame.payload, frame.write_count)
         commands = [self._make_write_command(write) for write in writes]
         if frame.epoch > replica.record.committed.epoch:
             await self._wait_for_growth()
         if unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL or replica.is_fenced:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
             return
-        is_admissible = replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and unit.is_fast_path_eligible
+        is_admissible = self._is_admission_current(frame, version) and unit.is_fast_path_eligible
         size = self._incoming_limit.try_acquire(len(frame.payload)) if is_admissible else None
         if size is None:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.REFUSED))
@@ -192,7 +206,8 @@ class CommandForwarder:
         slow = []
         for index, completion in enumerate(self._p_vol.apply_forwarded(writes)):
             if completion is None:
-                slow.append(asyncio.create_task(codes.wait_for(index, unit.execute(commands[index]))))
+                write = self._execute(unit, frame, commands[index], version)
+                slow.append(asyncio.create_task(codes.wait_for(index, write)))
             else:
                 unit.track_write(completion, commands[index]).callback = partial(codes.set_outcome, index)
         for task in slow:

@@ -43,10 +43,13 @@ _DONE: Final = int(Answer.DONE)
 class _PendingWrite(Generic[T]):
     """A forwarded write that has not been acknowledged to its host yet."""
 
-    __slots__ = ("completion", "data", "heartbeat_seq", "offset_bytes", "result")
+    __slots__ = ("completion", "data", "epoch", "heartbeat_seq", "offset_bytes", "reservation_seq", "result")
 
-    def __init__(self, offset_bytes: int, data: Buffer, result: T, heartbeat_seq: int) -> None:
-        self.heartbeat_seq = heartbeat_seq  # the peer's latest heartbeat on arrival, which dates the write
+    def __init__(self, offset_bytes: int, data: Buffer, result: T, replica: Replica) -> None:
+        # The state that admitted the write. The peer rejects the write if that state is outdated.
+        self.heartbeat_seq = 0 if replica.peer.heartbeat is None else replica.peer.heartbeat.last_received
+        self.epoch = replica.record.committed.epoch
+        self.reservation_seq = replica.reservation_seq
         self.offset_bytes = offset_bytes
         self.data = data
         self.result = result
@@ -95,8 +98,7 @@ class ForwardedWrites:
         ):
             return None
         self._last_id = write_id = (self._last_id + 1) % _WRITE_ID_MODULUS
-        heartbeat_seq = 0 if self._replica.peer.heartbeat is None else self._replica.peer.heartbeat.last_received
-        self._in_flight[write_id] = write = _PendingWrite(offset_bytes, data, result, heartbeat_seq)
+        self._in_flight[write_id] = write = _PendingWrite(offset_bytes, data, result, self._replica)
         self._bytes_in_flight += length
         self._unsent.append(write_id)
         self._unsent_bytes += length
@@ -121,11 +123,11 @@ class ForwardedWrites:
             ForwardedWrite(write_id, in_flight[write_id].offset_bytes, in_flight[write_id].data)
             for write_id in write_ids
         ]
-        payload, oldest = encode_forwarded_writes(writes), in_flight[write_ids[0]].heartbeat_seq
-        replica.link.send_request(
-            replica.make_frame(FrameType.FORWARD_WRITES, oldest, len(writes), payload=payload),
-            partial(self._on_reply, write_ids),
-        )
+        oldest = in_flight[write_ids[0]]
+        payload = encode_forwarded_writes(writes, oldest.reservation_seq)
+        frame = replica.make_frame(FrameType.FORWARD_WRITES, oldest.heartbeat_seq, len(writes), payload=payload)
+        frame.epoch = oldest.epoch
+        replica.link.send_request(frame, partial(self._on_reply, write_ids))
 
     def lookup_writes(self, frame: Frame) -> list[tuple[int, Buffer]]:
         """Return the offset and data of each host write whose ID the peer has sent back in a FORWARDED frame.

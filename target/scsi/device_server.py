@@ -257,7 +257,6 @@ class DeviceServer:
             or lu.tasks.ordered
             or (lu.stale_nexuses and nexus in lu.stale_nexuses)
             or nexus in lu.unit_attentions.pending
-            or lu.reservation.is_reserved  # a forwarded batch does not name the reservation state that admitted it
             or lu.range_lock.exclusive
             or lu.range_lock.read_locking is not None
         ):

@@ -22,6 +22,8 @@ from target.pairs.resync_backoff import ResyncBackoff
 from target.pairs.scsi2_reserve import ReserveHolder
 from target.remote_copy.forwarded_writes import ForwardedWrites
 from target.remote_copy.replica import Replica
+from target.scsi.admission import Admission
+from target.scsi.unit.task import PEER_NEXUS
 from target.state.metadata_store import MetadataStore
 from target.witness.registers import WitnessRegisters
 
@@ -90,6 +92,10 @@ def _protected_if_arbiter_is_witness(original: Method) -> Method:
     return build_pair_status
 
 
+def _reservation_not_checked(original: Method) -> Method:
+    return lambda self, lu, nexus, row: original(self, lu, PEER_NEXUS if lu.reservation.is_reserved else nexus, row)
+
+
 STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "goes-on-without-asking": ((WitnessRegisters, "set_if_absent", _named_without_asking),),
     "power-loss-forgotten": ((MetadataStore, "has_lost_power", _power_never_lost),),
@@ -106,5 +112,6 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "no-handover-at-stop": ((PairGroup, "hand_over", _returns_at_once),),
     "quorum-owner-survives-reset": ((ReserveHolder, "on_reset", _returns_at_once),),
     "protected-without-witness": ((target.pairs.control, "build_pair_status", _protected_if_arbiter_is_witness),),
+    "fast-path-ignores-reservation": ((Admission, "admits", _reservation_not_checked),),
 }
 """Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""

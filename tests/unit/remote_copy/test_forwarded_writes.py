@@ -79,7 +79,7 @@ async def test_forwarded_data_crosses_link_once(pair: Stretched, frames: list[Fr
     assert await outcomes(*written) == [1, 3, 5, 7]
     assert all(texts(pair, lba) == {f"{lba}"} for lba in range(1, 9, 2))
     sizes = {frame.type: len(frame.payload) for frame in frames if frame.payload}
-    assert sizes == {FrameType.FORWARD_WRITES: 4 * (BLOCK + 16), FrameType.FORWARDED: 4 * 4}
+    assert sizes == {FrameType.FORWARD_WRITES: 8 + 4 * (BLOCK + 16), FrameType.FORWARDED: 4 * 4}
     await pair.quiet()
     assert (
         not pair.a.replica.host_gate.in_flight
@@ -136,7 +136,7 @@ async def test_frames_beyond_receiver_limit_are_rejected_until_backlog_drains(pa
     replica, answers = pair.b.replica, list[object]()
     assert replica.peer.heartbeat is not None
     held = await pair.a.replica.range_lock.acquire_exclusive(0, 2 * BLOCK)
-    payload = encode_forwarded_writes([ForwardedWrite(1, BLOCK, block("many"))])
+    payload = encode_forwarded_writes([ForwardedWrite(1, BLOCK, block("many"))], 0)
     for _ in range(130):
         frame = replica.make_frame(FrameType.FORWARD_WRITES, replica.peer.heartbeat.last_received, 1, payload=payload)
         replica.link.send_request(
@@ -299,8 +299,8 @@ async def test_write_is_retryable_while_peer_takes_over_from_failed_disk(pair: S
 
 
 def test_malformed_forwarded_writes_payload_is_rejected() -> None:
-    good = encode_forwarded_writes([ForwardedWrite(1, 0, b"ab"), ForwardedWrite(2, 8, b"c")])
-    assert [bytes(write.data) for write in decode_forwarded_writes(good, 2)] == [b"ab", b"c"]
+    good = encode_forwarded_writes([ForwardedWrite(1, 0, b"ab"), ForwardedWrite(2, 8, b"c")], 0)
+    assert [bytes(write.data) for write in decode_forwarded_writes(good, 2)[0]] == [b"ab", b"c"]
     for payload, count in ((good[:-1], 2), (good + b"x", 2), (good, 0), (good, 3), (b"", 1), (good, 1 << 31)):
         with pytest.raises(RemoteProtocolError):
             decode_forwarded_writes(payload, count)
