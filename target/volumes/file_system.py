@@ -6,6 +6,8 @@ import os
 import stat
 from pathlib import Path
 
+from target.volumes.flagged_io import read_cached
+
 PAGE_BYTES = 4096
 _CACHESTAT = 451
 """The system call number of cachestat(2) on every architecture, available since Linux 6.5."""
@@ -15,10 +17,11 @@ _Cachestat = ctypes.c_uint64 * 5  # in pages: nr_cache, nr_dirty, nr_writeback, 
 
 
 class PageCache:
-    """cachestat(2) queries for one open file. Not thread-safe, because all calls share one result buffer."""
+    """Page cache queries for one open file. Not thread-safe, because all calls share one result buffer."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = ctypes.c_uint(descriptor)
+        self._probe_buffers = (bytearray(1),)
         self._range = _CachestatRange()
         self._result = _Cachestat()
         self._arguments = (ctypes.c_long(_CACHESTAT), self._descriptor, ctypes.byref(self._range))
@@ -31,6 +34,21 @@ class PageCache:
             return False
         first, last = offset_bytes // PAGE_BYTES, (offset_bytes + length_bytes - 1) // PAGE_BYTES
         return self._result[0] == last - first + 1
+
+    def has_partial_pages(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether the pages that the range covers only in part are cached. False if unknown.
+
+        A write to the range then needs no read from the disk. The probe is a read with RWF_NOWAIT, because cachestat
+        also counts a page that is still being read. It succeeds in a hole, and starts reading a missing page.
+        """
+        descriptor, end = self._descriptor.value, offset_bytes + length_bytes
+        last_page = end - end % PAGE_BYTES
+        try:
+            if offset_bytes % PAGE_BYTES and not read_cached(descriptor, self._probe_buffers, offset_bytes):
+                return False
+            return not offset_bytes <= last_page < end or read_cached(descriptor, self._probe_buffers, last_page) > 0
+        except OSError:
+            return False
 
     def is_clean(self, size_bytes: int) -> bool:
         """Return whether the first ``size_bytes`` have no dirty pages and none under writeback. False if unknown."""

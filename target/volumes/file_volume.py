@@ -1,10 +1,10 @@
 """A volume on a file or block device, using buffered I/O. Thin (sparse) or fully allocated. [IO]
 
 I/O that may block runs in worker threads. Reads are first tried with RWF_NOWAIT, which succeeds if all data is cached.
-Page-aligned writes run inline on the event loop, because a thread round trip costs several times as much as the copy
-into the page cache. Unaligned writes may need a read-modify-write and use a thread, as do all writes while the kernel
-throttles writers. Files on tmpfs never wait for a device. On an event loop without the handoff (``loop_handoff``), a
-hung disk would stall the whole array, so all writes use threads.
+Writes run inline on the event loop, because a thread round trip costs several times as much as the copy into the page
+cache. A write to part of an uncached page needs a read-modify-write and uses a thread, as do all writes while the
+kernel throttles writers. Files on tmpfs never wait for a device. On an event loop without the handoff
+(``loop_handoff``), a hung disk would stall the whole array, so all writes use threads.
 
 The file is never memory-mapped: a full disk must cause ENOSPC, which becomes a sense code, and not SIGBUS.
 
@@ -252,12 +252,10 @@ class FileVolume:
     def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
         """Try to write ``parts`` to the page cache on the event loop; return True on success (``VectoredVolume``).
 
-        The write is attempted only if it is page-aligned and the disk is not stalled.
+        The write is attempted only if it needs no read from the disk and the disk is not stalled.
         """
         length = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
-        if (offset_bytes | length) & _PAGE_OFFSET_MASK or self._is_writing_inline or self._handoff is None:
-            return False
-        if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
+        if not self._can_write_inline(offset_bytes, length):
             return False
         try:
             return self._write_inline(os.pwritev, parts, offset_bytes, length) == length
@@ -273,18 +271,22 @@ class FileVolume:
         return FileRange(self._descriptor, offset_bytes, length_bytes)
 
     def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        """Return whether :meth:`write_now` is allowed: a small, page-aligned write while the disk is not stalled."""
+        """Return whether :meth:`write_now` is allowed: a small write that is not expected to wait for the disk."""
         length = len(data)
-        if (
-            length > _MAX_INLINE_BYTES
-            or (offset_bytes | length) & _PAGE_OFFSET_MASK
-            or self._is_in_memory
-            or self._is_writing_inline
-        ):
+        return length <= _MAX_INLINE_BYTES and not self._is_in_memory and self._can_write_inline(offset_bytes, length)
+
+    def _can_write_inline(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether the disk is neither stalled nor throttled, and the write needs no read-modify-write from it.
+
+        If a page is evicted between this check and the write, the handoff limits the stall of the event loop.
+        """
+        if self._is_writing_inline or self._handoff is None:
             return False
-        if self._handoff is None:
+        if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
             return False
-        return not self._write_in_threads_until or monotonic() >= self._write_in_threads_until
+        if not (offset_bytes | length_bytes) & _PAGE_OFFSET_MASK or self._is_in_memory:
+            return True
+        return self._supports_nowait and self._cache.has_partial_pages(offset_bytes, length_bytes)
 
     def write_now(self, offset_bytes: int, data: Buffer) -> None:
         """Write to the page cache on the event loop. Check :meth:`can_write_now` first. Raises VolumeError."""
@@ -374,11 +376,11 @@ class FileVolume:
             if self._is_in_memory:
                 self._write_all(data, offset_bytes)
                 return
-            if not fua and not (offset_bytes | length) & _PAGE_OFFSET_MASK:
-                if self.can_write_now(offset_bytes, data):
-                    self.write_now(offset_bytes, data)
-                else:
-                    await self._modify(offset_bytes, length, partial(self._write_buffered, offset_bytes, data))
+            if not fua and self._can_write_inline(offset_bytes, length):
+                self.write_now(offset_bytes, data)
+                return
+            if not fua and not (offset_bytes | length) & _PAGE_OFFSET_MASK:  # a slow read is no sign of throttling
+                await self._modify(offset_bytes, length, partial(self._write_buffered, offset_bytes, data))
                 return
         if fua:
             work = partial(self._write_all, data, offset_bytes, durably=True)

@@ -153,10 +153,43 @@ async def _large_transfer(volume, calls):
     assert calls.take() == [("pwrite", False), ("pread", False)]
 
 
-async def test_a_write_that_may_have_to_read_first_takes_a_thread(disk, calls):
+@pytest.mark.parametrize(
+    ("offset", "length", "partial_pages"),
+    [
+        (0, 512, {0}),
+        (512, 512, {0}),
+        (3584, 512, {0}),
+        (3584, 1024, {0, 1}),
+        (512, 7680, {0}),
+        (4096, 4608, {2}),
+        (512, 8192, {0, 2}),
+        (4096, 8192, set()),
+    ],
+)
+@pytest.mark.parametrize("uncached_page", range(3))
+async def test_write_takes_a_thread_only_if_a_partly_written_page_is_not_cached(
+    disk, calls, offset, length, partial_pages, uncached_page
+):
+    def probe(descriptor, buffers, at, flags):
+        assert flags & RWF_NOWAIT
+        if at // 4096 == uncached_page:
+            raise BlockingIOError
+        return 1
+
+    calls.replace("preadv", probe)
+    data, is_inline = os.urandom(length), uncached_page not in partial_pages
+    assert disk.can_write_now(offset, data) is is_inline
+    assert disk.writev_now(offset, [memoryview(data)]) is is_inline
+    calls.take()
+    await write_in_callback(disk, offset, data)
+    assert [call for call in calls.take() if call[0] != "preadv"] == [("pwrite", is_inline)]
+    assert disk.path.read_bytes()[: offset + length + 512] == bytes(offset) + data + bytes(512)
+
+
+async def test_partial_page_write_takes_a_thread_without_rwf_nowait(disk, calls):
+    calls.replace("preadv", refuse(errno.EOPNOTSUPP))
     await write_in_callback(disk, 512, b"u" * 512)
-    await write_in_callback(disk, 0, b"a" * 4096)
-    assert calls.take() == [("pwrite", False), ("pwrite", True)]
+    assert calls.take() == [("preadv", True), ("pwrite", False)]
 
 
 async def test_writes_move_to_threads_while_the_disk_throttles_writers(disk, calls, monkeypatch):
