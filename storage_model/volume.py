@@ -5,12 +5,11 @@ are unaware of replication. Offsets and lengths are in bytes and are multiples o
 them against ``size_bytes``.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias, TypeVar, runtime_checkable
+from typing import Protocol, TypeAlias, runtime_checkable
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +68,7 @@ class OutcomeUnknown(VolumeError):
 
 
 class NotStarted(VolumeError):
-    """A batched write was not started. Each of its commands must be retried individually."""
+    """A batch was not executed. Each of its commands must be retried individually."""
 
 
 class NotReady(VolumeError):
@@ -180,61 +179,28 @@ class CachedVolume(Protocol):
 
 
 @runtime_checkable
-class MirroredVolume(Protocol):
-    """A replicated volume that can start a read or write without a coroutine, which saves CPU time.
+class BatchVolume(Protocol):
+    """A volume that completes batches of operations by callback, which is much cheaper than a coroutine for each.
 
-    This works when the operation has to wait only for the peer array's reply.
+    The methods never block. They return False, without side effects, if the caller must use the methods of ``Volume``
+    instead. Otherwise ``done`` is called exactly once, from a later event-loop callback. An exception applies to the
+    whole batch, of which any part may have been executed.
     """
 
-    @property
-    def is_mirroring(self) -> bool | None:
-        """True if writes are replicated to the peer array, False if they go to the local disk only.
-
-        None if writes cannot use the fast path at the moment and must go through ``Volume.write``.
-        """
+    def submit_reads(
+        self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
+    ) -> bool:
+        """Start reads, given as (offset, length). ``done`` receives the data of each, or an exception."""
         ...
 
-    @property
-    def can_read_locally(self) -> bool:
-        """True if local data may be returned at once; False if the peer must confirm that each read is current."""
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
+    ) -> bool:
+        """Start writes, given as (offset, data). The data must not change until ``done`` is called."""
         ...
 
-    def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
-        """Start a read and return an awaitable for it. Return None if the caller must use ``Volume.read`` instead.
-
-        The caller must await the awaitable immediately and to completion. Its value is ``result(data)``, where ``data``
-        is the data read. It may raise ``CheckCondition`` or ``VolumeError``.
-        """
-        ...
-
-    def submit_write(
-        self, offset_bytes: int, data: Buffer, result: T, commands: int = 1, *, more: bool = False
-    ) -> Awaitable[T] | None:
-        """Start a write without FUA and return an awaitable, or None if the write was not started.
-
-        The data is visible to reads immediately. ``commands`` is the number of SCSI commands that ``data`` combines.
-        ``more`` is True if further writes follow immediately.
-
-        The caller must await the awaitable immediately and to completion. It returns ``result``, so that a command
-        needs no coroutine, or raises ``CheckCondition`` or ``VolumeError``.
-        """
-        ...
-
-
-@runtime_checkable
-class CallbackVolume(Protocol):
-    """A volume that completes each read or write with one server reply, through a callback instead of a coroutine.
-
-    Both methods return False if the operation was not started. Otherwise ``done`` is called exactly once, from a later
-    event loop callback.
-    """
-
-    def begin_read(self, offset_bytes: int, length_bytes: int, done: Callable[[Buffer | Exception], None]) -> bool:
-        """Start a read. ``done`` receives the data or the exception."""
-        ...
-
-    def begin_write(self, offset_bytes: int, data: Buffer, done: Callable[[Exception | None], None]) -> bool:
-        """Start a write with FUA semantics. ``done`` receives None or the exception."""
+    def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
+        """Start a flush, which covers the writes that have completed before this call."""
         ...
 
 

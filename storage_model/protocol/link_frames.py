@@ -561,14 +561,13 @@ class FrameStream:
         return Frame(frame_type, pair, request, epoch, offset, length, flags), payload_length, payload_crc
 
 
-def writes_frame(pair: int, epoch: int, extents: Sequence[tuple[int, int]], parts: Sequence[Buffer]) -> Frame:
-    """Build a WRITES frame from ``extents`` (byte offset, length) and their data; a WRITE frame for one extent."""
-    if len(extents) == 1:
-        ((offset, length),) = extents
-        data = parts[0] if len(parts) == 1 else b"".join(parts)
-        return Frame(FrameType.WRITE, pair, 0, epoch, offset, length, 0, data)
-    table = b"".join([_EXTENT.pack(*extent) for extent in extents])
-    return Frame(FrameType.WRITES, pair, 0, epoch, 0, len(extents), 0, b"".join([table, *parts]))
+def writes_frame(pair: int, epoch: int, writes: Sequence[tuple[int, Buffer]]) -> Frame:
+    """Build a WRITES frame from ``writes`` (byte offset, data); a WRITE frame for a single one."""
+    if len(writes) == 1:
+        ((offset, data),) = writes
+        return Frame(FrameType.WRITE, pair, 0, epoch, offset, len(data), 0, data)
+    table = [_EXTENT.pack(offset, len(data)) for offset, data in writes]
+    return Frame(FrameType.WRITES, pair, 0, epoch, 0, len(writes), 0, b"".join(table + [data for _, data in writes]))
 
 
 def decode_writes(frame: Frame) -> list[tuple[int, memoryview]]:

@@ -16,7 +16,7 @@ _OFFSET_BYTES = 8
 
 
 class RbdVolume(NetworkVolume):
-    """A volume on a Ceph RBD image; implements ``Volume``, ``CallbackVolume`` and ``AtomicVolume``.
+    """A volume on a Ceph RBD image; implements ``Volume``, ``BatchVolume`` and ``AtomicVolume``.
 
     Its ``Gateway`` decides when requests may be sent to Ceph, and controls ``image``, the connection to Ceph.
     """
@@ -32,11 +32,20 @@ class RbdVolume(NetworkVolume):
         data: bytes = await self._request(partial(self._submit, "aio_read", offset_bytes, length_bytes))
         return data
 
-    def begin_read(self, offset_bytes: int, length_bytes: int, done: DoneCallback) -> bool:
-        return self._try_request(partial(self._submit, "aio_read", offset_bytes, length_bytes), done)
+    def submit_reads(self, extents: Sequence[tuple[int, int]], done: DoneCallback) -> bool:
+        """Start a single read. Batches are refused, because each request to Ceph has its own latency."""
+        return len(extents) == 1 and self._try_request(
+            partial(self._submit, "aio_read", *extents[0]),
+            lambda result: done(result if isinstance(result, Exception) else [result]),
+        )
 
-    def begin_write(self, offset_bytes: int, data: Buffer, done: DoneCallback) -> bool:
-        return self._try_request(partial(self._submit, "aio_write", bytes(data), offset_bytes), done)
+    def submit_writes(self, writes: Sequence[tuple[int, Buffer]], done: DoneCallback, *, fua: bool = False) -> bool:
+        """Start a single write, which is always durable."""
+        (offset_bytes, data), *others = writes
+        return not others and self._try_request(partial(self._submit, "aio_write", bytes(data), offset_bytes), done)
+
+    def submit_flush(self, done: DoneCallback) -> bool:
+        return False  # flush() does not wait
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self._request(partial(self._submit, "aio_write", bytes(data), offset_bytes))

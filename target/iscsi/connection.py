@@ -35,6 +35,7 @@ from storage_model.standards.iscsi_stream import PduStream, RawPdu
 from storage_model.standards.scsi_task import TaskFunctionResponse
 from storage_model.volume import Buffer
 from target.iscsi.access import AccessControl
+from target.iscsi.command_batch import BatchCallbacks, CommandBatch
 from target.iscsi.events import (
     ConnectionEnded,
     Limits,
@@ -51,7 +52,6 @@ from target.iscsi.login import LoginNegotiation
 from target.iscsi.login_phase import LoginPhase
 from target.iscsi.outgoing import SendQueue
 from target.iscsi.outstanding_commands import BufferUsage, Command, OutstandingCommands
-from target.iscsi.pending_writes import CommandCallback, PendingWrites
 from target.iscsi.session import CommandWindow, SessionParameters
 from target.iscsi.task_management import TaskManagementRequests
 from target.iscsi.text_phase import TextPhase
@@ -186,7 +186,7 @@ class Connection:
         tasks, fast_path = self._tasks, self.fast_path
         if fast_path is None:
             return 0, ()
-        fast_path.partial_pdu_bytes = fast_path.deferred_read_bytes = 0
+        fast_path.partial_pdu_bytes = 0
         if (
             tasks is None
             or tasks.has_backlog
@@ -202,23 +202,15 @@ class Connection:
         """Restart the idle timer because bytes arrived that do not complete a PDU yet."""
         self._last_received = now
 
-    def add_batch(self, tags: Sequence[int]) -> None:
-        """Register the Initiator Task Tags of a fast-path write batch as outstanding."""
-        assert self._tasks is not None
-        self._tasks.add_batch(tags)
+    @property
+    def can_respond(self) -> bool:
+        """Whether commands still get responses. They do not after a logout request or the end of the connection."""
+        return self.phase is _FULL_FEATURE
 
-    def split_batch(self, tags: Sequence[int], headers: bytes) -> list[Command]:
-        """Convert a write batch into ``Command`` objects, which must then be completed individually."""
-        assert self._tasks is not None
-        return self._tasks.split_batch(tags, headers)
-
-    def complete_batch(self, tags: Sequence[int], *, silently: bool) -> None:
-        """Free the task tags of a finished fast-path write batch, and send GOOD status for each write.
-
-        With ``silently``, no status is sent.
-        """
-        assert self._tasks is not None
-        self._tasks.complete_batch(tags, silently=silently or self.phase is not _FULL_FEATURE)
+    @property
+    def has_backlog(self) -> bool:
+        """Whether commands may be waiting for :meth:`next_events`."""
+        return self._tasks is not None and self._tasks.has_backlog
 
     def segment_buffer(self) -> memoryview | None:
         """Return the buffer for the rest of a long data segment, or None. Fill it and call :meth:`receive_in_place`."""
@@ -393,32 +385,13 @@ class Connection:
             self._stream.find_buffer = self._tasks.find_data_out_buffer
         self.phase = Phase.FULL_FEATURE
 
-    def open_fast_path(
-        self,
-        units: FastPathProvider,
-        response_buffer: memoryview,
-        on_command_done: CommandCallback,
-        on_batch_done: Callable[[], None],
-        on_retry: Callable[[Sequence[Command]], None],
-    ) -> None:
-        """Create the fast path that :meth:`run_fast_path` uses. Has no effect in a discovery session.
-
-        The callbacks report on write batches that complete asynchronously. ``on_batch_done`` is called when a batch
-        completes as a whole, and ``on_command_done`` for each command of a batch that was split. ``on_retry`` receives
-        commands that must be executed again individually.
-        """
+    def open_fast_path(self, units: FastPathProvider, response_buffer: memoryview, callbacks: BatchCallbacks) -> None:
+        """Create the fast path that :meth:`run_fast_path` uses. Has no effect in a discovery session."""
         parameters, tasks = self._login.parameters, self._tasks
         if tasks is not None:
-            fast_path = FastPath(
-                units,
-                tasks.nexus,
-                self._outgoing,
-                tasks,
-                min(parameters.initiator_max_recv_data_segment_length, parameters.max_burst_length),
-                tasks.max_immediate_bytes,
-                response_buffer,
-                lambda headers, data: PendingWrites(self, headers, data, on_command_done, on_batch_done, on_retry),
-            )
+            max_read_bytes = min(parameters.initiator_max_recv_data_segment_length, parameters.max_burst_length)
+            new_batch = partial(CommandBatch, self, tasks, callbacks)
+            fast_path = FastPath(units, self._outgoing, tasks, max_read_bytes, response_buffer, new_batch)
             digests = parameters.header_digest, parameters.data_digest
             self.fast_path = DigestFastPath(fast_path, *digests) if any(digests) else fast_path
 

@@ -9,7 +9,7 @@ from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.iscsi.access import ALLOW_ALL, AccessRule
-from target.scsi.unit.fast_path_unit import FastPathUnit
+from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskResult
 

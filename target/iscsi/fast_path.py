@@ -1,12 +1,15 @@
-"""Fast path that executes batches of ordinary READ and WRITE commands, which make up most of the load. [C]
+"""Fast path that executes batches of ordinary READ, WRITE and SYNCHRONIZE CACHE commands. [C]
 
 A command is eligible if it is next in CmdSN order, has the SIMPLE attribute, carries all its data as immediate data,
-and addresses a logical unit with no special condition for this I_T nexus. Contiguous commands are merged into one
-vectored volume operation, and all responses are sent together. The batch ends at the first command that is ineligible
-or that the volume cannot execute immediately. That command and the following ones take the general path.
+and passes the admission check of its logical unit. The first ineligible command and all later ones in the same receive
+take the general path. Each eligible command is executed in the first of these ways that the volume accepts:
+
+1. At once. Contiguous commands are merged into one vectored operation, and all responses are sent together.
+2. Deferred, in one ``CommandBatch`` with the other commands of its kind, if it must wait for the disk or the peer.
+3. On the general path.
 """
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from operator import itemgetter
 from struct import Struct
@@ -15,42 +18,56 @@ from typing import Final, Protocol, TypeAlias
 from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_bhs import FINAL, HEADER, READ, STATUS_PRESENT, WRITE
 from storage_model.standards.iscsi_codes import BHS_LENGTH, NO_LUN, RESERVED_TAG, Opcode
-from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_cdb import FUA, OperationCode
 from storage_model.standards.scsi_task import TaskAttribute
 from storage_model.volume import Buffer
+from target.iscsi.command_batch import CommandBatch
 from target.iscsi.outgoing import SendQueue
-from target.iscsi.outstanding_commands import MIN_ZERO_COPY_BYTES, decode_lun
-from target.iscsi.pending_writes import PendingWrites
-from target.scsi.unit.fast_path_unit import FastPathUnit
+from target.iscsi.outstanding_commands import MIN_ZERO_COPY_BYTES, OutstandingCommands, decode_lun
+from target.scsi.fast_path_unit import FastPathUnit
 
 # BHS fields: opcode, flags, lengths, LUN, ITT, Expected Data Transfer Length, CmdSN, ExpStatSN (§11.3). CDB fields:
 # operation code, options, LBA, group number and transfer length (swapped in 16-byte CDBs), control.
 _unpack_command_10: Final = Struct(">BB2xI8s4IBBIBHB6x").unpack_from
 _unpack_command_16: Final = Struct(">BB2xI8s4IBBQIBB").unpack_from
 _CDB_OFFSET: Final = 32
-_OPCODES_10: Final = (int(OperationCode.READ_10), int(OperationCode.WRITE_10))
-_OPCODES_16: Final = (int(OperationCode.READ_16), int(OperationCode.WRITE_16))
 _COMMAND: Final = int(Opcode.SCSI_COMMAND)
-_READ: Final = FINAL | READ | int(TaskAttribute.SIMPLE)
-_WRITE: Final = FINAL | WRITE | int(TaskAttribute.SIMPLE)
 _DATA_IN, _RESPONSE, _WITH_STATUS = int(Opcode.DATA_IN), int(Opcode.SCSI_RESPONSE), FINAL | STATUS_PRESENT
-_READ_OPCODES: Final = (int(OperationCode.READ_10), int(OperationCode.READ_16))
-_MIRRORED: Final = 1  # a third operation kind, besides _READ and _WRITE
-_NO_HEADERS: Final[list[memoryview]] = []
 _SN_MASK: Final = 0xFFFFFFFF
-_PAGE_OFFSET_MASK: Final = 4095
 _pack_bhs: Final = HEADER.pack_into
+_pack_sequence_numbers: Final = Struct(">3I").pack_into  # StatSN, ExpCmdSN and MaxCmdSN
+_STAT_SN_OFFSET: Final = 24
 
-_MAX_BATCHED_WRITE_BYTES: Final = 32 << 10
-"""Longest replicated write that is batched. Longer ones are replicated singly, from a buffer of their own."""
-_MAX_BATCH_WRITES: Final = 16
-"""Maximum writes per replicated batch, so that the peer applies one batch while this array prepares the next."""
+# The kind of an operation is the flags byte that its commands must have. Plain ints, because enums are slow.
+_FLUSH: Final = FINAL | int(TaskAttribute.SIMPLE)
+_READ: Final = _FLUSH | READ
+_WRITE: Final = _FLUSH | WRITE
+_FUA_WRITE: Final = _WRITE | 0x100
+_KINDS_10: Final = {
+    int(OperationCode.READ_10): _READ,
+    int(OperationCode.WRITE_10): _WRITE,
+    int(OperationCode.SYNCHRONIZE_CACHE_10): _FLUSH,
+}
+_KINDS_16: Final = {
+    int(OperationCode.READ_16): _READ,
+    int(OperationCode.WRITE_16): _WRITE,
+    int(OperationCode.SYNCHRONIZE_CACHE_16): _FLUSH,
+}
 
-_Cursor: TypeAlias = tuple[int, int, int, int]
-"""A position in a batch: (offset in the received bytes, offset in the response buffer, ExpCmdSN, StatSN)."""
-_Operation: TypeAlias = tuple[FastPathUnit, int, int, list[memoryview], list[memoryview], _Cursor]
-"""One volume operation: (unit, kind, byte offset, data buffers, BHSs if replicated, cursor of its first command)."""
+_MAX_DEFERRED_WRITE_BYTES: Final = 64 << 10
+"""The size of a batch of deferred writes, so that the peer applies one batch while this array prepares the next."""
+
+_Cursor: TypeAlias = tuple[int, int, int]
+"""A position in a receive: (offset in the received bytes, offset in the response buffer, number of commands before)."""
+_Operation: TypeAlias = tuple[FastPathUnit, int, int, list[memoryview], _Cursor]
+"""One volume operation: (unit, kind, byte offset, data buffer of each command, cursor of its first command)."""
 _UNIT_AND_KIND: Final = itemgetter(0, 1)
+
+
+class NewBatch(Protocol):
+    """The constructor of ``CommandBatch``, bound to one connection."""
+
+    def __call__(self, headers: bytes, data_out: Sequence[bytes] = (), data_in_bytes: int = 0) -> CommandBatch: ...
 
 
 class FastPathProvider(Protocol):
@@ -64,197 +81,202 @@ class FastPathProvider(Protocol):
 class FastPath:
     """The fast path of one connection. :class:`DigestFastPath` wraps it if digests were negotiated.
 
-    Responses, including read data, are built in ``response_buffer``.
+    Responses, including read data, are built in ``response_buffer``. They are built while parsing, on the assumption
+    that every command completes at once. Those of deferred commands are cut out afterwards.
     """
 
     def __init__(
         self,
         units: FastPathProvider,
-        nexus: ITNexus,
         outgoing: SendQueue,
-        outstanding: Container[int],
+        outstanding: OutstandingCommands,
         max_read_bytes: int,
-        max_write_bytes: int,
         response_buffer: memoryview,
-        new_pending_writes: Callable[[bytes, bytes], PendingWrites],
+        new_batch: NewBatch,
     ) -> None:
         self._units = units
-        self._nexus = nexus
         self._outstanding = outstanding
         self._outgoing = outgoing
         self._max_read_bytes = min(max_read_bytes, MIN_ZERO_COPY_BYTES - 1)  # longer reads are sent zero-copy
-        self._max_write_bytes = max_write_bytes
         self._response_buffer = response_buffer
-        self._new_pending_writes = new_pending_writes
-        self._starting_writes: PendingWrites | None = None  # the batch being passed to mirror_batch right now
+        self._new_batch = new_batch
         self._operations: list[_Operation] = []
-        self._end_cursor: _Cursor = (0, 0, 0, 0)
-        self._write_cursor = self._end_cursor  # start of the write operation that may block on the disk
+        self._deferred: list[_Operation] = []
+        self._end_cursor: _Cursor = (0, 0, 0)
+        self._writing: _Operation | None = None  # the latest write operation, which may be blocked on the disk
         self.on_written: Callable[[bool], None] | None = None
         """A callback for the end of the stalled write that :meth:`detach` left behind. Gets True on success."""
         self.command_count = 0
-        """The number of commands in the last batch."""
+        """The number of commands that the last call of :meth:`process` consumed."""
         self.partial_pdu_bytes = 0
-        """The total length of the PDU after the last batch, if only part of that PDU has been received.
+        """The total length of the PDU after those commands, if only part of that PDU has been received.
 
         0 if there is no such PDU or it cannot use the fast path. The caller should pass the PDU to :meth:`process`
         again once it is complete.
-        """
-        self.deferred_read_bytes = 0
-        """The total length of the READ PDUs at which the last batch stopped because they would have to wait, or 0.
-
-        The caller executes those PDUs on the general path, and may then pass the bytes after them to :meth:`process`.
         """
 
     def process(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
         """Execute the eligible commands at the start of ``received``; return (bytes consumed, responses).
 
-        The responses must be sent before any later PDU. If :meth:`detach` is called during a stalled write, all bytes
-        count as consumed and no responses are returned.
+        The responses must be sent before any later PDU. Commands that the volume did not accept are queued for the
+        general path. If :meth:`detach` is called during a stalled write, all bytes count as consumed and no responses
+        are returned.
         """
-        self.deferred_read_bytes = 0
         self._operations, self._end_cursor = self._parse_eligible(received)
-        in_pos, out_pos, exp_cmd_sn, stat_sn = self._end_cursor
+        deferred = self._deferred = []
         counted: list[_Operation] = []
         for operation in self._operations:
-            unit, kind, start, parts, headers, before = operation
+            unit, kind, start, parts, _ = operation
             if kind == _READ:
-                done = unit.is_readable and unit.volume.readv_now(start, parts)
-            else:
-                self._write_cursor = before
-                done = (
-                    unit.volume.writev_now(start, parts)
-                    if not headers
-                    else self._begin_mirrored(unit, start, parts, headers)
-                )
+                done = unit.volume.readv_now(start, parts)
+            elif kind == _WRITE:
+                self._writing = operation
+                done = unit.volume.writev_now(start, parts)
                 if self.on_written is not None:
-                    if not headers or not done:  # otherwise the write completes when the peer acknowledges it
-                        self.on_written(done)
+                    self.on_written(done)
                     return len(received), ()
+            else:
+                done = False
             if not done:
-                in_pos, out_pos, exp_cmd_sn, stat_sn = before
-                self.partial_pdu_bytes = 0
-                if kind == _READ:
-                    self.deferred_read_bytes = self._cursor_after(before, reads=not unit.is_readable)[0] - in_pos
-                break
-            if unit.io_stats is not None and not headers:  # replicated writes are counted on completion
+                deferred.append(operation)
+            elif unit.io_stats is not None:
                 counted.append(operation)
         if counted:
             _record_statistics(counted, now)
         self._operations = []
-        self.command_count = (exp_cmd_sn - self._outgoing.window.exp_cmd_sn) & _SN_MASK
-        self._outgoing.window.exp_cmd_sn, self._outgoing.stat_sn = exp_cmd_sn, stat_sn
-        return in_pos, (self._response_buffer[:out_pos],) if out_pos else ()
-
-    def _begin_mirrored(
-        self, unit: FastPathUnit, start: int, parts: list[memoryview], headers: list[memoryview]
-    ) -> bool:
-        """Start a batch of replicated writes, which completes asynchronously. Return False if it was not started."""
-        assert unit.mirror_batch is not None
-        data = b"".join(parts)
-        self._starting_writes = batch = self._new_pending_writes(b"".join(headers), data)
-        started = unit.mirror_batch(start, data, batch, len(self._operations) > 1)
-        self._starting_writes = None
-        if not started and self.on_written is None:
-            batch.cancel()
-        return started
+        self.command_count = self._end_cursor[2]
+        return self._end_cursor[0], self._commit(received, self._end_cursor)
 
     @property
     def is_running(self) -> bool:
         """Whether :meth:`process` is executing volume operations right now."""
         return bool(self._operations)
 
-    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], PendingWrites, int]:
-        """Abandon a batch whose write is stalled on the disk, so that the connection can continue.
+    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], CommandBatch, int]:
+        """Abandon a receive whose write is stalled on the disk, so that the connection can continue.
 
         Return the responses of the commands before the stalled write, the stalled commands, and the offset in
         ``received`` at which unprocessed data begins. The caller must set :attr:`on_written` and open a new fast path.
         """
-        begin, end = self._write_cursor, self._cursor_after(self._write_cursor)
-        self._outgoing.window.exp_cmd_sn, self._outgoing.stat_sn = end[2], begin[3]
-        batch = self._starting_writes or self._new_pending_writes(_extract_headers(received[begin[0] : end[0]]), b"")
-        return (self._response_buffer[: begin[1]],), batch, end[0]
+        assert self._writing is not None
+        *_, parts, begin = self._writing
+        responses = self._commit(received, begin)
+        window, headers = self._outgoing.window, _extract_headers(received, self._writing)
+        window.exp_cmd_sn = (window.exp_cmd_sn + len(parts)) & _SN_MASK
+        return responses, self._new_batch(b"".join(headers)), begin[0] + sum(map(len, headers + parts))
 
-    def _cursor_after(self, before: _Cursor, *, reads: bool = False) -> _Cursor:
-        """Return the batch position after the volume operation that starts at position ``before``.
+    def _commit(self, received: memoryview, end: _Cursor) -> Sequence[Buffer]:
+        """Account for the commands before ``end``, submit the deferred ones, and return the responses of the others."""
+        outgoing, (_, out_end, count) = self._outgoing, end
+        outgoing.window.exp_cmd_sn = (outgoing.window.exp_cmd_sn + count) & _SN_MASK
+        if self._deferred:
+            self._submit_deferred(received)
+            return self._cut_out_deferred(out_end) if count > sum(len(each[3]) for each in self._deferred) else ()
+        outgoing.stat_sn = (outgoing.stat_sn + count) & _SN_MASK
+        return (self._response_buffer[:out_end],) if out_end else ()
 
-        With ``reads``, also skip the read operations that directly follow that operation.
-        """
-        cursors = [before for *_, before in self._operations] + [self._end_cursor]
-        after = cursors.index(before) + 1
-        while reads and after < len(self._operations) and self._operations[after][1] == _READ:
-            after += 1
-        return cursors[after]
+    def _submit_deferred(self, received: memoryview) -> None:
+        """Submit the deferred commands in one batch for each unit and kind. Writes are limited to a batch size."""
+        groups: dict[tuple[FastPathUnit, int], list[_Operation]] = {}
+        for operation in self._deferred:
+            groups.setdefault(_UNIT_AND_KIND(operation), []).append(operation)
+        for (unit, kind), group in groups.items():
+            for operations in _split_by_size(group) if kind & WRITE else (group,):
+                self._submit(received, unit, kind, operations)
+
+    def _submit(self, received: memoryview, unit: FastPathUnit, kind: int, operations: list[_Operation]) -> None:
+        """Copy the commands out of the receive buffer, which will be reused, and submit them as one batch."""
+        headers = b"".join([header for each in operations for header in _extract_headers(received, each)])
+        if kind == _READ:
+            extents = _list_extents(operations)
+            batch = self._new_batch(headers, data_in_bytes=sum([length for _, length in extents]))
+            is_started = unit.submit_reads(batch, extents)
+        elif kind == _FLUSH:
+            batch = self._new_batch(headers)
+            is_started = unit.submit_flush(batch)
+        else:
+            writes = [(offset, b"".join(parts)) for _, _, offset, parts, _ in operations]
+            batch = self._new_batch(headers, [data for _, data in writes])
+            is_started = unit.submit_writes(batch, writes, fua=kind == _FUA_WRITE)
+        if not is_started:
+            batch.requeue()
+
+    def _cut_out_deferred(self, out_end: int) -> list[Buffer]:
+        """Return the responses before ``out_end`` without those of deferred commands, and renumber them."""
+        outgoing, buffer = self._outgoing, self._response_buffer
+        window_numbers = outgoing.window.exp_cmd_sn, outgoing.window.max_cmd_sn
+        gaps = [(cursor[1], _count_response_bytes(kind, parts)) for _, kind, _, parts, cursor in self._deferred]
+        responses: list[Buffer] = []
+        position = 0
+        for gap_start, gap_bytes in [*gaps, (out_end, 0)]:
+            if position < gap_start:
+                responses.append(buffer[position:gap_start])
+            while position < gap_start:
+                _pack_sequence_numbers(buffer, position + _STAT_SN_OFFSET, outgoing.take_stat_sn(), *window_numbers)
+                position += BHS_LENGTH + int.from_bytes(buffer[position + 5 : position + 8])
+            position += gap_bytes
+        return responses
 
     def _parse_eligible(self, received: memoryview) -> tuple[list[_Operation], _Cursor]:
         """Parse eligible commands and build their responses. Return the volume operations and the cursor after them."""
         responses, stat_sn, exp_cmd_sn = self._response_buffer, self._outgoing.stat_sn, self._outgoing.window.exp_cmd_sn
         credit = (self._outgoing.window.max_cmd_sn - exp_cmd_sn) & _SN_MASK
-        in_pos = out_pos = kind = next_offset = self.partial_pdu_bytes = 0
-        in_end, out_end, outstanding, seen = len(received), len(responses), self._outstanding, {RESERVED_TAG}
-        last_lun, unit = b"", None
-        parts, headers, operations = list[memoryview](), list[memoryview](), list[_Operation]()
+        in_pos = out_pos = count = last_kind = next_offset = self.partial_pdu_bytes = 0
+        in_end, out_end, outstanding = len(received), len(responses), self._outstanding
+        last_lun, unit, used_tags = b"", None, outstanding.copy_tags()
+        parts, operations = list[memoryview](), list[_Operation]()
         while in_end - in_pos >= BHS_LENGTH:
-            scsi_opcode = received[in_pos + _CDB_OFFSET]
-            if scsi_opcode in _OPCODES_10:
+            if kind := _KINDS_10.get(received[in_pos + _CDB_OFFSET]):
                 opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, group, blocks, control = (
                     _unpack_command_10(received, in_pos)
                 )
-            elif scsi_opcode in _OPCODES_16:
+            elif kind := _KINDS_16.get(received[in_pos + _CDB_OFFSET]):
                 opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, blocks, group, control = (
                     _unpack_command_16(received, in_pos)
                 )
             else:
                 break
             if lun != last_lun:
-                last_lun, unit, kind = lun, self._units.fast_path_unit(self._nexus, decode_lun(lun)), 0
-            if unit is None or opcode != _COMMAND or cmd_sn != exp_cmd_sn or options or group or control:
+                last_lun, unit, last_kind = lun, self._units.fast_path_unit(outstanding.nexus, decode_lun(lun)), 0
+            if unit is None or opcode != _COMMAND or flags != kind or group or control or itt in used_tags:
+                break
+            if cmd_sn != exp_cmd_sn or count > credit or lba + (blocks or 1) > unit.block_count:
                 break
             length, offset, data_pos = blocks * unit.block_length, lba * unit.block_length, in_pos + BHS_LENGTH
-            if length != expected or not blocks or lba + blocks > unit.block_count or itt in outstanding or itt in seen:
-                break
-            seen.add(itt)
-            seq_nums = stat_sn, (exp_cmd_sn + 1) & _SN_MASK, (exp_cmd_sn + 1 + credit) & _SN_MASK
-            cursor = in_pos, out_pos, exp_cmd_sn, stat_sn
-            if flags == _READ and scsi_opcode in _READ_OPCODES:
+            cursor, exp_cmd_sn = (in_pos, out_pos, count), (exp_cmd_sn + 1) & _SN_MASK
+            seq_nums = stat_sn, exp_cmd_sn, (exp_cmd_sn + credit) & _SN_MASK
+            if kind == _READ:
                 response_end = out_pos + BHS_LENGTH + length
-                if lengths or length > self._max_read_bytes or response_end > out_end:
+                if lengths or options or not 0 < expected == length <= self._max_read_bytes or response_end > out_end:
                     break
                 _pack_bhs(
                     responses, out_pos, _DATA_IN, _WITH_STATUS, 0, 0, length, lun, itt, RESERVED_TAG, *seq_nums, 0, 0, 0
                 )
                 part, in_pos, out_pos = responses[out_pos + BHS_LENGTH : response_end], data_pos, response_end
-            elif flags == _WRITE and scsi_opcode not in _READ_OPCODES:
-                if lengths != length or length > self._max_write_bytes or out_pos + BHS_LENGTH > out_end:
+            else:
+                if not unit.is_writable or lengths != expected or out_pos + BHS_LENGTH > out_end:
                     break
-                if not unit.is_writable or (offset | length) & _PAGE_OFFSET_MASK:  # a partial page may need a read
-                    break
-                if (pdu_end := data_pos + length) > in_end:
-                    if unit.mirror_batch is None or length <= _MAX_BATCHED_WRITE_BYTES:
-                        self.partial_pdu_bytes = BHS_LENGTH + length
-                    break
-                if unit.mirror_batch is not None:
-                    if credit < 0 or length > _MAX_BATCHED_WRITE_BYTES:
+                if kind == _FLUSH:
+                    if expected or options:
                         break
-                    if offset != next_offset or kind != _MIRRORED or len(headers) == _MAX_BATCH_WRITES:
-                        kind, parts, headers = _MIRRORED, [], []
-                        operations.append((unit, kind, offset, parts, headers, cursor))
-                    headers.append(received[in_pos:data_pos])
-                    parts.append(received[data_pos:pdu_end])
-                    in_pos, exp_cmd_sn, next_offset, credit = pdu_end, seq_nums[1], offset + length, credit - 1
-                    continue
+                elif options & ~FUA or not 0 < expected == length <= outstanding.max_immediate_bytes:
+                    break
+                elif options or unit.is_write_through:
+                    kind = _FUA_WRITE
+                if (pdu_end := data_pos + expected) > in_end:
+                    self.partial_pdu_bytes = BHS_LENGTH + expected
+                    break
                 _pack_bhs(responses, out_pos, _RESPONSE, FINAL, 0, 0, 0, NO_LUN, itt, 0, *seq_nums, 0, 0, 0)
                 part, in_pos, out_pos = received[data_pos:pdu_end], pdu_end, out_pos + BHS_LENGTH
-            else:
-                break
-            if offset != next_offset or flags != kind:
-                kind, parts = flags, []
-                operations.append((unit, kind, offset, parts, _NO_HEADERS, cursor))
+            if offset != next_offset or kind != last_kind:
+                last_kind, parts = kind, []
+                operations.append((unit, kind, offset, parts, cursor))
             parts.append(part)
-            next_offset, exp_cmd_sn, stat_sn = offset + length, seq_nums[1], (stat_sn + 1) & _SN_MASK
+            used_tags.add(itt)
+            next_offset, stat_sn, count = offset + length, (stat_sn + 1) & _SN_MASK, count + 1
         else:
             self.partial_pdu_bytes = BHS_LENGTH if in_pos < in_end else 0
-        return operations, (in_pos, out_pos, exp_cmd_sn, stat_sn)
+        return operations, (in_pos, out_pos, count)
 
 
 def _record_statistics(operations: list[_Operation], started_at: float) -> None:
@@ -264,10 +286,37 @@ def _record_statistics(operations: list[_Operation], started_at: float) -> None:
         unit.io_stats.add(len(parts), sum(map(len, parts)), kind != _READ, started_at)
 
 
-def _extract_headers(pdus: memoryview) -> bytes:
-    """Return the concatenated BHSs of a sequence of SCSI Command PDUs, without their data segments."""
-    headers, in_pos = [], 0
-    while in_pos < len(pdus):
-        headers.append(pdus[in_pos : in_pos + BHS_LENGTH])
-        in_pos += BHS_LENGTH + int.from_bytes(pdus[in_pos + 5 : in_pos + 8])
-    return b"".join(headers)
+def _extract_headers(received: memoryview, operation: _Operation) -> list[memoryview]:
+    """Return the BHS of each command of ``operation``."""
+    _, kind, _, parts, (in_pos, _, _) = operation
+    headers = []
+    for part in parts:
+        headers.append(received[in_pos : in_pos + BHS_LENGTH])
+        in_pos += BHS_LENGTH if kind == _READ else BHS_LENGTH + len(part)
+    return headers
+
+
+def _split_by_size(operations: list[_Operation]) -> Iterator[list[_Operation]]:
+    """Divide write operations into batches of at most ``_MAX_DEFERRED_WRITE_BYTES``, or of one larger operation."""
+    first = batch_bytes = 0
+    for index, operation in enumerate(operations):
+        length = sum(map(len, operation[3]))
+        if batch_bytes and batch_bytes + length > _MAX_DEFERRED_WRITE_BYTES:
+            yield operations[first:index]
+            first, batch_bytes = index, 0
+        batch_bytes += length
+    yield operations[first:]
+
+
+def _list_extents(operations: list[_Operation]) -> list[tuple[int, int]]:
+    """Return the byte offset and length of each command of ``operations``."""
+    extents = []
+    for _, _, offset, parts, _ in operations:
+        for part in parts:
+            extents.append((offset, len(part)))
+            offset += len(part)
+    return extents
+
+
+def _count_response_bytes(kind: int, parts: list[memoryview]) -> int:
+    return BHS_LENGTH * len(parts) + (sum(map(len, parts)) if kind == _READ else 0)

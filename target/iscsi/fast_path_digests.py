@@ -9,8 +9,8 @@ from crc32c import crc32c
 from storage_model.standards.iscsi_codes import BHS_LENGTH, Opcode
 from storage_model.standards.iscsi_stream import DIGEST_LENGTH
 from storage_model.volume import Buffer
+from target.iscsi.command_batch import CommandBatch
 from target.iscsi.fast_path import FastPath
-from target.iscsi.pending_writes import PendingWrites
 
 _COMMAND: Final = int(Opcode.SCSI_COMMAND)
 _MAX_COPY_BYTES: Final = 32 << 10
@@ -29,7 +29,6 @@ class DigestFastPath:
         self._stripped = memoryview(b"")
         self._wire_offsets: dict[int, int] = {}  # PDU boundaries: offset in _stripped -> offset in the received bytes
         self.partial_pdu_bytes = 0
-        self.deferred_read_bytes = 0
 
     @property
     def command_count(self) -> int:
@@ -55,12 +54,9 @@ class DigestFastPath:
             return len(received), ()
         if consumed < len(self._stripped):
             self.partial_pdu_bytes = 0
-        self.deferred_read_bytes = (
-            self._wire_offsets[consumed + self._fast_path.deferred_read_bytes] - self._wire_offsets[consumed]
-        )
         return self._wire_offsets[consumed], self._add_digests(responses)
 
-    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], PendingWrites, int]:
+    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], CommandBatch, int]:
         """Abandon a batch whose write is stalled on the disk, so that the connection can continue.
 
         Return the responses (with digests) of the commands before the stalled write, the stalled commands, and the

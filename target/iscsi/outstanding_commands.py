@@ -37,6 +37,7 @@ from storage_model.standards.iscsi_stream import RawPdu
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.standards.serial_number import serial_lt
+from storage_model.volume import Buffer
 from target.iscsi.events import Limits
 from target.iscsi.outgoing import SendQueue
 from target.iscsi.session import SessionParameters
@@ -158,7 +159,7 @@ class OutstandingCommands:
         self._outgoing = outgoing
         self._limits = limits
         self._commands: dict[int, Command] = {}
-        self._batched_tags: set[int] = set()  # tags of fast-path writes that have no Command object (PendingWrites)
+        self._batched_tags: set[int] = set()  # of the commands that have no Command object (CommandBatch)
         self._immediate_count = 0
         self._ready: deque[Command] = deque()
         self._soliciting: dict[int, Command] = {}  # commands that may still need an R2T, oldest first
@@ -185,8 +186,13 @@ class OutstandingCommands:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether commands are queued for buffer space, or paused because the initiator is not reading responses."""
-        return self.is_writing_paused or bool(self._ready)
+        """Whether commands are queued or must queue, for buffer space or because the initiator is not reading."""
+        if self.is_writing_paused or self._ready:
+            return True
+        return self._data_in_reserved > 0 and (
+            self._data_in_reserved >= self._limits.data_in_bytes
+            or self._buffer_usage.used_bytes >= self._limits.total_data_bytes
+        )
 
     def __contains__(self, itt: object) -> bool:
         return itt in self._commands or itt in self._batched_tags
@@ -220,19 +226,20 @@ class OutstandingCommands:
         else:
             self._begin_transfer(command)
 
-    def add_batch(self, tags: Sequence[int]) -> None:
-        """Count a batch of WRITE commands as outstanding, given their Initiator Task Tags.
+    def copy_tags(self) -> set[int]:
+        """Return a new set of the Initiator Task Tags that a further command must not use."""
+        return {RESERVED_TAG, *self._commands, *self._batched_tags}
 
-        The fast path executes the writes of a batch together and creates no ``Command`` object for them.
-        """
+    def add_batch(self, tags: Sequence[int], data_in_bytes: int) -> None:
+        """Count the commands of a ``CommandBatch`` as outstanding and running, and reserve space for their Data-In."""
         self._batched_tags.update(tags)
         self._outgoing.window.active += len(tags)
+        self._reserve_data_in(data_in_bytes)
 
     def split_batch(self, tags: Sequence[int], headers: bytes) -> list[Command]:
-        """Create and return a running ``Command`` for each WRITE of a batch, so that each can get its own status.
+        """Create and return a running ``Command`` for each command of a batch, so that each can get its own status.
 
-        A batch is a group of writes that the fast path executes together, tracked only by their task ``tags``.
-        ``headers`` holds their 48-byte PDU headers, concatenated. The caller must complete each returned command.
+        ``headers`` holds their 48-byte PDU headers, concatenated. The caller must complete or requeue each command.
         """
         self._batched_tags.difference_update(tags)
         commands = [
@@ -243,17 +250,37 @@ class OutstandingCommands:
             self._commands[command.itt] = command
         return commands
 
-    def complete_batch(self, tags: Sequence[int], *, silently: bool) -> None:
-        """End the WRITE commands that :meth:`add_batch` registered. Send GOOD status for each, unless ``silently``."""
+    def requeue(self, commands: Sequence[Command]) -> None:
+        """Queue commands from :meth:`split_batch` that never started, so that :meth:`next_commands` returns them."""
+        for command in commands:
+            command.is_running = False
+            self._reserve_data_in(-command.reserved_bytes)
+        self._ready += commands
+
+    def end_batch(self, tags: Sequence[int], data_in_bytes: int) -> None:
+        """Free the tags, window slots and buffer space of a batch that was not split."""
         self._batched_tags.difference_update(tags)
-        outgoing, window = self._outgoing, self._outgoing.window
-        window.active -= len(tags)
-        if silently:
+        self._outgoing.window.active -= len(tags)
+        self._reserve_data_in(-data_in_bytes)
+
+    def send_batch_responses(self, tags: Sequence[int], lun_field: bytes, data_in: Sequence[Buffer] | None) -> None:
+        """Send GOOD status for each of ``tags``. For reads, ``data_in`` has the data of each, which fits one PDU."""
+        outgoing = self._outgoing
+        window = outgoing.window.exp_cmd_sn, outgoing.window.max_cmd_sn
+        if data_in is None:
+            responses = [scsi_response_bhs(FINAL, 0, 0, tag, outgoing.take_stat_sn(), *window, 0, 0) for tag in tags]
+            for response in responses if outgoing.header_digest else (b"".join(responses),):
+                outgoing.send_raw(response)
             return
-        numbers = window.exp_cmd_sn, window.max_cmd_sn, 0, 0
-        responses = [scsi_response_bhs(FINAL, 0, 0, tag, outgoing.take_stat_sn(), *numbers) for tag in tags]
-        for response in responses if outgoing.header_digest else (b"".join(responses),):
-            outgoing.send_raw(response)
+        for tag, data in zip(tags, data_in, strict=True):
+            stat_sn = outgoing.take_stat_sn()
+            outgoing.send_raw(
+                data_in_bhs(FINAL | STATUS_PRESENT, len(data), lun_field, tag, stat_sn, *window, 0, 0, 0), data
+            )
+
+    def _reserve_data_in(self, length_bytes: int) -> None:
+        self._data_in_reserved += length_bytes
+        self._buffer_usage.used_bytes += length_bytes
 
     def _disable_zero_copy(self, raw: RawPdu) -> bool:
         """Stop using zero-copy send on this connection, because the command ``raw`` is not SIMPLE (SAM-5 8.6).
@@ -376,8 +403,7 @@ class OutstandingCommands:
             if command.has_ended:
                 continue
             if length:
-                self._data_in_reserved += length
-                usage.used_bytes += length
+                self._reserve_data_in(length)
                 batch += length
             command.is_running = True
             started.append(command)
@@ -460,9 +486,8 @@ class OutstandingCommands:
             self._immediate_count -= 1
         else:
             self._outgoing.window.active -= 1
-        if command.is_running:
-            self._data_in_reserved -= command.reserved_bytes
-            self._buffer_usage.used_bytes -= command.reserved_bytes
+        if command.is_running and command.reserved_bytes:
+            self._reserve_data_in(-command.reserved_bytes)
         transfer = command.transfer
         if transfer is not None:
             self._soliciting.pop(itt, None)

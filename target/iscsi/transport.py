@@ -16,6 +16,7 @@ from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from target.iscsi.access import AccessControl
+from target.iscsi.command_batch import BatchCallbacks, CommandBatch
 from target.iscsi.connection import Connection, Event, Phase
 from target.iscsi.events import (
     ConnectionEnded,
@@ -29,7 +30,6 @@ from target.iscsi.events import (
     TaskManagementReceived,
 )
 from target.iscsi.outstanding_commands import BufferUsage, Command
-from target.iscsi.pending_writes import PendingWrites
 from target.iscsi.receive_buffers import ConnectionBuffer, ReceiveBuffers
 from target.iscsi.session import SessionKey, SessionTable
 from target.iscsi.session_ping import SessionPing
@@ -47,8 +47,6 @@ log = logging.getLogger("pairvol.iscsi")
 MAX_UNSENT_BYTES = 4 << 20
 """Unsent bytes above which reading from the socket pauses. No command starts while any bytes are unsent."""
 _MAX_RECEIVES_PER_CALLBACK = 8
-_MAX_BATCHES_PER_RECEIVE = 8
-"""Maximum fast-path passes per receive. Each deferred read starts a new pass, which parses the rest again."""
 _LARGE_COMMAND_BYTES = 32 << 10
 """An initiator that sends a command larger than this is likely to send another one soon."""
 LINGER_SECONDS = 5.0  # time allowed for sending the last responses before the socket is aborted
@@ -189,22 +187,17 @@ class PortalConnection(asyncio.BufferedProtocol):
             if received is None:
                 connection.record_activity(now)
                 return True
-            for _ in range(_MAX_BATCHES_PER_RECEIVE):
-                done = self._run_fast_path(connection, received, now)
-                fast_path = connection.fast_path
-                if done == len(received):
-                    return fast_path is None or fast_path.command_count != 1 or done > _LARGE_COMMAND_BYTES
-                if done:
-                    received = received[done:]
-                if fast_path is not None and fast_path.partial_pdu_bytes:
-                    self._buffer.save_partial(received, fast_path.partial_pdu_bytes)
-                    return True
-                if fast_path is None or not fast_path.deferred_read_bytes:
-                    break
-                self._pump(connection.receive_data(received[: fast_path.deferred_read_bytes], now))
-                received = received[fast_path.deferred_read_bytes :]
-            # One copy per receive; every data segment is then a view of that copy.
-            events = connection.receive_data(received, now)
+            done, fast_path = self._run_fast_path(connection, received, now), connection.fast_path
+            if done < len(received) and (fast_path is None or not fast_path.partial_pdu_bytes):
+                # One copy per receive; every data segment is then a view of that copy.
+                events = connection.receive_data(received[done:], now)
+            else:
+                if fast_path is not None and done < len(received):
+                    self._buffer.save_partial(received[done:], fast_path.partial_pdu_bytes)
+                if connection.has_backlog:  # the volume has refused some of the commands
+                    self._pump(connection.next_events())
+                is_single = fast_path is not None and fast_path.command_count == 1 and done == len(received)
+                return not is_single or done > _LARGE_COMMAND_BYTES
         while not events and (segment := connection.segment_buffer()) is not None:
             nbytes = self._receive_into(segment)  # most of a long segment has usually arrived already
             if not nbytes:
@@ -251,18 +244,13 @@ class PortalConnection(asyncio.BufferedProtocol):
         except Exception as error:  # a bug ends only this session
             self._on_internal_error(error)
 
-    def _on_stalled_writes_done(self, batch: PendingWrites, unregister: Callable[[], None], done: bool) -> None:
+    def _on_stalled_writes_done(self, batch: CommandBatch, unregister: Callable[[], None], done: bool) -> None:
         unregister()
         batch.complete_each([None if done else _RETRY_OUTCOME] * len(batch))
 
     def _open_fast_path(self, connection: Connection) -> None:
-        connection.open_fast_path(
-            self._portal.scsi_target,
-            self._portal.response_buffer,
-            self._on_command_done,
-            self._schedule_resume,
-            self._pump,
-        )
+        callbacks = BatchCallbacks(self._schedule_resume, self._on_command_done, self._pump)
+        connection.open_fast_path(self._portal.scsi_target, self._portal.response_buffer, callbacks)
 
     def _receive_more(self, connection: Connection) -> None:
         """Read more data directly, saving an event-loop iteration, which costs as much as one or two commands.

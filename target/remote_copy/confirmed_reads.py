@@ -9,7 +9,7 @@ of the S-VOL only after overlapping writes have completed.
 
 from asyncio import Future, create_task
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -23,7 +23,6 @@ from storage_model.volume import Buffer, DirectVolume, MediumFailure, VolumeErro
 from target.link.interface import LinkDown
 from target.remote_copy.replica import Replica
 from target.runtime.background_tasks import BackgroundTasks
-from target.runtime.completion import Completion
 
 _MAX_CONFIRM_ATTEMPTS = 4
 """How often :func:`check_up_to_date` queries the peer before it fails. It retries if the pair changes meanwhile."""
@@ -81,7 +80,7 @@ class ConfirmedReads:
         if replica.current.wins_by_default:  # even if a write to the range has started since
             return data
         future: Future[Frame | LinkDown] = Future()
-        self._queue_confirm(offset_bytes, length_bytes, partial(_resolve_future, future))
+        self._queue_confirm([(offset_bytes, length_bytes)], partial(_resolve_future, future))
         reply = await future
         if isinstance(reply, LinkDown):
             await replica.handle_link_loss(str(reply) or "the replication link went down")
@@ -91,42 +90,49 @@ class ConfirmedReads:
             await replica.handle_link_loss("the peer is no longer mirroring the pair")
         return None
 
-    def submit_read(
-        self, direct: DirectVolume, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]
-    ) -> Completion[T] | None:
+    def submit_reads(
+        self,
+        direct: DirectVolume,
+        extents: Sequence[tuple[int, int]],
+        done: Callable[[Sequence[Buffer] | Exception], None],
+    ) -> bool:
         """Read the local replica without blocking, and ask the peer to confirm that it has not taken over.
 
-        Return a completion that yields ``result(data)`` after the peer's reply. If the peer does not confirm, the read
-        is repeated on the general path. Return None if the read cannot start now, for example because it would block;
-        the caller then uses the general path.
+        If the peer does not confirm, the reads are repeated on the general path. Return False if they cannot start now,
+        for example because one would block.
         """
         replica = self._replica
         p_vol, epoch = replica.role is PairRole.P_VOL, replica.record.committed.epoch
-        if replica.group.is_partitioned or (
-            p_vol and not replica.range_lock.is_free(offset_bytes, offset_bytes + length_bytes)
-        ):
-            return None
-        data = direct.read_now(offset_bytes, length_bytes)
-        if data is None or replica.has_lost_writes:
-            return None
-        completion: Completion[T] = Completion()
+        if replica.group.is_partitioned or len(extents) > MAX_CONFIRM_EXTENTS:
+            return False
+        results: list[Buffer] = []
+        for offset, length in extents:
+            if p_vol and not replica.range_lock.is_free(offset, offset + length):
+                return False
+            if (data := direct.read_now(offset, length)) is None:
+                return False
+            results.append(data)
+        if replica.has_lost_writes:
+            return False
 
         def on_reply(reply: Frame | LinkDown) -> None:
             if isinstance(reply, Frame) and self._is_confirmed(reply, epoch):
-                completion.complete(result(data))
+                done(results)
             else:
-                self._tasks.add(create_task(self._retry_read(completion, offset_bytes, length_bytes, result)))
+                self._tasks.add(create_task(self._retry_reads(extents, done)))
 
-        self._queue_confirm(offset_bytes, length_bytes, on_reply)
-        return completion
+        self._queue_confirm(extents, on_reply)
+        return True
 
-    async def _retry_read(
-        self, completion: Completion[T], offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]
+    async def _retry_reads(
+        self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
     ) -> None:
+        result: Sequence[Buffer] | Exception
         try:
-            completion.complete(result(await self._read(offset_bytes, length_bytes)))
+            result = [await self._read(*extent) for extent in extents]
         except (CheckCondition, VolumeError) as error:
-            completion.complete(error)
+            result = error
+        self._replica.link.call_soon(partial(done, result))
 
     def _is_confirmed(self, reply: Frame, epoch: int) -> bool:
         """Return True if data that was read in ``epoch`` is still current, given the peer's ``reply`` to CONFIRM."""
@@ -152,14 +158,12 @@ class ConfirmedReads:
             return False
         return not replica.range_lock.exclusive or replica.range_lock.is_free(offset_bytes, offset_bytes + length_bytes)
 
-    def _queue_confirm(
-        self, offset_bytes: int, length_bytes: int, on_reply: Callable[[Frame | LinkDown], None]
-    ) -> None:
-        if not self._unsent or len(self._unsent[-1].extents) == MAX_CONFIRM_EXTENTS:
+    def _queue_confirm(self, extents: Sequence[tuple[int, int]], on_reply: Callable[[Frame | LinkDown], None]) -> None:
+        if not self._unsent or len(self._unsent[-1].extents) + len(extents) > MAX_CONFIRM_EXTENTS:
             self._unsent.append(_Batch())
             self._replica.link.call_soon(self._send_queued)
         batch = self._unsent[-1]
-        batch.extents.append((offset_bytes, length_bytes))
+        batch.extents += extents
         batch.callbacks.append(on_reply)
 
     def _send_queued(self) -> None:

@@ -5,6 +5,7 @@ IDs (FORWARDED). This array then applies the data that it has kept and acknowled
 link once.
 """
 
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
@@ -80,23 +81,36 @@ class ForwardedWrites:
             and not replica.group.is_partitioned
         )
 
-    def submit_write(self, offset_bytes: int, data: Buffer, result: T, *, more: bool) -> Completion[T] | None:
+    def submit_writes(self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None]) -> bool:
+        """Queue host writes to be sent to the P-VOL's array (``BatchVolume``)."""
+        if self._backoff_writes:
+            self._backoff_writes -= 1
+            return False
+        if (
+            len(self._in_flight) + len(writes) > _MAX_WRITES_IN_FLIGHT
+            or self._bytes_in_flight + sum(len(data) for _, data in writes) > _MAX_BYTES_IN_FLIGHT
+            or not self.can_forward
+        ):
+            return False
+        results: list[Exception | None] = []
+
+        def on_result(result: Exception | None) -> None:
+            results.append(result)
+            if len(results) == len(writes):
+                done(next(filter(None, results), None))
+
+        for offset, data in writes:
+            self._queue_write(offset, data, None, more=len(writes) > 1).callback = on_result
+        return True
+
+    def _queue_write(self, offset_bytes: int, data: Buffer, result: T, *, more: bool) -> Completion[T]:
         """Queue a host write to be sent to the P-VOL's array, and return a completion that yields ``result``.
 
-        Return None if the write must take the general path instead. ``more`` means that further writes follow at once.
+        ``more`` means that further writes follow at once.
         The write holds no local range lock or write gate while it is in flight, because the peer's mirrored writes
         could deadlock on them.
         """
         length = len(data)
-        if self._backoff_writes:
-            self._backoff_writes -= 1
-            return None
-        if (
-            len(self._in_flight) >= _MAX_WRITES_IN_FLIGHT
-            or self._bytes_in_flight + length > _MAX_BYTES_IN_FLIGHT
-            or not self.can_forward
-        ):
-            return None
         self._last_id = write_id = (self._last_id + 1) % _WRITE_ID_MODULUS
         self._in_flight[write_id] = write = _PendingWrite(offset_bytes, data, result, self._replica)
         self._bytes_in_flight += length

@@ -1,9 +1,9 @@
 """The P-VOL's data path: set the dirty bits, write both replicas, then acknowledge the write (¶30). [C]"""
 
 from asyncio import Lock, create_task
-from collections.abc import Awaitable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -29,11 +29,9 @@ from target.remote_copy.host_access import check_read, check_unmirrored_write, c
 from target.remote_copy.in_doubt_writes import LocalWrites
 from target.remote_copy.replica import Replica
 from target.remote_copy.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
-from target.remote_copy.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, WriteBatch, describe_mirror_failure
+from target.remote_copy.write_batch import MAX_BATCH_BYTES, WriteBatch, describe_mirror_failure
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.completion import Completion
-
-T = TypeVar("T")
 
 # Enum operations are slow in Python 3.11.
 _ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
@@ -101,58 +99,47 @@ class PrimaryVolume:
         finally:
             replica.range_lock.release(held)
 
-    def submit_write(
-        self, offset_bytes: int, data: Buffer, result: T, commands: int, more: bool
-    ) -> Awaitable[T] | None:
-        """Start a mirrored write on the fast path, as part of a batch. The caller must not hold the host write gate.
+    def submit_writes(self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None]) -> bool:
+        """Start mirrored writes as part of a batch (``BatchVolume``). The caller must not hold the host write gate.
 
-        Return an awaitable that yields ``result`` when the write may be acknowledged. Return None, without starting the
-        write, if it would have to wait for a pair change, a range lock, a bitmap save or a thread. ``commands`` is the
-        number of SCSI commands in the write, and ``more`` means that further writes follow at once.
+        Return False if they would have to wait for a pair change, a range lock or a bitmap save.
         """
-        replica, direct = self._replica, self._direct
-        if direct is None or not replica.is_mirror_source or replica.host_gate.close_count or not replica.is_stable:
-            return None
-        batch, length = self._batch, len(data)
-        if batch is not None and batch.length_bytes + length > MAX_BATCH_BYTES:
+        replica = self._replica
+        if self._direct is None or not self._can_batch:
+            return False
+        if self._batch is not None and self._batch.length_bytes + sum([len(d) for _, d in writes]) > MAX_BATCH_BYTES:
             self._send_batch()
-            batch = None
-        if batch is None:
-            batch = WriteBatch(replica, direct, self)
-        # Send at once if the peer would otherwise be idle, or if this write fills a batch.
-        at_once = not (replica.host_gate.in_flight or more) or commands >= MAX_BATCH_WRITES
-        write = batch.write(offset_bytes, data, result, alone=at_once)
-        if write is None or batch.is_sent:
-            return write
-        batch.command_count += commands
-        if batch.command_count >= MAX_BATCH_WRITES or batch.length_bytes >= MAX_BATCH_BYTES:
-            self._batch = None
-            batch.send()
-        elif self._batch is None:
-            self._batch = batch
+        batch, is_peer_idle = self._batch or WriteBatch(replica, self._direct, self), not replica.host_gate.in_flight
+        if not batch.add(writes, done):
+            return False
+        is_new, self._batch = self._batch is None, batch
+        if is_peer_idle or batch.is_full:
+            self._send_batch()
+        elif is_new:
             replica.link.call_soon(self._send_batch)
-        return write
+        return True
 
     def apply_forwarded(self, writes: Sequence[ForwardedWrite]) -> list[Completion[None] | None]:
         """Apply writes that the S-VOL's array has forwarded, as one batch that is written locally first.
 
         Return a completion for each write, or None for a write that must take the general path.
         """
-        replica, direct = self._replica, self._direct
-        if (
-            direct is None
-            or not (replica.is_failover_ready and replica.is_mirror_source)
-            or replica.host_gate.close_count
-            or not replica.is_stable
-        ):
+        if self._direct is None or not (self._replica.is_failover_ready and self._can_batch):
             return [None] * len(writes)
-        batch = WriteBatch(replica, direct, self, forwarded=True)
-        completions = [
-            batch.write(offset, data, None, part=encode_numbers((number,))) for number, offset, data in writes
-        ]
+        batch = WriteBatch(self._replica, self._direct, self, forwarded=True)
+        completions: list[Completion[None] | None] = []
+        for number, offset, data in writes:
+            completion: Completion[None] = Completion()
+            is_added = batch.add([(offset, data)], completion.complete, encode_numbers((number,)))
+            completions.append(completion if is_added else None)
         if any(completions):
             batch.send()
         return completions
+
+    @property
+    def _can_batch(self) -> bool:
+        replica = self._replica
+        return replica.is_mirror_source and replica.is_stable and not replica.host_gate.close_count
 
     def _send_batch(self) -> None:
         """Send the batch of mirrored writes that is being collected, if there is one, to the S-VOL's array."""

@@ -22,7 +22,7 @@ T = TypeVar("T")
 class PairedVolume:
     """The volume that hosts read and write. It routes each operation by the replica's role: SMPL, P-VOL or S-VOL.
 
-    It implements ``Volume`` and ``MirroredVolume``. It also supports the non-blocking I/O of ``DirectVolume`` and
+    It implements ``Volume`` and ``BatchVolume``. It also supports the non-blocking I/O of ``DirectVolume`` and
     ``VectoredVolume``, and the atomic writes of ``AtomicVolume``, if the local volume does.
     """
 
@@ -117,16 +117,6 @@ class PairedVolume:
         finally:
             replica.host_gate.leave()
 
-    @property
-    def is_mirroring(self) -> bool | None:
-        """True if writes go to both replicas, False if the volume is unpaired, and None otherwise (e.g. if suspended).
-
-        Only if it is True can writes use the fast path, :meth:`submit_write`.
-        """
-        if self._replica.is_mirror_source or self._replica.forwards_writes:
-            return True
-        return False if self._replica.role is PairRole.SMPL else None
-
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a byte range in any pair state, waiting for the peer if necessary.
 
@@ -157,41 +147,33 @@ class PairedVolume:
         if self._replica.has_lost_wwid:
             raise InTransition("the pair was deleted, and the peer has kept the WWID")
 
-    @property
-    def can_read_locally(self) -> bool:
-        """True if reads normally need no round trip to the peer."""
-        return self._replica.can_read_locally or self._replica.can_read_by_lease
-
-    def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
-        """Start a fast-path read of an active/active pair: read locally, then check that the peer has not taken over.
-
-        Return an awaitable that yields ``result(data)``, or None if the caller must use :meth:`read` instead.
-        """
+    def submit_reads(
+        self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
+    ) -> bool:
+        """Start reads of an active/active pair: read locally, then check that the peer has not taken over."""
         if self._direct is None or not self._replica.is_active_active or self._replica.current.wins_by_default:
-            return None
+            return False
         if self._atomic_writes.is_in_use:
-            return None
-        return self._confirmed_reads.submit_read(self._direct, offset_bytes, length_bytes, result)
+            return False
+        return self._confirmed_reads.submit_reads(self._direct, extents, done)
 
-    def submit_write(
-        self, offset_bytes: int, data: Buffer, result: T, commands: int = 1, *, more: bool = False
-    ) -> Awaitable[T] | None:
-        """Start a fast-path write: a P-VOL mirrors it to the peer, and a stretched S-VOL forwards it to the peer.
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
+    ) -> bool:
+        """Start replicated writes: a P-VOL mirrors them to the peer, and a stretched S-VOL forwards them."""
+        replica, length = self._replica, sum([len(data) for _, data in writes])
+        if fua or not (replica.is_mirror_source or replica.forwards_writes):
+            return False
+        if not replica.link.scheduler.try_admit(length):
+            return False
+        if (self._secondary.forwarded_writes if replica.forwards_writes else self._primary).submit_writes(writes, done):
+            return True
+        replica.link.scheduler.cancel_admission(length)  # the general path is admitted again
+        return False
 
-        Return an awaitable that yields ``result``, or None if the caller must use :meth:`write` instead.
-        """
-        replica = self._replica
-        if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(len(data)):
-            return None
-        if replica.forwards_writes:
-            pending: Awaitable[T] | None = self._secondary.forwarded_writes.submit_write(
-                offset_bytes, data, result, more=more
-            )
-        else:
-            pending = self._primary.submit_write(offset_bytes, data, result, commands, more)
-        if pending is None:  # the general path is admitted again, and would wait for this reservation
-            replica.link.scheduler.cancel_admission(len(data))
-        return pending
+    def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
+        """Start a flush of both replicas."""
+        return False
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         """Write ``data`` on the general path. While the pair is mirroring, return only when both replicas have it."""

@@ -60,3 +60,16 @@ def build_check_condition(error: CheckCondition, lu: LogicalUnit | None) -> Task
         ScsiStatus.CHECK_CONDITION,
         sense=encode_sense(to_sense_data(error), descriptor_format=lu is not None and lu.uses_descriptor_sense),
     )
+
+
+def end_task(lu: LogicalUnit, task: ScsiTask, result: TaskOutcome | Exception) -> TaskOutcome | Exception:
+    """Remove ``task`` from the task set, and return ``result`` with an error converted to CHECK CONDITION.
+
+    Any other exception is a bug, and is returned unchanged.
+    """
+    lu.end_task(task)
+    if isinstance(result, CheckCondition):
+        return build_check_condition(result, lu)
+    if isinstance(result, VolumeError):
+        return build_check_condition(map_volume_error(result, task, lu), lu)
+    return result

@@ -26,30 +26,25 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
 from storage_model.volume import (
-    Buffer,
-    MediumFailure,
-    MirroredVolume,
-    NotStarted,
     OutcomeUnknown,
-    SpaceExhausted,
     VolumeError,
 )
 from target.runtime.completion import Completion
 from target.scsi.absent_unit import execute_without_unit
 from target.scsi.admission import Admission
-from target.scsi.check_condition import build_check_condition, map_volume_error
+from target.scsi.check_condition import build_check_condition, end_task, map_volume_error
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
+from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.alua_report import announce_change, announce_changes
 from target.scsi.unit.command_context import CommandContext, PairControlAudit, ScsiTransport, unsupported_command
 from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow
-from target.scsi.unit.fast_path_unit import FastPathUnit
 from target.scsi.unit.fault_injection import CallLater, FaultInjector
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
 from target.scsi.unit.lun_identity import LunIdentities
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, MaskedUnits, Privilege
-from target.scsi.unit.task import OUTCOME_UNKNOWN, CopyManagerTask, ScsiTask, TaskBatch, TaskOutcome, TaskResult
+from target.scsi.unit.task import OUTCOME_UNKNOWN, CopyManagerTask, ScsiTask, TaskOutcome, TaskResult
 from target.scsi.unit.task_set import abort
 from target.scsi.unit.unit_attention import RESET_CONDITIONS
 
@@ -240,7 +235,7 @@ class DeviceServer:
             return outcome
         tasks.add(task)
         if isinstance(outcome, Completion):
-            outcome.transform = partial(self._on_task_done, lu, task)
+            outcome.transform = partial(end_task, lu, task)
             return outcome
         return self._finish(lu, task, outcome)
 
@@ -252,7 +247,7 @@ class DeviceServer:
         lu = self.visible_units(nexus).get(lun)
         if (
             lu is None
-            or lu.batch_volume is None
+            or lu.vectored_volume is None
             or lu.tasks.is_full
             or lu.tasks.ordered
             or (lu.stale_nexuses and nexus in lu.stale_nexuses)
@@ -261,66 +256,11 @@ class DeviceServer:
             or lu.range_lock.read_locking is not None
         ):
             return None
-        writable = (
-            not lu.is_write_through
-            and (lu.pair is None or lu.pair.allows_all_access)  # otherwise, a write may make its host the owner
-            and self._admission.admits(lu, nexus, _WRITE_ROW)
-        )
-        if not (writable or self._admission.admits(lu, nexus, _READ_ROW)):
+        # Unless the pair allows all access, a write may make its host the owner.
+        is_writable = (lu.pair is None or lu.pair.allows_all_access) and self._admission.admits(lu, nexus, _WRITE_ROW)
+        if not (is_writable or self._admission.admits(lu, nexus, _READ_ROW)):
             return None
-        mirror, readable = None, lu.mirrored_volume is None or lu.mirrored_volume.can_read_locally
-        if lu.mirrored_volume is not None and writable:
-            mirrors = lu.mirrored_volume.is_mirroring
-            writable = mirrors is not None
-            if mirrors:
-                mirror = partial(self._mirror_batch, lu, lu.mirrored_volume)
-        return FastPathUnit(lu.batch_volume, lu.block_length, lu.block_count, readable, writable, mirror, lu.io_stats)
-
-    def _mirror_batch(
-        self, lu: LogicalUnit, volume: MirroredVolume, offset_bytes: int, data: Buffer, batch: TaskBatch, more: bool
-    ) -> bool:
-        """Start a batch of replicated writes. Implements :attr:`FastPathUnit.mirror_batch`."""
-        beat = None if lu.pair is None else lu.pair.peer_heartbeat
-        completion = volume.submit_write(offset_bytes, data, None, len(batch), more=more)
-        if completion is None:
-            return False
-        assert isinstance(completion, Completion)
-        if lu.io_stats is not None:
-            lu.io_stats.begin(batch, len(batch), len(data), writes=True)
-        self.add_batch(lu, batch, completion, beat)
-        return True
-
-    def add_batch(
-        self, lu: LogicalUnit, batch: TaskBatch, completion: Completion[None], beat: int | None = None
-    ) -> None:
-        """Keep a started batch of writes in the LU's task set until ``completion`` finishes.
-
-        ``beat`` is the latest peer heartbeat when the batch began. It dates writes that are retried and forwarded.
-        """
-        lu.tasks.add_batch(batch)
-        completion.callback = partial(self._on_batch_done, lu, batch, beat)
-
-    def _on_batch_done(self, lu: LogicalUnit, batch: TaskBatch, beat: int | None, error: Exception | None) -> None:
-        if lu.io_stats is not None:
-            lu.io_stats.end(batch)
-        if error is None and lu.tasks.remove_batch(batch):
-            batch.complete_all()
-            return
-        tasks = lu.tasks.split_batch(batch)
-        must_retry = isinstance(error, NotStarted) or (
-            len(tasks) > 1 and isinstance(error, MediumFailure | SpaceExhausted)
-        )
-        if error is not None and not must_retry:
-            batch.complete_each([self._on_task_done(lu, task, error) for task in tasks])
-        elif error is not None:
-            for task in tasks:
-                task.peer_heartbeat = beat
-            lu.tasks.mark_for_retry(tasks)
-            batch.retry_individually()
-        else:
-            for task in tasks:
-                lu.tasks.remove(task)
-            batch.complete_each([None] * len(tasks))
+        return FastPathUnit(lu, lu.vectored_volume, is_writable=is_writable)
 
     def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
         """Track synchronous commands that are blocked in disk I/O, and return a function that ends the tracking.
@@ -338,16 +278,6 @@ class DeviceServer:
                 lu.tasks.remove_stalled(task)
 
         return end_tracking
-
-    def _on_task_done(
-        self, lu: LogicalUnit, task: ScsiTask, result: TaskOutcome | Exception
-    ) -> TaskOutcome | Exception:
-        lu.end_task(task)
-        if isinstance(result, CheckCondition):
-            return build_check_condition(result, lu)
-        if isinstance(result, VolumeError):
-            return build_check_condition(map_volume_error(result, task, lu), lu)
-        return result
 
     async def _finish(self, lu: LogicalUnit, task: ScsiTask, rest: Awaitable[TaskOutcome]) -> TaskOutcome:
         try:

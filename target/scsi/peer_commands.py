@@ -10,6 +10,7 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import ScsiStatus
 from target.runtime.completion import Completion
 from target.scsi.device_server import DeviceServer
+from target.scsi.fast_path_unit import make_batch_callback
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import abort
@@ -60,7 +61,7 @@ class PeerCommands:
     def is_fast_path_eligible(self) -> bool:
         """True if a forwarded write may go directly to the replicated volume, bypassing the device server."""
         unit = self._server.fast_path_unit(PEER_NEXUS, self._lu.lun)
-        return unit is not None and unit.is_writable and unit.mirror_batch is not None
+        return unit is not None and unit.is_writable and not unit.is_write_through
 
     def track_write(self, completion: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
         """Keep a forwarded write that bypasses the device server in the LU's task set, so that aborts find it.
@@ -68,7 +69,8 @@ class PeerCommands:
         ``completion`` is the running volume write. Returns a completion that yields the outcome to send to the peer.
         """
         batch = _ForwardedBatch(self._lu.lun, command)
-        self._server.add_batch(self._lu, batch, completion)
+        self._lu.tasks.add_batch(batch)
+        completion.callback = make_batch_callback(self._lu, batch)
         return batch.outcome
 
     def abort_forwarded(self) -> None:
@@ -99,7 +101,7 @@ class _ForwardedBatch:
         self.is_split = True
         return (_build_task(self._lun, self._command),)
 
-    def complete_all(self) -> None:
+    def complete_all(self, data_in: object) -> None:
         self.outcome.complete(_GOOD_OUTCOME)
 
     def retry_individually(self) -> None:

@@ -182,7 +182,7 @@ def _acknowledged_without_the_mirror() -> Patches:
     async def mirror(self: PrimaryVolume, offset_bytes: int, length_bytes: int, data: Any, flags: int) -> None:
         await self._write_local(offset_bytes, length_bytes, data, flags)
 
-    return [(PrimaryVolume, "_mirror", mirror), (PrimaryVolume, "submit_write", lambda *ignored: None)]
+    return [(PrimaryVolume, "_mirror", mirror), (PrimaryVolume, "submit_writes", lambda *ignored, **more: False)]
 
 
 def _doubt_grants_writes() -> Patches:

@@ -109,7 +109,7 @@ def _owner_is_passed_over() -> Patches:
 
 
 def _reads_unconfirmed() -> Patches:
-    def ask_about(self: ConfirmedReads, offset_bytes: int, length_bytes: int, heard: Callable[[Frame], None]) -> None:
+    def ask_about(self: ConfirmedReads, extents: object, heard: Callable[[Frame], None]) -> None:
         heard(Frame(FrameType.ANSWER, flags=Answer.DONE))
 
     return [(ConfirmedReads, "_queue_confirm", ask_about)]

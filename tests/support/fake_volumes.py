@@ -1,8 +1,9 @@
 """Fake volumes that let a test control when and how a read or write completes."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+import os
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import (
@@ -11,52 +12,70 @@ from storage_model.volume import (
     FileRange,
     MediumFailure,
 )
-from target.runtime.completion import Completion
 from target.volumes.file_volume import FileVolume
 from tests.support.pair_in_memory import REGIONS, HeldVolume
 
-T = TypeVar("T")
-
 
 class MirroredVolume(FileVolume):
-    """File volume with a simulated peer that acknowledges writes in the next loop iteration.
+    """File volume with a simulated peer that acknowledges each batch in the next loop iteration.
 
-    While ``silent`` is set, writes stay pending until ``answer``. A write that covers offset ``bad`` fails.
+    While ``silent`` is set, batches stay pending until ``answer``. A batch that covers offset ``bad`` fails. Reads are
+    deferred only at the offsets in ``slow``. While ``refuses`` is set, no batch is accepted.
     """
 
-    is_mirroring = can_read_locally = True
-    silent = False
+    silent = refuses = False
     bad = -1
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._is_in_memory = False
-        self.commands: list[int] = []
-        self._waiting: list[tuple[Completion[Any], Any]] = []
+        self.slow: set[int] = set()
+        self.batches: list[tuple[str, int]] = []
+        """The kind and the bytes of each accepted batch."""
+        self._waiting: list[tuple[Callable[[Any], None], Any]] = []
 
-    def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
-        return None
+    def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        return None if offset_bytes in self.slow else super().read_now(offset_bytes, length_bytes)
 
-    def submit_write(
-        self, offset_bytes: int, data: Buffer, result: T, commands: int = 1, *, more: bool = False
-    ) -> Awaitable[T] | None:
-        if not self.can_write_now(offset_bytes, data):
-            return None
-        self.write_now(offset_bytes, data)
-        self.commands.append(commands)
-        later: Completion[T] = Completion()
-        failed = offset_bytes <= self.bad < offset_bytes + len(data)
-        self._waiting.append((later, MediumFailure("worn out") if failed else result))
+    def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
+        return offset_bytes not in self.slow and super().readv_now(offset_bytes, buffers)
+
+    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
+        return False
+
+    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+        os.pwritev(self._descriptor, parts, offset_bytes)  # later reads see the data, as on the general path
+        return False
+
+    def submit_reads(self, extents: Sequence[tuple[int, int]], done: Callable[[Any], None]) -> bool:
+        return self._submit("read", extents, done, [os.pread(self._descriptor, size, at) for at, size in extents])
+
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Any], None], *, fua: bool = False
+    ) -> bool:
+        for offset, data in () if self.refuses else writes:
+            os.pwrite(self._descriptor, data, offset)
+        return self._submit("FUA" if fua else "write", [(at, len(data)) for at, data in writes], done, None)
+
+    def submit_flush(self, done: Callable[[Any], None]) -> bool:
+        return self._submit("flush", [], done, None)
+
+    def _submit(self, kind: str, extents: Sequence[tuple[int, int]], done: Callable[[Any], None], result: Any) -> bool:
+        if self.refuses:
+            return False
+        self.batches.append((kind, sum(length for _, length in extents)))
+        failed = any(offset <= self.bad < offset + length for offset, length in extents)
+        self._waiting.append((done, MediumFailure("worn out") if failed else result))
         if not self.silent:
             asyncio.get_running_loop().call_soon(self.answer)
-        return later
+        return True
 
     def answer(self, error: Exception | None = None) -> None:
-        """Complete all pending writes, with ``error`` if it is given, and clear ``silent``."""
+        """Complete all pending batches, with ``error`` if it is given, and clear ``silent``."""
         self.silent = False
         waiting, self._waiting = self._waiting, []
-        for later, result in waiting:
-            later.complete(error or result)
+        for done, result in waiting:
+            done(error or result)
 
 
 class DirectHeldVolume(HeldVolume):

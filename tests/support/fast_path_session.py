@@ -20,7 +20,7 @@ from target.iscsi.fast_path_digests import DigestFastPath
 from target.iscsi.portal import IscsiPortal
 from target.runtime.event_loop import new_event_loop
 from target.scsi.device_server import DeviceServer
-from target.scsi.unit.fast_path_unit import FastPathUnit
+from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.file_volume import FileVolume
 from tests.support.iscsi_driver import NAMES, TARGET

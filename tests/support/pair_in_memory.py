@@ -41,6 +41,7 @@ from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.volumes.memory_volume import MemoryVolume
+from tests.support.plain_write import submit_write
 
 BLOCK = 512
 SERIALS = {"a": "30095", "b": "30096"}
@@ -304,7 +305,7 @@ class Site(Station):
         self.control.check_current(MediumAccess.WRITE)
         if self.control.access_status(self.nexus(host), writes=True) is not ScsiStatus.GOOD:
             return False
-        completion = self.volume.submit_write(lba * BLOCK, block(text), True)
+        completion = submit_write(self.volume, lba * BLOCK, block(text))
         if completion is not None:
             return await completion
         await self.volume.write(lba * BLOCK, block(text))

@@ -1,8 +1,9 @@
 """Execution of one write through the fast path's batch interface, as the iSCSI transport does it."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 
 from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.volume import BatchVolume, Buffer
 from target.runtime.completion import Completion
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -21,7 +22,7 @@ class _BatchOfOne:
     def __len__(self) -> int:
         return 1
 
-    def complete_all(self) -> None:
+    def complete_all(self, data_in: object) -> None:
         self.outcome.complete(TaskOutcome())
 
     def retry_individually(self) -> None:
@@ -34,10 +35,17 @@ class _BatchOfOne:
 async def execute_batched(server: DeviceServer, task: ScsiTask) -> TaskOutcome:
     """Execute ``task``, which must be a WRITE(10) to LBA 0 or a command that is ineligible for the fast path."""
     unit = server.fast_path_unit(task.nexus, task.lun)
-    if task.cdb[0] == OperationCode.WRITE_10 and unit is not None and unit.mirror_batch is not None:
+    if task.cdb[0] == OperationCode.WRITE_10 and unit is not None and unit.is_writable:
         batch = _BatchOfOne(task)
-        if unit.mirror_batch(0, task.data_out, batch, False):
+        if unit.submit_writes(batch, [(0, task.data_out)]):
             outcome = await batch.outcome
             if outcome is not None:
                 return outcome
     return await server.execute(task)
+
+
+def submit_write(volume: BatchVolume, offset_bytes: int, data: Buffer) -> Awaitable[bool] | None:
+    """Submit one write. Return an awaitable that yields True or raises the error; None if the volume refuses it."""
+    completion: Completion[bool] = Completion()
+    is_started = volume.submit_writes([(offset_bytes, data)], lambda error: completion.complete(error or True))
+    return completion if is_started else None

@@ -1,6 +1,6 @@
 """Block commands (SBC-3 5). READ and WRITE are the data path and minimise calls and copies. [C]"""
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Final
 
@@ -11,7 +11,6 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.runtime.completion import Completion
-from target.scsi.unit.block_range_lock import BlockRange
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import (
     MAXIMUM_COMPARE_AND_WRITE_BLOCKS,
@@ -190,37 +189,23 @@ def read(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     if not count:
         return TaskOutcome()
     lu = context.lu
-    if lu.direct_volume is not None and not flags & FUA and lu.range_lock.read_locking is None:
-        length = count * lu.block_length
-        if (
-            context.task.can_zero_copy
-            and (file_range := lu.direct_volume.file_range_now(lba * lu.block_length, length)) is not None
-        ):
+    if flags & FUA or lu.range_lock.read_locking is not None:
+        return _read(lu, flags, lba, count)
+    direct, offset, length = lu.direct_volume, lba * lu.block_length, count * lu.block_length
+    if direct is not None:
+        if context.task.can_zero_copy and (file_range := direct.file_range_now(offset, length)) is not None:
             return TaskOutcome(_GOOD, b"", b"", length, file_range)
-        data = lu.direct_volume.read_now(lba * lu.block_length, length)
-        if data is not None:
+        if (data := direct.read_now(offset, length)) is not None:
             return TaskOutcome(_GOOD, data, b"", length)
-        if lu.mirrored_volume is not None:
-            pending = lu.mirrored_volume.submit_read(
-                lba * lu.block_length, length, partial(_build_read_outcome, length)
-            )
-            if pending is not None:
-                return pending
-    elif lu.remote_volume is not None and lu.range_lock.read_locking is None:
+    if lu.batch_volume is not None:
         completion: Completion[TaskOutcome] = Completion()
-        if lu.remote_volume.begin_read(
-            lba * lu.block_length, count * lu.block_length, partial(_on_read_done, completion)
-        ):
+        if lu.batch_volume.submit_reads([(offset, length)], partial(_on_read_done, completion)):
             return completion
     return _read(lu, flags, lba, count)
 
 
-def _on_read_done(completion: Completion[TaskOutcome], data: Buffer | Exception) -> None:
-    completion.complete(data if isinstance(data, Exception) else TaskOutcome(_GOOD, data, b"", len(data)))
-
-
-def _build_read_outcome(length: int, data: Buffer) -> TaskOutcome:
-    return TaskOutcome(_GOOD, data, b"", length)
+def _on_read_done(completion: Completion[TaskOutcome], result: Sequence[Buffer] | Exception) -> None:
+    completion.complete(result if isinstance(result, Exception) else TaskOutcome(_GOOD, result[0], b"", len(result[0])))
 
 
 async def _read(lu: LogicalUnit, flags: int, lba: int, count: int) -> TaskOutcome:
@@ -252,38 +237,18 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     flags, lba, count = parse_transfer(context)
     lu, data = context.lu, context.task.data_out
     direct, offset, length = lu.direct_volume, lba * lu.block_length, count * lu.block_length
+    fua = flags & FUA != 0 or lu.is_write_through
     if len(data) != length:
-        return write_bytes(lu, context.task, lba, get_data_out(context, length), length, fua=flags & FUA != 0)
-    if direct is not None and data and not (flags & FUA or lu.is_write_through or lu.range_lock.exclusive):
+        return write_bytes(lu, context.task, lba, get_data_out(context, length), length, fua=fua)
+    if 0 < length <= MAX_VOLUME_WRITE_BYTES and not (lu.range_lock.exclusive or context.task.is_aborted):
         outcome = TaskOutcome(_GOOD, b"", b"", length)
-        # No range lock is needed, because the data is visible to later commands immediately. A COMPARE AND WRITE may
-        # compare against data that the peer does not have yet, but its own write is ordered after this one.
-        if (
-            lu.mirrored_volume is not None
-            and (pending := lu.mirrored_volume.submit_write(offset, data, outcome)) is not None
-        ):
-            return pending
-        if direct.can_write_now(offset, data):
-            direct.write_now(offset, data)
+        if direct is not None and not fua and direct.can_write_now(offset, data):
+            direct.write_now(offset, data)  # no range lock is needed, because no other command runs meanwhile
             return outcome
-    elif (
-        lu.remote_volume is not None
-        and 0 < length <= MAX_VOLUME_WRITE_BYTES
-        and not (lu.range_lock.exclusive or context.task.is_aborted)
-    ):
         completion: Completion[TaskOutcome] = Completion()
-        held = lu.range_lock.acquire_shared_nowait(lba, lba + count)
-        if lu.remote_volume.begin_write(offset, data, partial(_on_write_done, lu, held, completion, length)):
+        if lu.submit_writes([(offset, data)], lambda error: completion.complete(error or outcome), fua=fua):
             return completion
-        lu.range_lock.release(held)
-    return write_blocks(lu, context.task, lba, data, length, fua=flags & FUA != 0)
-
-
-def _on_write_done(
-    lu: LogicalUnit, held: BlockRange, completion: Completion[TaskOutcome], length: int, error: Exception | None
-) -> None:
-    lu.range_lock.release(held)
-    completion.complete(error or TaskOutcome(_GOOD, b"", b"", length))
+    return write_blocks(lu, context.task, lba, data, length, fua=fua)
 
 
 async def write_and_verify(context: CommandContext) -> TaskOutcome:

@@ -76,13 +76,6 @@ class BlockRangeLock:
         self.exclusive.append(requested)
         return requested
 
-    def try_extend(self, held: BlockRange, end: int) -> bool:
-        """Extend a range from :meth:`try_acquire_exclusive` to ``end``. Return False if those blocks are locked."""
-        free = self.is_free(held.end, end)
-        if free:
-            held.end = end
-        return free
-
     def is_free(self, first: int, end: int) -> bool:
         """Return True if no locked range, shared or exclusive, overlaps the given blocks."""
         for held in self.exclusive:

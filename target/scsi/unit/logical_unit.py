@@ -1,7 +1,7 @@
 """A SCSI logical unit (LU): its volume, its identity and its per-LU state (SAM-5 4.7.4). [C]"""
 
 from asyncio import Lock
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -19,7 +19,7 @@ from storage_model.standards.scsi_pages import Designator, DesignatorType, unit_
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import CallbackVolume, DirectVolume, MirroredVolume, VectoredVolume, Volume
+from storage_model.volume import BatchVolume, Buffer, DirectVolume, VectoredVolume, Volume
 from target.scsi.unit.aptpl import Aptpl, ReservationStore
 from target.scsi.unit.background_operation import (
     BackgroundOperation,
@@ -302,12 +302,10 @@ class LogicalUnit:
         self.lun = lun
         self.direct_volume: DirectVolume | None
         """The volume, if it supports non-blocking reads and writes; otherwise None."""
-        self.batch_volume: VectoredVolume | None
+        self.vectored_volume: VectoredVolume | None
         """The volume, if it supports the vectored I/O of the transport's fast path; otherwise None."""
-        self.mirrored_volume: MirroredVolume | None
-        """The volume, if it supports replicated I/O without a coroutine; otherwise None."""
-        self.remote_volume: CallbackVolume | None
-        """The volume, if it supports callback-based I/O to a storage server; otherwise None."""
+        self.batch_volume: BatchVolume | None
+        """The volume, if it completes I/O by callback; otherwise None."""
         self.faults: FaultInjector | None = None
         """The injected faults, or None if there are none."""
         self.io_stats: IoStatistics | None = None
@@ -368,9 +366,29 @@ class LogicalUnit:
         self._volume = volume
         self.block_count = volume.size_bytes // volume.block_length
         self.direct_volume = volume if isinstance(volume, DirectVolume) else None
-        self.remote_volume = volume if isinstance(volume, CallbackVolume) else None
-        self.batch_volume = volume if isinstance(volume, VectoredVolume) else None
-        self.mirrored_volume = volume if isinstance(volume, MirroredVolume) else None
+        self.vectored_volume = volume if isinstance(volume, VectoredVolume) else None
+        self.batch_volume = volume if isinstance(volume, BatchVolume) else None
+
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool
+    ) -> bool:
+        """Start writes as ``BatchVolume.submit_writes`` does, and hold a shared range lock until they end.
+
+        One lock spans all the writes, which is cheaper than one for each. It delays only commands such as COMPARE AND
+        WRITE.
+        """
+        if self.batch_volume is None or self.range_lock.exclusive:
+            return False
+
+        def on_written(error: Exception | None) -> None:
+            self.range_lock.release(held)
+            done(error)
+
+        if not self.batch_volume.submit_writes(writes, on_written, fua=fua):
+            return False
+        first, end = min([offset for offset, _ in writes]), max([offset + len(data) for offset, data in writes])
+        held = self.range_lock.acquire_shared_nowait(first // self.block_length, end // self.block_length)
+        return True
 
     def end_task(self, task: ScsiTask) -> None:
         """Remove a completed task from the task set and count it in the I/O statistics."""

@@ -69,7 +69,7 @@ class TaskOutcome:
 
 
 class TaskBatch(Protocol):
-    """Writes that start and complete together. Per-command ``ScsiTask`` objects are created only on demand."""
+    """Commands that start and complete together. Per-command ``ScsiTask`` objects are created only on demand."""
 
     def __len__(self) -> int: ...
 
@@ -83,16 +83,16 @@ class TaskBatch(Protocol):
         """The individual tasks. The first access splits the batch permanently."""
         ...
 
-    def complete_all(self) -> None:
-        """Complete all writes with GOOD status. Only for a batch that was not split."""
+    def complete_all(self, data_in: Sequence[Buffer] | None) -> None:
+        """Complete a batch that was not split with GOOD status. For reads, ``data_in`` has the data of each command."""
         ...
 
     def retry_individually(self) -> None:
-        """Resubmit each write immediately as a separate command, because the batch as a whole failed."""
+        """Resubmit each command immediately on the general path, because the batch as a whole failed."""
         ...
 
     def complete_each(self, outcomes: Sequence[TaskOutcome | Exception | None]) -> None:
-        """Complete each of :attr:`tasks` with its own outcome. An outcome of None means that the write succeeded."""
+        """Complete each of :attr:`tasks` with its own outcome. An outcome of None means GOOD without Data-In."""
         ...
 
 

@@ -212,7 +212,7 @@ async def test_reads_after_a_pause_wait_for_the_next_heartbeat(
     try:
         assert not volume.is_stalled
         monkeypatch.setattr(membership, "_now", lambda: now() + membership.MEMBER_TIMEOUT_SECONDS)
-        assert not volume.begin_read(0, 512, print) and volume.is_stalled
+        assert not volume.submit_reads([(0, 512)], print) and volume.is_stalled
         assert await volume.read(0, 512) == bytes(512)
     finally:
         await volume.close()

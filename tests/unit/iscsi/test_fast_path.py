@@ -29,6 +29,7 @@ from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.file_volume import FileVolume
 from tests.support.fast_path_session import (
     BLOCK,
+    CONTENT,
     OTHER,
     PAGE,
     SIZE,
@@ -303,7 +304,19 @@ def test_busy_polling_for_a_sole_sender_does_not_starve_other_sessions(
 
 
 class HalfCachedVolume(FileVolume):
-    """File volume on which every third page misses the page cache."""
+    """File volume on which every third page misses the page cache.
+
+    A miss lets later writes overtake the read, so all writes store the data that the volume already has.
+    """
+
+    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+        return super().writev_now(offset_bytes, [memoryview(CONTENT)[offset_bytes:][: sum(map(len, parts))]])
+
+    def write_now(self, offset_bytes: int, data: Buffer) -> None:
+        super().write_now(offset_bytes, CONTENT[offset_bytes : offset_bytes + len(data)])
+
+    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        await super().write(offset_bytes, CONTENT[offset_bytes : offset_bytes + len(data)], fua=fua)
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
         return offset_bytes // PAGE % 3 > 0 and super().readv_now(offset_bytes, places)
@@ -330,4 +343,4 @@ async def test_batch_continues_after_a_cache_miss(tmp_path: Path, monkeypatch: p
     async with session(tmp_path / "v", volume_class=HalfCachedVolume) as host:
         host.send(*(host.reads(page * 16) for page in range(12)))  # every other page, so that no reads are merged
         assert len(responses_by_itt(await host.answers(12))) == 12
-    assert sum(batches) == 8
+    assert batches[-1] == 12

@@ -96,8 +96,7 @@ async def test_preempt_and_abort_waits_for_a_batch_on_a_stalled_disk(
 ) -> None:
     holder, rival = await register(getattr(pair, name), getattr(pair, rival_name))
     disk = getattr(pair, stalled_name).disk.volume
-    answers = iter([True] if stalled_name == "a" else [])  # the batch starts, and then finds the disk busy
-    disk.can_write_now = lambda *_: next(answers, False)
+    disk.can_write_now = lambda *_: False
     disk.hold.clear()
     writing = start_write(holder)
     await pair.quiet()

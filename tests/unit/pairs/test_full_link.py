@@ -15,6 +15,7 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.pair_in_memory import BLOCK, Site, block
+from tests.support.plain_write import submit_write
 from tests.support.stretched_in_memory import Stretched, execute, stretched_pair
 
 WRITE_BLOCK_0 = "2a000000000000000100"
@@ -159,6 +160,6 @@ async def test_write_that_leaves_the_fast_path_does_not_keep_its_share_of_the_li
     window.free_bytes = BLOCK
     site.end.scheduler.set_window(window)
     for fast_path in (site.control.pair.p_vol, site.control.pair.s_vol.forwarded_writes):
-        monkeypatch.setattr(fast_path, "submit_write", lambda *_, **__: None)
-    assert site.volume.submit_write(0, block("new"), None) is None
+        monkeypatch.setattr(fast_path, "submit_writes", lambda *_, **__: False)
+    assert submit_write(site.volume, 0, block("new")) is None
     assert site.end.scheduler.try_admit(BLOCK)

@@ -14,6 +14,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from tests.support.fake_volumes import DirectHeldVolume
 from tests.support.pair_in_memory import BLOCK, HeldVolume, Site, block, refusal
+from tests.support.plain_write import submit_write
 from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
 
 _FLUSH = "35000000000000000000"
@@ -135,9 +136,9 @@ async def test_submit_write_returns_before_disk_is_written() -> None:
     disk = pair.a.disk.volume
     assert isinstance(disk, DirectHeldVolume)
     disk.taken.clear()
-    completion = pair.a.volume.submit_write(BLOCK, block("new"), "done")
+    completion = submit_write(pair.a.volume, BLOCK, block("new"))
     assert completion is not None and not disk.taken
-    assert await completion == "done" and disk.taken
+    assert await completion and disk.taken
     await pair.stop()
 
 

@@ -14,6 +14,7 @@ from target.failover import power_loss
 from target.failover.power_loss import fence_unless_clean
 from target.remote_copy.clean_flag import MAX_SAVES_UNDER_LOAD
 from tests.support.pair_in_memory import BLOCK, Site, block
+from tests.support.plain_write import submit_write
 from tests.support.stretched_in_memory import Registers, Stretched, read, try_on, write
 from tests.support.volatile_volume import VolatileVolume
 
@@ -141,7 +142,7 @@ async def test_fast_paths_are_closed_while_the_flag_is_set(pair: Stretched) -> N
     assert await write(pair.a, 0, "sets the dirty bit")
     await pair.a.volume.flush()
     frame = pair.a.replica.make_frame(FrameType.WRITE, 0, BLOCK, payload=block("fast"))
-    assert pair.a.volume.submit_write(0, block("fast"), None) is None
+    assert submit_write(pair.a.volume, 0, block("fast")) is None
     assert not pair.b.control.pair.s_vol.try_apply_write(frame)
     assert await write(pair.a, 0, "clears the flag")
     assert pair.b.control.pair.s_vol.try_apply_write(frame)

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 
 import pytest
@@ -11,6 +11,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import LEASE_GRANT_SECONDS
 from storage_model.protocol.link_frames import FrameType
+from storage_model.volume import Buffer
 from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.runtime.completion import Completion
 from tests.support.fake_volumes import PlainVolume
@@ -57,9 +58,12 @@ def record_confirms(pair: Stretched) -> list[int]:
 
 
 def submit_read(site: Site, lba: int) -> "Completion[str] | None":
-    completion = site.volume.submit_read(lba * BLOCK, BLOCK, lambda data: bytes(data).rstrip(b"\0").decode())
-    assert completion is None or isinstance(completion, Completion)
-    return completion
+    completion: Completion[str] = Completion()
+
+    def on_read(result: Sequence[Buffer] | Exception) -> None:
+        completion.complete(result if isinstance(result, Exception) else bytes(result[0]).rstrip(b"\0").decode())
+
+    return completion if site.volume.submit_reads([(lba * BLOCK, BLOCK)], on_read) else None
 
 
 async def text(completion: "Completion[str] | None") -> str:

@@ -1,7 +1,7 @@
 """Fast-path writes at the S-VOL of a stretched pair: applied at the P-VOL first, with one transfer of the data."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 
 import pytest
 
@@ -17,7 +17,7 @@ from target.runtime.completion import Completion
 from target.scsi.unit.task import ScsiTask
 from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
-from tests.support.plain_write import execute_batched
+from tests.support.plain_write import execute_batched, submit_write
 from tests.support.stretched_in_memory import Registers, Stretched, execute
 
 
@@ -46,9 +46,18 @@ def frames(pair: Stretched) -> list[Frame]:
     return seen
 
 
-def write(pair: Stretched, lba: int, text: str, *, more: bool = False) -> "Completion[int]":
-    completion = pair.b.volume.submit_write(lba * BLOCK, block(text), lba, more=more)
-    assert isinstance(completion, Completion)
+def write(pair: Stretched, lba: int, text: str) -> "Completion[int]":
+    """Submit a write at the S-VOL, and return a completion that yields its LBA."""
+    completion: Completion[int] = Completion()
+    assert pair.b.volume.submit_writes([(lba * BLOCK, block(text))], lambda error: completion.complete(error or lba))
+    return completion
+
+
+def write_together(pair: Stretched, lbas: Iterable[int], text: str = "") -> "Completion[int]":
+    """Submit writes at the S-VOL as one batch, and return a completion that yields their number."""
+    completion: Completion[int] = Completion()
+    writes = [(lba * BLOCK, block(text or f"{lba}")) for lba in lbas]
+    assert pair.b.volume.submit_writes(writes, lambda error: completion.complete(error or len(writes)))
     return completion
 
 
@@ -75,8 +84,7 @@ def backing_store(site: Site) -> PlainVolume:
 
 
 async def test_forwarded_data_crosses_link_once(pair: Stretched, frames: list[Frame]) -> None:
-    written = [write(pair, lba, f"{lba}", more=True) for lba in range(1, 9, 2)]
-    assert await outcomes(*written) == [1, 3, 5, 7]
+    assert await outcomes(write_together(pair, range(1, 9, 2))) == [4]
     assert all(texts(pair, lba) == {f"{lba}"} for lba in range(1, 9, 2))
     sizes = {frame.type: len(frame.payload) for frame in frames if frame.payload}
     assert sizes == {FrameType.FORWARD_WRITES: 8 + 4 * (BLOCK + 16), FrameType.FORWARDED: 4 * 4}
@@ -97,20 +105,19 @@ async def test_both_replicas_have_data_when_write_completes(pair: Stretched) -> 
 
 
 async def test_full_batch_is_sent_as_its_own_frame(pair: Stretched, frames: list[Frame]) -> None:
-    written = [write(pair, 2 * number, "many", more=True) for number in range(MAX_BATCH_WRITES + 1)]
-    await outcomes(*written)
+    await outcomes(write_together(pair, range(0, 2 * MAX_BATCH_WRITES + 1, 2)))
     assert [frame.length_bytes for frame in frames if frame.type is FrameType.FORWARD_WRITES] == [MAX_BATCH_WRITES, 1]
 
 
 async def test_writes_to_one_block_are_applied_in_order(pair: Stretched) -> None:
-    written = [write(pair, 1, f"{number}", more=True) for number in range(5)]
+    written = [write(pair, 1, f"{number}") for number in range(5)]
     assert await outcomes(*written) == [1] * 5
     assert texts(pair, 1) == {"4"}
 
 
 async def test_forwarded_write_waits_for_overlapping_write_at_p_vol(pair: Stretched) -> None:
     held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
-    written = [write(pair, lba, "b", more=True) for lba in (1, 5)]
+    written = [write(pair, lba, "b") for lba in (1, 5)]
     await pair.quiet()
     assert texts(pair, 5) == {"b"} and texts(pair, 1) == {""}
     pair.a.replica.range_lock.release(held)
@@ -188,18 +195,18 @@ async def test_rejected_batch_disables_fast_path_for_64_writes(pair: Stretched) 
     assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
     pair.a.lu.range_lock.release(held)
     tried = 0
-    while pair.b.volume.submit_write(BLOCK, block("new"), 1) is None:
+    while submit_write(pair.b.volume, BLOCK, block("new")) is None:
         tried += 1
     assert tried == 64
 
 
 async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: Stretched) -> None:
-    disk, can = backing_store(pair.a), iter((True, True))
-    disk.can_write_now = lambda offset_bytes, data: next(can, False)  # type: ignore[method-assign]
+    disk = backing_store(pair.a)
+    disk.can_write_now = lambda offset_bytes, data: False  # type: ignore[method-assign]
     disk.hold.clear()
-    written = [write(pair, lba, "b", more=True) for lba in (1, 5)]
+    written = [write(pair, lba, "b") for lba in (1, 5)]
     await pair.quiet()
-    assert texts(pair, 5) == {""} and next(can, None) is None
+    assert texts(pair, 5) == {""}
     comparing = asyncio.create_task(execute(pair.a, "89000000000000000005000000010000", block("b") + block("c")))
     await pair.quiet()
     disk.hold.set()

@@ -12,8 +12,10 @@ from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Fra
 from storage_model.volume import MediumFailure
 from target.link.interface import LinkDown
 from target.remote_copy.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, describe_mirror_failure
+from target.runtime.completion import Completion
 from tests.support.fake_volumes import DirectHeldVolume
 from tests.support.pair_in_memory import BLOCK, Pair, block
+from tests.support.plain_write import submit_write
 
 
 @pytest.fixture
@@ -36,8 +38,9 @@ async def pair() -> AsyncIterator[Pair]:
 
 
 def write(pair: Pair, offset_bytes: int, data: bytes) -> Awaitable[int]:
-    completion = pair.a.volume.submit_write(offset_bytes, data, offset_bytes)
-    assert completion is not None
+    """Submit a write, and return an awaitable that yields its offset."""
+    completion: Completion[int] = Completion()
+    assert pair.a.volume.submit_writes([(offset_bytes, data)], lambda error: completion.complete(error or offset_bytes))
     return completion
 
 
@@ -60,27 +63,13 @@ async def ended(pair: Pair, writes: list[Awaitable[int]]) -> list[int | BaseExce
     return await asyncio.gather(*writes, return_exceptions=True)
 
 
-async def test_adjacent_writes_are_merged(pair: Pair, sent: list[Frame]) -> None:
-    writes = [write(pair, number * BLOCK, block(str(number))) for number in range(3)]
-    assert not sent and len(pair.a.replica.range_lock.exclusive) == 2, "the batch and the write in flight"
-    await asyncio.sleep(0)
-    (frame,) = sent
-    assert (frame.type, frame.offset_bytes, frame.length_bytes) == (FrameType.WRITE, 0, 3 * BLOCK)
-    assert await ended(pair, writes) == [0, BLOCK, 2 * BLOCK]
-    assert pair.b.volume.read_now(0, 3 * BLOCK) == b"".join(block(str(number)) for number in range(3))
-
-
-async def test_non_adjacent_writes_share_one_frame(pair: Pair, sent: list[Frame]) -> None:
+async def test_writes_share_one_frame(pair: Pair, sent: list[Frame]) -> None:
     offsets = [5 * BLOCK, 0, REGION_BYTES, REGION_BYTES + BLOCK]
     writes = [write(pair, offset, block(str(offset))) for offset in offsets]
     await asyncio.sleep(0)
     (frame,) = sent
     assert frame.type is FrameType.WRITES
-    assert [(offset, len(data)) for offset, data in decode_writes(frame)] == [
-        (5 * BLOCK, BLOCK),
-        (0, BLOCK),
-        (REGION_BYTES, 2 * BLOCK),
-    ]
+    assert [(offset, len(data)) for offset, data in decode_writes(frame)] == [(offset, BLOCK) for offset in offsets]
     assert await ended(pair, writes) == offsets
     for offset in offsets:
         assert pair.b.volume.read_now(offset, BLOCK) == block(str(offset))
@@ -109,22 +98,23 @@ async def test_long_write_is_sent_alone_without_copying(pair: Pair, sent: list[F
 
 async def test_overlapping_write_does_not_join_batch(pair: Pair) -> None:
     first = write(pair, 0, block("first"))
-    assert pair.a.volume.submit_write(0, block("second"), 0) is None
-    assert pair.a.volume.submit_write(BLOCK, block("beside"), 0) is not None
+    assert submit_write(pair.a.volume, 0, block("second")) is None
+    assert submit_write(pair.a.volume, BLOCK, block("beside")) is not None
     assert await ended(pair, [first]) == [0]
 
 
 async def test_local_error_in_batch_fails_only_that_write_and_suspends_pair(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fails(*ignored: object) -> bool:
-        raise MediumFailure("simulated")
+    write_now = DirectHeldVolume.write_now
 
-    before = write(pair, 0, block("before"))
-    with monkeypatch.context() as patch:
-        patch.setattr(DirectHeldVolume, "write_now", fails)
-        failed = write(pair, BLOCK, block("failed"))
-    after = write(pair, 4 * BLOCK, block("after"))
+    def fails(volume: DirectHeldVolume, offset_bytes: int, data: bytes) -> None:
+        if volume is pair.a.disk.volume and offset_bytes == BLOCK:
+            raise MediumFailure("simulated")
+        write_now(volume, offset_bytes, data)
+
+    monkeypatch.setattr(DirectHeldVolume, "write_now", fails)
+    before, failed, after = (write(pair, number * BLOCK, block("new")) for number in (0, 1, 4))
     outcomes = await ended(pair, [before, failed, after])
     assert outcomes[::2] == [0, 4 * BLOCK] and isinstance(outcomes[1], MediumFailure)
     replica = pair.a.replica
@@ -132,13 +122,10 @@ async def test_local_error_in_batch_fails_only_that_write_and_suspends_pair(
     assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
 
 
-async def test_write_that_would_block_leaves_batch_unchanged(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refused_writes_leave_batch_unchanged(pair: Pair) -> None:
     first = write(pair, 0, block("first"))
     held = [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive]
-    with monkeypatch.context() as patch:
-        patch.setattr(DirectHeldVolume, "can_write_now", lambda *ignored: False)
-        for offset in (BLOCK, 9 * BLOCK, REGION_BYTES):
-            assert pair.a.volume.submit_write(offset, block("later"), 0) is None
+    assert not pair.a.volume.submit_writes([(at, block("later")) for at in (BLOCK, REGION_BYTES, 0)], print)
     assert [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive] == held
     assert await ended(pair, [first]) == [0]
     assert not len(pair.a.replica.dirty), "the regions' in-flight counts must be unchanged"

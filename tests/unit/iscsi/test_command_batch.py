@@ -1,4 +1,4 @@
-"""Fast-path writes to a replicated volume: submitted and completed in batches, but still individual SCSI tasks."""
+"""Deferred fast-path commands are submitted and completed in batches, but remain individual SCSI tasks."""
 
 import random
 from dataclasses import replace
@@ -15,19 +15,19 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementResponsePdu,
 )
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
-from storage_model.volume import ReplicationRefused
+from storage_model.volume import MediumFailure, ReplicationRefused
 from target.scsi.device_server import DeviceServer
 from tests.support.fake_volumes import MirroredVolume
 from tests.support.fast_path_session import (
     BLOCK,
+    CONTENT,
     PAGE,
-    Disk,
     GeneralPathServer,
     Host,
     responses_by_itt,
-    run_on_array_loop,
     run_random_commands,
     session,
+    transfer,
 )
 
 
@@ -40,18 +40,16 @@ def mirrored(host: Host, lun: int = 0, *, silent: bool = False) -> MirroredVolum
 
 @pytest.mark.parametrize("seed", range(12))
 async def test_responses_and_volume_contents_match_the_general_path(seed: int, tmp_path: Path) -> None:
-    outcomes, longest = [], []
+    outcomes = []
     for server_class in (DeviceServer, GeneralPathServer):
         rng = random.Random(seed)
         async with session(tmp_path / server_class.__name__, server_class, MirroredVolume) as host:
             answers = await run_random_commands(host, rng, random.Random(f"{seed} {server_class}"))
             assert not len(host.units[0].tasks) and not len(host.units[1].tasks)
-            longest.append(max(mirrored(host).commands))
         outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
     (fast, contents), (general, general_contents) = outcomes
     assert [itt for itt in general if fast[itt] != general[itt]] == []
     assert contents == general_contents
-    assert longest[1] == 1
 
 
 async def test_adjacent_writes_are_batched_and_complete_when_the_peer_acknowledges(tmp_path: Path) -> None:
@@ -61,7 +59,7 @@ async def test_adjacent_writes_are_batched_and_complete_when_the_peer_acknowledg
         host.send(*writes, host.reads(8))
         read = await host.receive()
         assert isinstance(read, DataInPdu) and read.data == bytes((1,)) * PAGE
-        assert sum(volume.commands) == len(host.units[0].tasks) == 8 and max(volume.commands) > 1
+        assert len(host.units[0].tasks) == 8 and volume.batches == [("write", 8 * PAGE)]
         volume.answer()
         assert set(responses_by_itt(await host.answers(8))) == {pdu.itt for pdu in writes}
         assert not len(host.units[0].tasks)
@@ -171,7 +169,7 @@ async def test_pending_writes_count_against_the_command_window(tmp_path: Path) -
         volume.answer()
         answers = await host.answers(128)
         assert answers[-1].max_cmd_sn - answers[-1].exp_cmd_sn == 127  # type: ignore[union-attr]
-        assert sum(volume.commands) == 128
+        assert sum(length for _, length in volume.batches) == 128 * PAGE
 
 
 @pytest.mark.parametrize("hangs_up", [True, False])
@@ -191,16 +189,66 @@ async def test_pending_write_stays_in_task_set_after_session_ends(hangs_up: bool
         assert not len(unit.tasks)
 
 
-def test_stalled_disk_does_not_block_other_lus(disk: Disk, tmp_path: Path) -> None:
-    async def test() -> None:
-        async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-            disk.freeze(host.units[0])
-            writes = [host.writes(number * 8, bytes((number,)) * PAGE, lun=number == 9) for number in range(10)]
-            host.send(*writes, host.reads(8, lun=1))
-            assert len(await host.answers(2)) == 2
-            assert len(host.units[0].tasks) == 9
-            disk.thaw()
-            assert set(responses_by_itt(await host.answers(9))) == {pdu.itt for pdu in writes[:9]}
-            assert not len(host.units[0].tasks)
+@pytest.mark.parametrize("digests", [(False, False), (True, True)])
+async def test_interleaved_commands_form_one_batch_per_kind(digests: tuple[bool, bool], tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume, digests=digests) as host:
+        volume = mirrored(host, silent=True)
+        volume.slow = {lba * BLOCK for lba in (16, 116, 216)}
+        cached, deferred = [], []
+        for lba in (0, 100, 200):
+            cached.append(host.reads(lba))
+            deferred += [host.reads(lba + 16), host.writes(lba + 32, bytes(PAGE))]
+            deferred += [host.writes(lba + 48, bytes(BLOCK), options=0x08), host.command(transfer(0x35, 0, 0))]
+        host.send(*sorted(cached + deferred, key=lambda pdu: pdu.cmd_sn))
+        at_once = await host.answers(3)
+        assert [pdu.itt for pdu in at_once] == [pdu.itt for pdu in cached]
+        assert volume.batches == [("read", 3 * PAGE), ("write", 3 * PAGE), ("FUA", 3 * BLOCK), ("flush", 0)]
+        assert isinstance(at_once[0], DataInPdu) and at_once[0].max_cmd_sn - at_once[0].exp_cmd_sn == 127 - 12
+        volume.answer()
+        answers = responses_by_itt(at_once + await host.answers(12))
+        for command in cached + deferred:
+            answer, start = answers[command.itt], int.from_bytes(command.cdb[2:6]) * BLOCK
+            assert isinstance(answer, DataInPdu if command.read else ScsiResponsePdu) and answer.status == 0
+            assert answer.data == (CONTENT[start : start + PAGE] if command.read else b"")
 
-    run_on_array_loop(test)
+
+async def test_refused_batches_take_the_general_path(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host)
+        volume.refuses, volume.slow = True, {0}
+        commands = [host.reads(0), host.writes(16, b"w" * PAGE), host.command(transfer(0x91, 0, 0)), host.reads(32)]
+        host.send(*commands)
+        answers = await host.answers(4)
+        assert set(responses_by_itt(answers)) == {pdu.itt for pdu in commands}
+        assert all(isinstance(pdu, DataInPdu | ScsiResponsePdu) and pdu.status == 0 for pdu in answers)
+        assert isinstance(last := answers[-1], ScsiResponsePdu | DataInPdu) and last.max_cmd_sn - last.exp_cmd_sn == 127
+
+
+async def test_medium_error_fails_only_the_affected_read(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host)
+        volume.slow, volume.bad = {0, 2 * PAGE, 4 * PAGE}, 2 * PAGE
+        reads = [host.reads(lba) for lba in (0, 16, 32)]
+        host.send(*reads)
+        answers = responses_by_itt(await host.answers(3))
+        assert [type(answers[read.itt]) for read in reads] == [DataInPdu, ScsiResponsePdu, DataInPdu]
+
+
+async def test_failed_flush_fails_every_command_of_the_batch_without_a_retry(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host, silent=True)
+        host.send(host.command(transfer(0x35, 0, 0)), host.command(transfer(0x35, 0, 0)), host.reads(0))
+        await host.receive()
+        volume.answer(MediumFailure("writeback failed"))
+        assert [pdu.status for pdu in await host.answers(2) if isinstance(pdu, ScsiResponsePdu)] == [2, 2]
+
+
+async def test_compare_and_write_waits_for_a_pending_write(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host, silent=True)
+        write = host.writes(0, bytes(PAGE))
+        compare_and_write = host.command(bytes((0x89, *bytes(12), 1)), bytes(2 * BLOCK))
+        host.send(write, compare_and_write, host.reads(0, lun=1))
+        assert isinstance(await host.receive(), DataInPdu) and host.units[0].range_lock.exclusive
+        volume.answer()
+        assert [pdu.itt for pdu in await host.answers(2)] == [write.itt, compare_and_write.itt]
