@@ -1,1 +1,1 @@
-"""The benchmark: pairvol against Debian's iSCSI targets and an NBD server, in one run and with the same clients."""
+"""The benchmark: pairvol under the loads of a cluster, against tgt in the same run and with the same client."""

@@ -1,206 +1,143 @@
-"""The command line of ``scripts/bench``: compare pairvol with tgt, istgt and nbdkit; write tables, JSON and a plot."""
+"""The command line of ``scripts/bench``."""
 
 import argparse
-import json
+import asyncio
+import os
+import platform
+import re
+import signal
 import sys
 import tempfile
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import AsyncExitStack
 from pathlib import Path
 
-from scripts.benchmark import bars, clients, interrupts, machine, measures, peers, plot, report
-from scripts.benchmark.hung_disk import HUNG_DISK_MEASURES
-from scripts.benchmark.measures import Comparison
-from scripts.benchmark.pairs import PAIR_MEASURES
-from scripts.benchmark.results import Results
-from scripts.benchmark.samples import Pair
-from scripts.benchmark.sessions import SINGLE_MEASURES, SingleMeasure
-from scripts.benchmark.stage import MEBIBYTE, Processors, Stage
-from scripts.harness.processes import ROOT
+from scripts.benchmark import operations
+from scripts.benchmark.programs import Programs, output_of
+from scripts.benchmark.report import Report, is_missed
+from scripts.benchmark.rows import CHECK_ROWS, GIB, MAIN_ROWS, OTHER_ROWS, Row, Volume
+from scripts.benchmark.servers import Result, Servers
 from storage_model.errors import PairvolError, UserError
 
-_SHORT, _USAGE, _INTERRUPTED = 1, 2, 130
+_CHECK_ATTEMPTS = 4
+"""How often --check measures a row before it fails. A regression fails every attempt; a busy machine rarely does."""
+_RESERVES = 200
+_HEADER = (
+    f"{'default: 4 KiB random, depth 32, over 128 MiB':62}"
+    f"{'IOPS':>8}{'median µs':>11}{'p99 µs':>9}{'reference':>11}{'ratio':>7}{'goal':>6}"
+)
+_DESCRIPTION = """\
+Measure pairvol under the loads of a cluster (about 7 minutes). The reference is tgt with one unreplicated file or, over
+the 2 ms link, the physical limit of one command per round trip and queue slot. The figures are medians of the rounds.
+"""
 _EPILOG = """\
-Each comparison alternates between two servers for several rounds (--pairs), and reports the median of the per-round
-ratios. Each server has its own fully written, cached files on the same file system. Other servers stay idle.
+scripts/bench --publish runs --all and puts the results into the documentation.
 
-exit status: 0 all measures ran, even if a goal was missed; 1 a limit of --check was exceeded, or a measure failed;
-2 invalid arguments or missing tools; 130 interrupted (the finished measures are still reported)
+exit status: 0 success, even if a goal was missed; 1 a limit of --check was missed, or a measurement failed;
+2 invalid arguments or missing tools; 130 interrupted
 """
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
-    """The measures to run, with the rounds per measure, the seconds per client run and the volume size in bytes."""
-
-    comparisons: Sequence[Comparison]
-    singles: Sequence[SingleMeasure]
-    pairs: int
-    seconds: float
-    size: int
-    bars: Sequence[bars.Bar]
-
-
-def _arguments() -> argparse.ArgumentParser:
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
-        description="Compare the array and the shim with Debian's tgt, istgt and nbdkit, using the same clients.",
+        description=_DESCRIPTION,
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     extent = parser.add_mutually_exclusive_group()
-    extent.add_argument("--quick", action="store_true", help="run most measures that have a goal (5 minutes)")
-    extent.add_argument("--check", action="store_true", help="test a few regression limits, for CI (90 seconds)")
+    extent.add_argument("--all", action="store_true", help="add other loads, copies and RESERVE (about 10 minutes)")
+    extent.add_argument("--check", action="store_true", help="test wide regression limits, for CI (1 minute)")
+    extent.add_argument("--only", nargs="+", metavar="TEXT", help="run the rows whose names contain any of these texts")
+    parser.add_argument("--rounds", type=int, default=3, metavar="N", help="rounds per row (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, metavar="S", help="duration of a run (default: 2; 0.4 with --check)")
     parser.add_argument(
-        "--only", action="append", default=[], metavar="PATTERN", help="select by name, substring or glob"
+        "--directory", type=Path, default=Path("/var/tmp"), help="place of the volumes (default: %(default)s)"
     )
-    parser.add_argument("--list", action="store_true", help="list the measures and exit")
-    parser.add_argument(
-        "--pairs", type=int, metavar="N", help="rounds per measure (default: 5; 3 with --quick or --check)"
-    )
-    parser.add_argument(
-        "--seconds", type=float, metavar="S", help="duration of a client run (default: 2; 0.8 with --quick or --check)"
-    )
-    parser.add_argument("--root", type=Path, default=ROOT, metavar="DIR", help="run the array of another checkout")
-    parser.add_argument(
-        "--against", type=Path, metavar="DIR", help="compare with the checkout DIR instead of other servers"
-    )
-    parser.add_argument("--pin", action="store_true", help="pin servers to the first CPU and clients to the others")
-    parser.add_argument(
-        "--directory", type=Path, default=Path("/var/tmp"), help="directory for the volumes (default: %(default)s)"
-    )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write all samples and verdicts to FILE")
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="write a plot of the ratios to FILE")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     return parser
 
 
-def _plan(options: argparse.Namespace) -> Plan:
-    """Build the plan from the command line. Raises UserError."""
-    short = options.quick or options.check
-    pairs = options.pairs if options.pairs is not None else (3 if short else 5)
-    seconds = options.seconds if options.seconds is not None else (0.8 if short else 2.0)
-    if pairs < 1 or not 0.1 <= seconds <= 30:
-        raise UserError(f"--pairs must be at least 1 and --seconds from 0.1 to 30, not {pairs} and {seconds:g}")
-    every = measures.against_checkout() if options.against else measures.comparisons()
-    singles_available = (
-        () if options.check or options.against else (*SINGLE_MEASURES, *HUNG_DISK_MEASURES, *PAIR_MEASURES)
+def _select_rows(options: argparse.Namespace) -> Sequence[Row]:
+    """Return the rows that the options select. Raises UserError."""
+    every = MAIN_ROWS + OTHER_ROWS
+    if not options.only:
+        return CHECK_ROWS if options.check else every if options.all else MAIN_ROWS
+    for text in options.only:
+        if not any(text in str(row.run) for row in every):
+            raise UserError(f"--only {text}: no row has that in its name; one name is '{every[1].run}'")
+    return [row for row in every if any(text in str(row.run) for text in options.only)]
+
+
+async def _describe_environment(directory: Path, options: argparse.Namespace) -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    file_system = (await output_of("df", "--output=fstype", directory)).split()[-1]
+    return (
+        f"{os.cpu_count()} cores of {model[1] if model else platform.machine()}, {file_system}; "
+        f"Linux {platform.release().partition('-')[0]}, Python {platform.python_version()}, "
+        f"tgt {(await output_of('tgtd', '--version')).strip()}; "
+        f"runs of {options.seconds:g} s, {options.rounds} per figure"
     )
-    names = _chosen_names(options, every, singles_available)
-    chosen = [each for each in every if each.name in names]
-    singles = [each for each in singles_available if each.name in names]
-    for root in filter(None, (options.root, options.against)):
-        if not (root / "target" / "__main__.py").is_file():
-            raise UserError(f"{root}: not a pairvol checkout (target/__main__.py is missing)")
-    size = 128 * MEBIBYTE if short else 256 * MEBIBYTE
-    return Plan(chosen, singles, pairs, seconds, size, bars.FLOORS if options.check else bars.BARS)
 
 
-def _chosen_names(
-    options: argparse.Namespace, every: Sequence[Comparison], singles_available: Sequence[SingleMeasure]
-) -> set[str]:
-    names = {each.name for each in every} | {each.name for each in singles_available}
-    if options.only:
-        if unknown := [pattern for pattern in options.only if not measures.matching_names(names, [pattern])]:
-            raise UserError(f"--only {unknown[0]}: no such measure (see --list)")
-        return measures.matching_names(names, options.only)
-    if options.check and not options.against:
-        return {floor.measure for floor in bars.FLOORS}
-    long = {each.name for each in every if not each.quick} | {each.name for each in singles_available if not each.quick}
-    return names - long if options.quick else names
+def _print_row(row: Row, result: Result) -> None:
+    goal = "" if row.goal is None else f"{row.goal:6g}{'  missed' * is_missed(row, result)}"
+    figures = f"{result.iops:8.0f}{result.median_us:11.0f}{result.p99_us:9.0f}{result.reference_iops:11.0f}"
+    print(f"{row.run!s:62}{figures}{result.ratio:7.2f}{goal}", flush=True)
+    if row.reference is not None and row.reference.volume is not Volume.TGT:
+        print(f"    relative to {row.reference}", flush=True)
 
 
-def _check_tools(plan: Plan) -> None:
-    sides = [side for each in plan.comparisons for side in (each.ours, each.other)]
-    missing = peers.missing_packages({side.server for side in sides} | {side.load.client.value for side in sides})
-    if missing:
-        raise UserError(f"tools are missing: apt-get install {' '.join(missing)}")
+async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Namespace) -> Report:
+    """Run the benchmark, and print each result as soon as it is known."""
+    task = asyncio.current_task()
+    assert task is not None
+    for number in signal.SIGINT, signal.SIGTERM:
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    programs = await Programs.build(directory)
+    report = Report(await _describe_environment(directory, options))
+    print(report.environment, _HEADER, sep="\n", flush=True)
+    async with AsyncExitStack() as stack:
+        servers = Servers(directory, programs, stack)
+        for row in rows:
+            for _ in range(_CHECK_ATTEMPTS if options.check else 1):
+                result = report.rows[str(row.run)] = await servers.measure(row, options.rounds, options.seconds)
+                _print_row(row, result)
+                if not is_missed(row, result):
+                    break
+    if options.all:
+        report.operations |= await operations.copies(directory, programs, GIB)
+        report.operations |= await operations.reserves(directory, _RESERVES)
+        print(*(f"{name}: {figure}" for name, figure in report.operations.items()), sep="\n")
+    return report
 
 
-def _run(plan: Plan, stage: Stage, results: Results) -> None:
-    """Run every planned measure. A measure that fails is recorded in ``results``, and the next one still runs."""
-    total = len(plan.comparisons) + len(plan.singles)
-    for number, comparison in enumerate(plan.comparisons, start=1):
-        try:
-            pairs = _pairs(comparison, plan, stage)
-            results.comparisons[comparison.name] = comparison, pairs
-            _print_progress(f"[{number}/{total}] {report.progress(comparison, pairs)}")
-            interrupts.check()
-        except PairvolError as error:
-            _fail(results, comparison.name, error)
-            stage.end(comparison.ours.server)
-            stage.end(comparison.other.server)
-    stage.unpin()
-    for number, single in enumerate(plan.singles, start=len(plan.comparisons) + 1):
-        try:
-            value = single.take(stage.directory, stage.root, plan.pairs)
-            results.values[single.name] = value
-            _print_progress(f"[{number}/{total}] {single.name}: {value.middle:.4g} {value.unit} ({value.note})")
-            interrupts.check()
-        except (PairvolError, OSError) as error:
-            _fail(results, single.name, error)
-
-
-def _pairs(comparison: Comparison, plan: Plan, stage: Stage) -> list[Pair]:
-    sides = comparison.ours, comparison.other
-    servers = [stage.server(side.server) for side in sides]
-    counts = [
-        clients.operations_for(server, side.load, plan.seconds) for server, side in zip(servers, sides, strict=True)
-    ]
-    return clients.pairs(servers, [side.load for side in sides], counts, plan.pairs, plan.seconds)
-
-
-def _print_progress(line: str) -> None:
-    print(line, file=sys.stderr, flush=True)
-
-
-def _fail(results: Results, name: str, error: Exception) -> None:
-    results.failures[name] = str(error)
-    _print_progress(f"{name}: FAILED: {error}")
+def _run(options: argparse.Namespace) -> int:
+    if options.seconds is None:
+        options.seconds = 0.4 if options.check else 2.0
+    if options.rounds < 1 or not 0 < options.seconds <= 60:
+        raise UserError("--rounds must be at least 1, and --seconds above 0 and at most 60")
+    if not os.access(options.directory, os.W_OK):
+        raise UserError(f"--directory {options.directory}: not a writable directory")
+    rows = _select_rows(options)
+    with tempfile.TemporaryDirectory(prefix="pairvol-bench-", dir=options.directory.resolve()) as directory:
+        report = asyncio.run(_measure(rows, Path(directory), options))
+    if options.json:
+        report.save(options.json)
+    missed = sum(is_missed(row, report.rows[str(row.run)]) for row in rows)
+    print(f"{missed} of {len(rows)} rows missed their goal")
+    return 1 if options.check and missed else 0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the benchmark and return its exit status, which --help explains."""
-    options = _arguments().parse_args(arguments)
     try:
-        plan = _plan(options)
-        if options.list:
-            print(*(each.name for each in plan.comparisons), *(each.name for each in plan.singles), sep="\n")
-            return 0
-        _check_tools(plan)
-        with interrupts.as_keyboard_interrupts():
-            return _measure(plan, options)
-    except UserError as error:
+        return _run(_parser().parse_args(arguments))
+    except PairvolError as error:
         print(f"scripts/bench: {error}", file=sys.stderr)
-        return _USAGE
-
-
-def _measure(plan: Plan, options: argparse.Namespace) -> int:
-    status, others = 0, options.against.resolve() if options.against else None
-    try:
-        temporary = tempfile.TemporaryDirectory(prefix="pairvol-bench-", dir=options.directory)
-    except OSError as error:
-        raise UserError(f"--directory {options.directory}: {error.strerror}") from None
-    with temporary as directory:
-        root = options.root.resolve()
-        results = Results(machine.describe(root, Path(directory)))
-        processors = Processors() if options.pin else None
-        try:
-            with Stage(Path(directory), root, others, plan.size, processors) as stage:
-                _run(plan, stage, results)
-        except KeyboardInterrupt:
-            status = _INTERRUPTED
-    print(*report.lines(results, plan.bars), sep="\n")
-    _write(results, plan, options)
-    if options.check and any(judged.verdict == "short" for judged in results.judged(plan.bars)):
-        status = status or _SHORT
-    return status or (_SHORT if results.failures else 0)
-
-
-def _write(results: Results, plan: Plan, options: argparse.Namespace) -> None:
-    if options.json:
-        options.json.write_text(json.dumps(results.as_json(plan.bars), indent=1) + "\n")
-    if options.svg:
-        options.svg.write_text(plot.svg(results, plan.bars))
+        return 2 if isinstance(error, UserError) else 1
+    except (asyncio.CancelledError, KeyboardInterrupt):
+        return 130
 
 
 if __name__ == "__main__":

@@ -1,119 +1,82 @@
-"""The results of a benchmark run as Markdown tables."""
+"""The results of a benchmark run, their JSON file, and the Markdown tables of the documentation."""
 
-from collections.abc import Callable, Iterator, Sequence
+import json
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
 
-from scripts.benchmark.bars import Bar
-from scripts.benchmark.loads import Client
-from scripts.benchmark.measures import Comparison
-from scripts.benchmark.results import Results
-from scripts.benchmark.samples import Pair, Quantity, Sample, Spread, middle, ratios
+from scripts.benchmark.rows import MAIN_ROWS, OTHER_ROWS, Row, Volume
+from scripts.benchmark.servers import Result
 
-_BUSY = 0.9
-"""The CPU utilization above which a single-threaded client counts as the bottleneck."""
-
-
-def lines(results: Results, bars: Sequence[Bar]) -> Iterator[str]:
-    """Yield the report: environment, thresholds, comparisons, single measures and failures."""
-    yield from (f"{name}: {value}" for name, value in results.machine.items())
-    yield ""
-    yield from _table(["bar", "wanted", "reached", ""], _bar_rows(results, bars))
-    if results.comparisons:
-        yield ""
-        heads = ["measure", "ours", "other", "ratio of rates", "server CPU µs", "ratio", "client CPU µs", "client"]
-        yield from _table(heads, [_comparison_row(*found) for found in results.comparisons.values()])
-        yield ""
-        yield "Ratios are ours / other: the median of the rounds (minimum to maximum). CPU time is per operation;"
-        yield "+ marks the CPU time of a shim or of the peer array."
-        yield "*: the single-threaded client was over 90 % busy and limits the rate; compare the server CPU instead."
-        notes = {comparison.note: None for comparison, _ in results.comparisons.values() if comparison.note}
-        yield from notes
-    if results.values:
-        yield ""
-        rows = [
-            [
-                name,
-                f"{value.middle:.4g} {value.unit}",
-                f"{min(value.figures):.4g} to {max(value.figures):.4g}",
-                value.note,
-            ]
-            for name, value in results.values.items()
-        ]
-        yield from _table(["measure", "median", "range", ""], rows)
-    for name, reason in results.failures.items():
-        yield f"FAILED {name}: {reason}"
+PUBLISHED = Path(__file__).with_name("results.json")
+"""The results that the documentation shows."""
+_VERSUS_TGT = [row for row in MAIN_ROWS if row.reference is not None]
+_VERSUS_LINK = [row for row in MAIN_ROWS if row.reference is None]
 
 
-def _bar_rows(results: Results, bars: Sequence[Bar]) -> list[list[str]]:
-    rows = []
-    for judged in results.judged(bars):
-        bar = judged.bar
-        if judged.figure is not None:
-            wanted = f"{bar.relation} {bar.number:g} {bar.unit}"
-            rows.append([bar.what, wanted, f"{judged.figure:.3g} {bar.unit}", judged.verdict])
-    return rows
+@dataclass
+class Report:
+    """The results of one run: ``rows`` by the name of their run, and ``operations`` by description."""
+
+    environment: str
+    rows: dict[str, Result] = field(default_factory=dict)
+    operations: dict[str, str] = field(default_factory=dict)
+
+    def save(self, path: Path) -> None:
+        rows = {name: result._asdict() for name, result in self.rows.items()}
+        path.write_text(json.dumps(vars(self) | {"rows": rows}, indent=1) + "\n")
+
+    @classmethod
+    def load(cls, path: Path) -> "Report":
+        saved = json.loads(path.read_text())
+        rows = {name: Result(**result) for name, result in saved["rows"].items()}
+        return cls(saved["environment"], rows, saved["operations"])
+
+    def table(self, rows: Sequence[Row]) -> str:
+        """Return a table of ``rows``, which must have the same kind of reference."""
+        reference = "link limit" if rows[0].reference is None else "tgt IOPS"
+        columns = ["volume", "load", "IOPS", "median µs", "p99 µs", reference, "ratio"]
+        lines = []
+        for row in rows:
+            result = self.rows[str(row.run)]
+            figures = (f"{float(f'{figure:.3g}'):,.0f}" for figure in result[:4])
+            lines.append([row.run.volume, str(row.run.load), *figures, _ratio(row, result), *_goal(row, result)])
+        return _table([*columns, "goal"] if rows[0].goal else columns, lines)
+
+    def summary(self) -> str:
+        """Return the ratios of the main rows to tgt, with one line per load and one column per volume."""
+        volumes = Volume.UNREPLICATED, Volume.P_VOL, Volume.S_VOL
+        lines: dict[str, list[str]] = {}
+        for row in _VERSUS_TGT:
+            ratios = lines.setdefault(str(row.run.load), [""] * len(volumes))
+            ratios[volumes.index(row.run.volume)] = _ratio(row, self.rows[str(row.run)])
+        return _table(["load", *volumes], ([load, *ratios] for load, ratios in lines.items()))
 
 
-def progress(comparison: Comparison, pairs: Sequence[Pair]) -> str:
-    """Return a one-line summary of a finished comparison."""
-    rate, cost = ratios(pairs, Quantity.RATE), ratios(pairs, Quantity.SERVER_CPU)
-    ours, other = ([getattr(pair, side) for pair in pairs] for side in ("ours", "other"))
-    return (
-        f"{comparison.name}: {_speed(comparison.ours.load.length, ours)} / "
-        f"{_speed(comparison.other.load.length, other)} = {_spread(rate)}, CPU {_spread(cost)}"
-    )
+PAGE_PARTS: dict[str, Callable[[Report], str]] = {
+    "bench-summary": Report.summary,
+    "bench-versus-tgt": lambda report: report.table(_VERSUS_TGT),
+    "bench-delayed-link": lambda report: report.table(_VERSUS_LINK),
+    "bench-other-loads": lambda report: report.table(OTHER_ROWS),
+    "bench-operations": lambda report: _table(["operation", "result"], report.operations.items()),
+    "bench-environment": lambda report: "".join(f"- {fact}\n" for fact in report.environment.split("; ")),
+}
+"""The generated parts of the documentation, by name."""
 
 
-def _comparison_row(comparison: Comparison, pairs: Sequence[Pair]) -> list[str]:
-    ours, other = [pair.ours for pair in pairs], [pair.other for pair in pairs]
-    load = comparison.ours.load
-    costs = f"{_micro(ours, _server)} / {_micro(other, _server)}"
-    if ours[0].relay_seconds:
-        relays = _micro(ours, _relay) + (f" / {_micro(other, _relay)}" if other[0].relay_seconds else "")
-        costs = f"+ {relays}: {costs}"
-    return [
-        comparison.name,
-        _speed(load.length, ours),
-        _speed(load.length, other),
-        _spread(ratios(pairs, Quantity.RATE)),
-        costs,
-        _spread(ratios(pairs, Quantity.SERVER_CPU)),
-        f"{_micro(ours, _client)} / {_micro(other, _client)}",
-        load.client.value + ("*" if _client_bound(load.client, ours) or _client_bound(load.client, other) else ""),
-    ]
+def is_missed(row: Row, result: Result) -> bool:
+    return row.goal is not None and result.ratio < row.goal
 
 
-def _client_bound(client: Client, samples: Sequence[Sample]) -> bool:
-    return client is Client.OWN and middle(samples, lambda sample: sample.client_seconds / sample.seconds) > _BUSY
+def _ratio(row: Row, result: Result) -> str:
+    """Format the ratio, in bold if tgt is faster."""
+    return f"**{result.ratio:.2f}**" if row.reference and result.ratio < 1 else f"{result.ratio:.2f}"
 
 
-def _speed(length: int, samples: Sequence[Sample]) -> str:
-    """Format the median speed: IOPS for operations below 64 KiB, otherwise MB/s."""
-    if length < 65536:
-        return f"{middle(samples, lambda sample: sample.rate):,.0f} IOPS"
-    return f"{middle(samples, lambda sample: sample.throughput) / 1e6:,.0f} MB/s"
+def _goal(row: Row, result: Result) -> list[str]:
+    return [] if row.goal is None else [f"{row.goal:g}{' (missed)' * is_missed(row, result)}"]
 
 
-def _micro(samples: Sequence[Sample], figure: Callable[[Sample], float]) -> str:
-    return f"{1e6 * middle(samples, figure):.1f}"
-
-
-def _server(sample: Sample) -> float:
-    return sample.server_cost
-
-
-def _relay(sample: Sample) -> float:
-    return sample.relay_cost
-
-
-def _client(sample: Sample) -> float:
-    return sample.client_cost
-
-
-def _spread(spread: Spread) -> str:
-    return f"{spread.middle:.2f} ({spread.least:.2f} to {spread.greatest:.2f})"
-
-
-def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    widths = [max(map(len, column)) for column in zip(heads, *rows, strict=True)]
-    for row in (heads, ["-" * width for width in widths], *rows):
-        yield "| " + " | ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) + " |"
+def _table(columns: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    header, *body = (f"| {' | '.join(cells)} |\n" for cells in (columns, *lines))
+    return "".join([header, "|---" * len(columns) + "|\n", *body])

@@ -1,112 +1,123 @@
-"""Server processes under measurement: their CPU time and memory, and a launcher for third-party servers."""
+"""The volumes under test, each started on first use, and the measurement of a row on them."""
 
-import asyncio
-import contextlib
 import os
-import signal
-import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import AsyncExitStack
 from pathlib import Path
+from statistics import median
+from typing import NamedTuple
 
-from scripts.harness.processes import READY_SECONDS, die_with_parent
-from scripts.harness.waiting import WaitTimeout, wait_until
-from storage_model.errors import PairvolError
-
-END_SECONDS = 5.0
-
-
-class BenchmarkError(PairvolError):
-    """A measure failed because of a server, a client or a missing requirement."""
-
-
-@dataclass(frozen=True, slots=True)
-class Server:
-    """A running server, with one URL per LUN.
-
-    ``relay`` is the process ID of a second process whose CPU time is measured: a shim, or the peer array.
-    """
-
-    name: str
-    pid: int
-    urls: tuple[str, ...]
-    relay: int | None = None
-    directory: Path = field(default_factory=Path)
-
-    def cpu_seconds(self) -> float:
-        return cpu_seconds(self.pid)
-
-    def relay_cpu_seconds(self) -> float:
-        return cpu_seconds(self.relay) if self.relay is not None else 0.0
+from scripts.benchmark.programs import INITIATOR, Programs, Sample, tgt
+from scripts.benchmark.rows import CACHED_BYTES, ROUND_TRIP_SECONDS, VOLUME_BYTES, Row, Run, Volume
+from scripts.harness.arrays import Array, Shim
+from scripts.harness.managed_sites import ManagedSites
+from scripts.harness.processes import running
+from target.setup.site_directory import SiteDirectory
 
 
-def cpu_seconds(pid: int) -> float:
-    """Return the user plus system time of process ``pid``, including exited threads, with nanosecond resolution.
+class Result(NamedTuple):
+    """The medians of a row's rounds. ``ratio`` is the median of the ratios within each round."""
 
-    /proc/PID/stat has a resolution of only 10 ms. Python lacks clock_getcpuclockid(3), so this computes the clock ID
-    from the process ID as Linux does. Raises BenchmarkError if the process does not exist.
-    """
-    clock = (~pid << 3) | 2  # CPUCLOCK_SCHED
-    try:
-        return time.clock_gettime(clock)
-    except OSError:
-        raise BenchmarkError(f"process {pid} has exited") from None
+    iops: float
+    median_us: float
+    p99_us: float
+    reference_iops: float
+    ratio: float
 
 
-def resident_bytes(pid: int) -> int:
-    """Return the resident set size (VmRSS) of process ``pid``."""
-    for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        if line.startswith("VmRSS:"):
-            return int(line.split()[1]) * 1024
-    raise BenchmarkError(f"process {pid} has no VmRSS; it has probably exited")
+class Servers:
+    """Servers with their files in ``directory``. They run until ``stack`` is closed."""
 
+    def __init__(self, directory: Path, programs: Programs, stack: AsyncExitStack) -> None:
+        self._directory = directory
+        self._programs = programs
+        self._stack = stack
+        self._urls: dict[Volume, str] = {}
+        self._filled_bytes: dict[Volume, int] = {}
 
-@contextlib.contextmanager
-def running(
-    command: Sequence[str],
-    log: Path,
-    *,
-    environment: Mapping[str, str] | None = None,
-    end: signal.Signals = signal.SIGTERM,
-) -> Iterator["subprocess.Popen[bytes]"]:
-    """Run ``command`` in its own session during a ``with`` block. Then send ``end``, and SIGKILL after 5 s."""
-    with log.open("wb") as log_file:
-        process = subprocess.Popen(
-            command,
-            env={**os.environ, **(environment or {})},
-            stdin=subprocess.DEVNULL,
-            stdout=log_file,
-            stderr=log_file,
-            start_new_session=True,
-            preexec_fn=die_with_parent,
-        )
-    try:
-        yield process
-    finally:
-        if process.poll() is None:
-            process.send_signal(end)
-            try:
-                process.wait(END_SECONDS)
-            except subprocess.TimeoutExpired:
-                process.kill()
-        process.wait()
+    async def measure(self, row: Row, rounds: int, seconds: float) -> Result:
+        """Alternate between the row's run and its reference, because the speed of a machine drifts."""
+        samples, references = [], []
+        for _ in range(rounds):
+            samples.append(await self._sample(row.run, seconds))
+            if row.reference is None:
+                references.append(row.run.load.depth / ROUND_TRIP_SECONDS)
+            else:
+                references.append((await self._sample(row.reference, seconds)).iops)
+        ratio = median(sample.iops / reference for sample, reference in zip(samples, references, strict=True))
+        iops, median_us, p99_us = (median(values) for values in zip(*samples, strict=True))
+        return Result(iops, median_us, p99_us, median(references), round(ratio, 2))
 
+    async def _sample(self, run: Run, seconds: float) -> Sample:
+        """Put the page cache into the state that the load needs, and run the load."""
+        url, load = await self._url(run.volume), run.load
+        data_bytes = load.span if load.is_uncached else CACHED_BYTES
+        if self._filled_bytes.get(run.volume, 0) < data_bytes:
+            await self._programs.sweep(url, data_bytes, is_write=True)
+            self._filled_bytes[run.volume] = data_bytes
+        self._write_back(evict=load.is_uncached)
+        if load.span == CACHED_BYTES:  # some virtual machines evict idle pages within minutes
+            await self._programs.sweep(url, CACHED_BYTES, is_write=False)
+        return await self._programs.run(url, load, seconds=seconds)
 
-def wait_for_server(is_ready: Callable[[], bool], process: "subprocess.Popen[bytes]", name: str, log: Path) -> None:
-    """Wait until ``is_ready`` returns True. Raises BenchmarkError if the process exits or times out first."""
-    with contextlib.suppress(WaitTimeout):
-        asyncio.run(wait_until(lambda: is_ready() or process.poll() is not None, within=READY_SECONDS))
-        if process.poll() is None:
-            return
-    raise BenchmarkError(f"{name} did not start: {tail(log)}")
+    def _write_back(self, *, evict: bool) -> None:
+        """Flush all backing files, so that the writes of one run do not slow down the next."""
+        for path in self._directory.rglob("*.img"):
+            with path.open("rb") as file:
+                os.fsync(file)
+                if evict:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
+    async def _url(self, volume: Volume) -> str:
+        if volume not in self._urls:
+            self._urls |= await self._start(volume)
+        return self._urls[volume]
 
-def tail(log: Path, lines: int = 5) -> str:
-    """Return the last lines of a log file, joined into one line."""
-    return " / ".join(log.read_text(errors="replace").splitlines()[-lines:]) or "the log is empty"
+    async def _start(self, volume: Volume) -> dict[Volume, str]:
+        """Start the servers of ``volume``, and return the URLs of all their volumes."""
+        directory = self._directory / volume.name.lower()
+        directory.mkdir()
+        image = directory / "data.img"
+        match volume:
+            case Volume.TGT:
+                image.touch()
+                os.truncate(image, VOLUME_BYTES)
+                return {volume: await self._stack.enter_async_context(tgt(directory, image))}
+            case Volume.UNREPLICATED:
+                options = "--portal=127.0.0.1:0", f"--volume={VOLUME_BYTES},file={image}"
+                array = await self._stack.enter_async_context(running(Array(directory, *options, name="array")))
+                return {volume: array.urls[0]}
+            case Volume.SHIM:
+                portal = (await self._url(Volume.UNREPLICATED)).split("/")[2]
+                options = "--listen=127.0.0.1:0", f"--array={portal}"
+                shim = await self._stack.enter_async_context(running(Shim(directory, *options, name="shim")))
+                return {volume: shim.urls[0]}
+            case Volume.ACTIVE_PASSIVE:
+                return {volume: (await self._start_pair(directory, "--replicated"))[0]}
+            case Volume.P_VOL | Volume.S_VOL:
+                p_vol, s_vol = await self._start_pair(directory, "--stretched")
+                return {Volume.P_VOL: p_vol, Volume.S_VOL: s_vol}
+            case Volume.DISTANT_P_VOL | Volume.DISTANT_S_VOL:
+                p_vol, s_vol = await self._start_pair(directory, "--stretched", is_distant=True)
+                return {Volume.DISTANT_P_VOL: p_vol, Volume.DISTANT_S_VOL: s_vol}
 
+    async def _start_pair(self, directory: Path, kind: str, *, is_distant: bool = False) -> list[str]:
+        """Set up two sites and a pair as an operator would. Return the URLs of the P-VOL and the S-VOL."""
+        sites = await self._stack.enter_async_context(ManagedSites(directory))
+        if is_distant:
+            await self._delay_link(sites)
+        added = (await sites.berlin.pairctl("volume", "add", "data", str(VOLUME_BYTES), kind, "--json")).json()
+        (await sites.berlin.pairctl("host", "add", INITIATOR, "--volume", "data", "--no-chap", "--json")).json()
+        urls = {site["site"]: site["urls"][0] for site in added["sites"]}
+        return [urls["berlin"], urls["paris"]]
 
-def python_command(module: str, *arguments: str) -> list[str]:
-    return [sys.executable, "-m", module, *arguments]
+    async def _delay_link(self, sites: ManagedSites) -> None:
+        """Put the delaying relay between berlin, which opens the link, and paris."""
+        assert sites.paris.options.link_port is not None
+        port = await self._stack.enter_async_context(self._programs.delayed(sites.paris.options.link_port))
+        await sites.berlin.stop()
+        drop_ins = SiteDirectory(sites.berlin.state)
+        link = drop_ins.read_all()["link"]
+        link["remote_copy"]["peer"] = f"127.0.0.1:{port}"
+        drop_ins.write({"link": link})
+        await sites.berlin.start()
+        await sites.linked()

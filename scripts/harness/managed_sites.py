@@ -1,19 +1,17 @@
 """Two named sites that are set up with ``pairvol init`` and ``pairvol join``, and managed with ``pairctl``."""
 
-import asyncio
-import json
 import re
 import secrets
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import report_pair_status
 from scripts.harness.arrays import Array, Portal
-from scripts.harness.processes import ROOT, ProcessFailed, die_with_parent, free_port
+from scripts.harness.processes import Completed, free_port, run_to_end
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.process.locations import ADMIN_SOCKET
@@ -27,35 +25,9 @@ from target.setup.token import JoinToken
 TIMEOUT_SECONDS = 120.0
 
 
-class Completed(NamedTuple):
-    """The exit status, standard output and standard error of a command."""
-
-    status: int
-    output: str
-    error: str
-
-    def json(self) -> Any:
-        """Return the parsed output. Raises ProcessFailed unless the exit status is 0."""
-        if self.status:
-            raise ProcessFailed(f"exit status {self.status}: {self.error}{self.output}")
-        return json.loads(self.output)
-
-
 async def run_module(module: str, *arguments: str, wrapper: Sequence[str] = ()) -> Completed:
     """Run a program of this checkout to its end. It is killed if the caller is cancelled."""
-    process = await asyncio.create_subprocess_exec(
-        *wrapper, sys.executable, "-m", module, *arguments,
-        cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, preexec_fn=die_with_parent,
-    )  # fmt: skip
-    try:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            output, error = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.communicate()
-    assert process.returncode is not None
-    return Completed(process.returncode, output.decode(), error.decode())
+    return await run_to_end([*wrapper, sys.executable, "-m", module, *arguments], TIMEOUT_SECONDS)
 
 
 class ManagedSite(Array):

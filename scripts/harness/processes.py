@@ -3,14 +3,15 @@
 import asyncio
 import contextlib
 import ctypes
+import json
 import os
 import secrets
 import signal
 import socket
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from scripts.harness.waiting import WaitTimeout, wait_until
 from storage_model.errors import PairvolError
@@ -48,6 +49,36 @@ def die_with_parent() -> None:
     """Make Linux kill this process when its parent dies, even by SIGKILL. Use as ``preexec_fn``."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+class Completed(NamedTuple):
+    """The exit status, standard output and standard error of a command."""
+
+    status: int
+    output: str
+    error: str
+
+    def json(self) -> Any:
+        """Return the parsed output. Raises ProcessFailed unless the exit status is 0."""
+        if self.status:
+            raise ProcessFailed(f"exit status {self.status}: {self.error}{self.output}")
+        return json.loads(self.output)
+
+
+async def run_to_end(command: Sequence[str], timeout: float) -> Completed:
+    """Run ``command`` in this checkout. It is killed if the caller is cancelled, or with TimeoutError."""
+    process = await asyncio.create_subprocess_exec(
+        *command, cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, preexec_fn=die_with_parent
+    )
+    try:
+        async with asyncio.timeout(timeout):
+            output, error = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.communicate()
+    assert process.returncode is not None
+    return Completed(process.returncode, output.decode(), error.decode())
 
 
 class ChildProcess:
@@ -212,15 +243,11 @@ class Service(Protocol):
 ServiceT = TypeVar("ServiceT", bound=Service)
 
 
-@contextlib.contextmanager
-def blocking(service: ServiceT) -> Iterator[ServiceT]:
-    """Run ``service`` for the duration of a ``with`` block in synchronous code.
-
-    The event loop runs only during start and stop, so proxies in this process forward no data inside the block.
-    """
-    with asyncio.Runner() as runner:
-        try:
-            runner.run(service.start())
-            yield service
-        finally:
-            runner.run(service.stop())
+@contextlib.asynccontextmanager
+async def running(service: ServiceT) -> AsyncIterator[ServiceT]:
+    """Run ``service`` for the duration of an ``async with`` block."""
+    try:
+        await service.start()
+        yield service
+    finally:
+        await service.stop()

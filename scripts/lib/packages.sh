@@ -7,11 +7,8 @@ pairvol_package_table() {
     headers="$("$(pairvol_base_python)" -c 'import sysconfig; print(sysconfig.get_path("include"))')"
     cat <<TABLE
 iscsi-test-cu libiscsi-bin libiscsi's conformance suite
-tgtd tgt benchmarks against other targets
-istgt istgt benchmarks against other targets
-nbdkit nbdkit NBD volumes, and benchmarks against an NBD server
-nbdcopy libnbd-bin benchmarks of the initial copy
-iperf3 iperf3 benchmarks of the initial copy
+tgtd tgt the reference target of the benchmarks
+nbdkit nbdkit NBD volumes
 qemu-img qemu-utils QEMU's iSCSI initiator
 /usr/lib/*/qemu/block-iscsi.so qemu-block-extra QEMU's iSCSI initiator
 mosquitto mosquitto MQTT events with a real broker
@@ -31,9 +28,9 @@ mkfs.ext4 e2fsprogs stalled and failing disks
 losetup mount stalled and failing disks
 ip iproute2 Linux guests
 unshare util-linux Linux guests
-gcc gcc cython-iscsi, an independent initiator
-/usr/include/string.h libc6-dev cython-iscsi, an independent initiator
-/usr/include/iscsi/iscsi.h libiscsi-dev cython-iscsi, an independent initiator
+gcc gcc cython-iscsi and the benchmarks' load generator
+/usr/include/string.h libc6-dev cython-iscsi and the benchmarks' load generator
+/usr/include/iscsi/iscsi.h libiscsi-dev cython-iscsi and the benchmarks' load generator
 $headers/Python.h python3-dev cython-iscsi, an independent initiator
 TABLE
 }

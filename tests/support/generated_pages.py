@@ -8,14 +8,16 @@ import ast
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from scripts.benchmark.report import PAGE_PARTS, PUBLISHED, Report
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
 from storage_model.standards.scsi_sense_codes import AscAscq
@@ -122,13 +124,18 @@ def _timeouts() -> str:
     return "\n".join(tables)
 
 
-GENERATORS = {
+def _benchmark_results(part: str) -> str:
+    return PAGE_PARTS[part](Report.load(PUBLISHED))
+
+
+GENERATORS: dict[str, Callable[[], str]] = {
     "state-diagram": _state_diagram,
     "host-access": _host_access,
     "pair-sense-codes": _pair_sense_codes,
     "standard-sense-codes": _standard_sense_codes,
     "metrics": _metrics,
     "timeouts": _timeouts,
+    **{name: partial(_benchmark_results, name) for name in PAGE_PARTS},
 }
 
 

@@ -353,7 +353,7 @@ def test_unexpected_top_level_entry_is_reported() -> None:
 @pytest.mark.parametrize(
     ("path", "statement", "is_allowed"),
     [
-        ("scripts/benchmark/arrays.py", "from tests.support.shims import shim", False),
+        ("scripts/benchmark/servers.py", "from tests.support.shims import shim", False),
         ("tests/unit/test_a.py", "from tests.unit.test_b import helper", False),
         ("tests/unit/test_a.py", "from tests.unit import test_b", False),
         ("tests/unit/test_a.py", "from scripts.failover_drill.sites import ArrayView", False),

@@ -1,236 +1,149 @@
-"""``scripts/bench`` and its built-in iSCSI client. The runs are too short to measure speed."""
+"""``scripts/bench``, its load generator and its delaying relay. The runs are too short to measure speed."""
 
+import asyncio
 import contextlib
-import json
 import os
 import signal
-import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
-from xml.etree import ElementTree
 
 import pytest
 
-from scripts.benchmark import __main__ as program
-from scripts.benchmark import arrays, bars
-from scripts.benchmark.clients import run
-from scripts.benchmark.loads import Client, Load
-from scripts.benchmark.own_client import payload
-from scripts.benchmark.own_login import Unit, storm
-from scripts.benchmark.samples import Quantity, Sample
-from scripts.benchmark.servers import BenchmarkError, Server, cpu_seconds, resident_bytes
-from scripts.harness.processes import ROOT
+from scripts.benchmark import __main__ as command
+from scripts.benchmark import operations
+from scripts.benchmark.programs import Programs
+from scripts.benchmark.report import Report
+from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
+from scripts.benchmark.servers import Result, Servers
+from scripts.harness.arrays import Array
+from scripts.harness.processes import READY_SECONDS, ChildProcess, ProcessFailed, running
+from scripts.harness.waiting import wait_until
 
-SECONDS = 120.0
-SHORT = ("--pairs", "2", "--seconds", "0.1")
-VOLUME_BYTES = 16 << 20
-SYSTEM_PATH = ":/usr/sbin:/sbin"
+SHORT = "--rounds=1", "--seconds=0.1"
+ROW = Row(Run(Volume.UNREPLICATED, Load()), Run(Volume.TGT, Load()), goal=1)
 
 
-def command(*arguments: str) -> list[str]:
-    return [sys.executable, "-m", "scripts.benchmark", *arguments]
+@pytest.fixture
+def tools(require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch) -> None:
+    require_tool("gcc")
+    monkeypatch.setenv("PATH", str(Path(require_tool("tgtd")).parent), prepend=os.pathsep)
 
 
-def bench(*arguments: str) -> "subprocess.CompletedProcess[str]":
-    """Run the benchmark with the sbin directories on PATH, because Debian installs tgtd there."""
-    environment = {**os.environ, "PATH": os.environ["PATH"] + SYSTEM_PATH}
-    return subprocess.run(
-        command(*arguments), cwd=ROOT, env=environment, capture_output=True, text=True, timeout=SECONDS, check=False
-    )
+@pytest.fixture
+async def programs(tools: None, tmp_path: Path) -> Programs:
+    return await Programs.build(tmp_path)
 
 
-def children_of(directory: Path) -> list[str]:
-    """Return the command lines of the processes that refer to ``directory``."""
+@pytest.fixture
+async def url(tmp_path: Path) -> AsyncIterator[str]:
+    """The URL of a volume of 4 MiB in the file ``data.img``."""
+    options = "--portal=127.0.0.1:0", f"--volume=4MiB,file={tmp_path}/data.img"
+    async with running(Array(tmp_path, *options, name="array")) as array:
+        yield array.urls[0]
+
+
+def processes_in(directory: Path) -> list[str]:
+    """Return the IDs of the processes that log to a file under ``directory``."""
     found = []
-    for entry in Path("/proc").glob("[0-9]*/cmdline"):
+    for log in Path("/proc").glob("[0-9]*/fd/2"):
         with contextlib.suppress(OSError):
-            command_line = entry.read_bytes().replace(b"\0", b" ").decode(errors="replace")
-            if f"{directory}/" in command_line:
-                found.append(command_line)
+            if log.readlink().is_relative_to(directory):
+                found.append(log.parts[2])
     return found
 
 
-def test_comparison_with_tgt_and_nbdkit_writes_json_and_svg(require_tool: Callable[[str], str], tmp_path: Path) -> None:
-    for tool in ("tgtd", "nbdkit", "qemu-img"):
-        require_tool(tool)
-    figures, plot = tmp_path / "bench.json", tmp_path / "bench.svg"
-    arguments = ("--only", "read-4k-qd32-vs-tgt", "--only", "read-256k-qd16-vs-nbdkit", "--only", "shim-read-4k-qd32")
-    outputs = ("--json", str(figures), "--svg", str(plot), "--directory", str(tmp_path))
-    finished = bench("--quick", *SHORT, *arguments, *outputs)
-    assert finished.returncode == 0, finished.stdout + finished.stderr
-    assert "| 4 KiB read IOPS, QD 32, vs tgt " in finished.stdout
-    found = json.loads(figures.read_text())
-    assert found["failures"] == {} and found["machine"]["cores"] == str(os.cpu_count())
-    for name in ("read-4k-qd32-vs-tgt", "read-256k-qd16-vs-nbdkit", "shim-read-4k-qd32"):
-        pairs = found["comparisons"][name]["pairs"]
-        assert len(pairs) == 2
-        assert all(pair[side]["server_seconds"] > 0 for pair in pairs for side in ("ours", "other"))
-    through_the_shim = found["comparisons"]["shim-read-4k-qd32"]["pairs"][0]
-    assert through_the_shim["ours"]["relay_seconds"] > 0 and through_the_shim["other"]["relay_seconds"] == 0
-    assert ElementTree.fromstring(plot.read_text()).tag.endswith("svg")  # noqa: S314 - our own
-    assert children_of(tmp_path) == []
+def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp_path: Path) -> None:
+    directory, results = tmp_path / ("long" * 30), tmp_path / "results.json"
+    directory.mkdir()
+    near, distant = "unreplicated: write, FUA, depth 16", "S-VOL, 2 ms link: write, depth 1, reserved"
+    assert command.main([*SHORT, f"--directory={directory}", f"--json={results}", "--only", near, distant]) == 0
+    rows = Report.load(results).rows
+    assert list(rows) == [near, distant]
+    assert rows[near].ratio == pytest.approx(rows[near].iops / rows[near].reference_iops, abs=0.01)
+    assert rows[distant].median_us > ROUND_TRIP_SECONDS * 1e6 and rows[distant].reference_iops == 500
+    assert processes_in(directory) == [] and list(directory.iterdir()) == []
 
 
-@pytest.mark.slow
-def test_login_storm_and_idle_sessions_are_measured(tmp_path: Path) -> None:
-    figures = tmp_path / "bench.json"
-    finished = bench("--pairs", "1", "--only", "login-storm", "--only", "idle-sessions", "--json", str(figures))
-    assert finished.returncode == 0, finished.stdout + finished.stderr
-    values = json.loads(figures.read_text())["values"]
-    assert values["login-storm"]["figures"][0] > 10 and values["login-storm"]["unit"] == "logins/s"
-    assert values["idle-sessions"]["figures"][0] > 0.1
-
-
-@pytest.mark.slow
-def test_paired_volume_is_compared_with_an_unpaired_one(tmp_path: Path) -> None:
-    """The S-VOL's array uses CPU time only for the replicated writes."""
-    figures, name = tmp_path / "bench.json", "pair-write-4k-qd32"
-    arguments = ("--only", name, "--json", str(figures), "--directory", str(tmp_path))
-    finished = bench("--quick", "--pairs", "1", "--seconds", "0.1", *arguments)
-    assert finished.returncode == 0, finished.stdout + finished.stderr
-    assert "| 4 KiB write IOPS, QD 32, PAIR vs SMPL " in finished.stdout
-    (pair,) = json.loads(figures.read_text())["comparisons"][name]["pairs"]
-    assert pair["ours"]["relay_seconds"] > 2 * pair["other"]["relay_seconds"]
-    assert list(tmp_path.iterdir()) == [figures] and children_of(tmp_path) == []
-
-
-@pytest.mark.slow
-def test_mirrored_writes_are_compared_between_two_checkouts(tmp_path: Path) -> None:
-    """Both checkouts are this one. Each side runs its own two arrays."""
-    figures = tmp_path / "bench.json"
-    arguments = ("--against", str(ROOT), "--only", "pair-write", "--json", str(figures), "--directory", str(tmp_path))
-    finished = bench("--quick", "--pairs", "1", "--seconds", "0.1", *arguments)
-    assert finished.returncode == 0, finished.stdout + finished.stderr
-    found = json.loads(figures.read_text())["comparisons"]
-    assert set(found) == {f"pair-write-{size}-qd{depth}-vs-other" for size in ("4k", "256k") for depth in (1, 32)}
-    pairs = [pair for each in found.values() for pair in each["pairs"]]
-    assert all(pair[side]["relay_seconds"] > 0 for pair in pairs for side in ("ours", "other"))
-    assert list(tmp_path.iterdir()) == [figures] and children_of(tmp_path) == []
-
-
-@pytest.mark.slow
-def test_check_fails_only_if_a_floor_is_missed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Runs in process, to substitute one floor that is always met and one that is never met."""
-    measure = "digests-read-4k-qd32"
-    for number, status in ((1e-3, 0), (1e3, 1)):
-        floor = bars.Bar("digests", measure, Quantity.RATE, "≥", number)
-        monkeypatch.setattr(bars, "FLOORS", (floor,))
-        assert program.main(["--check", "--pairs", "1", "--seconds", "0.1", "--directory", str(tmp_path)]) == status
-
-
-@pytest.mark.slow
-def test_sigint_prints_partial_results_and_cleans_up(tmp_path: Path) -> None:
-    arguments = ("--only", "digests", "--pairs", "2", "--seconds", "0.5", "--directory", str(tmp_path))
-    process = subprocess.Popen(
-        command(*arguments),
-        cwd=ROOT,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    )
-    assert process.stderr is not None
-    try:
-        first = process.stderr.readline()
-        assert first.startswith("[1/4] digests-"), first
-        assert children_of(tmp_path)
-        process.send_signal(signal.SIGINT)
-        output, errors = process.communicate(timeout=SECONDS)
-    finally:
-        if process.poll() is None:
-            process.kill()
-            process.wait()
-    assert process.returncode == 130 and "Traceback" not in errors
-    assert "| digests-read-4k-qd32 " in output
-    assert list(tmp_path.iterdir()) == [] and children_of(tmp_path) == []
-
-
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        (("--only", "no-such-measure"), "no such measure"),
-        (("--pairs", "0"), "--pairs must be at least 1"),
-        (("--quick", "--check"), "not allowed with"),
-        (("--against", "/nowhere"), "/nowhere: not a pairvol checkout"),
-        (("--only", "start", "--directory", "/nowhere"), "--directory /nowhere: No such file"),
-    ],
-)
-def test_invalid_arguments_are_rejected(arguments: tuple[str, ...], message: str) -> None:
-    finished = bench(*arguments)
-    assert finished.returncode == 2 and message in finished.stderr and "Traceback" not in finished.stderr
-
-
-def test_only_tools_needed_by_the_selected_measures_are_reported_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys.modules[__name__], "SYSTEM_PATH", "")
-    monkeypatch.setenv("PATH", "/nowhere")
-    finished = bench("--only", "read-4k-qd32-vs-tgt")
-    assert finished.returncode == 2
-    packages = set(finished.stderr.partition("apt-get install")[2].split())
-    assert packages - {"qemu-block-extra"} == {"qemu-utils", "tgt"}  # detected by its file, not on PATH
-
-
-@pytest.mark.parametrize(
-    ("name", "packages"),
-    [("pair-copy-in-memory-vs-iperf3", "iperf3"), ("pair-copy-vs-nbdcopy", "libnbd-bin nbdkit")],
-)
-def test_a_missing_copier_is_a_failed_measure(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str, packages: str
+@pytest.mark.parametrize(("ratios", "status"), [([1.0], 0), ([0.9, 0.9, 0.9, 1.0], 0), ([0.9, 0.9, 0.9, 0.9], 1)])
+def test_check_fails_only_if_every_attempt_misses_the_limit(
+    tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ratios: list[float], status: int
 ) -> None:
-    """A missing copy tool fails only the measure that needs it."""
-    monkeypatch.setattr(sys.modules[__name__], "SYSTEM_PATH", "")
-    monkeypatch.setenv("PATH", "/nowhere")
-    finished = bench("--only", name, "--directory", str(tmp_path))
-    assert finished.returncode == 1 and "Traceback" not in finished.stderr
-    assert f"FAILED {name}: tools are missing: apt-get install {packages}\n" in finished.stdout
+    remaining = list(ratios)
+
+    async def measure(*_: object) -> Result:
+        return Result(1, 1, 1, 1, remaining.pop(0))
+
+    monkeypatch.setattr(command, "CHECK_ROWS", [ROW])
+    monkeypatch.setattr(Servers, "measure", measure)
+    assert command.main(["--check", f"--directory={tmp_path}"]) == status
+    assert remaining == []
 
 
-@pytest.fixture(name="server")
-def running_array(tmp_path: Path) -> Iterator[Server]:
-    volumes = []
-    for block in (512, 4096):
-        file = tmp_path / f"{block}.img"
-        file.write_bytes(bytes(VOLUME_BYTES))
-        volumes += ["--volume", arrays.volume_argument(file, block)]
-    with arrays.array(tmp_path, ROOT, volumes) as server:
-        yield server
+async def test_sigterm_stops_the_servers_and_removes_the_volumes(tools: None, tmp_path: Path) -> None:
+    directory = tmp_path / "volumes"
+    directory.mkdir()
+    arguments = [sys.executable, "-m", "scripts.benchmark", f"--directory={directory}"]
+    bench = await ChildProcess.start("bench", arguments, tmp_path)
+    try:
+        await wait_until(lambda: processes_in(directory), within=READY_SECONDS)
+        bench.send_signal(signal.SIGTERM)
+        await wait_until(lambda: not bench.running, within=READY_SECONDS)
+    finally:
+        await bench.kill()
+    assert bench.exit_status == 130, bench.log_tail()
+    assert processes_in(directory) == [] and list(directory.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("argument", "message"),
+    [("--only=nothing", "no row has that"), ("--rounds=0", "at least 1"), ("--directory=/none", "not a writable")],
+)
+def test_invalid_argument_is_rejected(argument: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert command.main([argument]) == 2
+    assert message in capsys.readouterr().err
+
+
+async def test_load_writes_only_its_span_and_count(programs: Programs, url: str, tmp_path: Path) -> None:
+    def written_blocks() -> list[int]:
+        data = (tmp_path / "data.img").read_bytes()
+        return [block for block in range(1024) if any(data[block * 4 * KIB : (block + 1) * 4 * KIB])]
+
+    writes = Load(write_percent=100, span=MIB, is_flushed=True, is_reserved=True)
+    await programs.run(url, Load(span=MIB), count=100)
+    await programs.run(url, replace(writes, is_sequential=True), count=10)
+    assert written_blocks() == list(range(10))
+    await programs.run(url, writes, count=200)
+    assert 128 < max(written_blocks()) < 256
+
+
+async def test_failed_command_fails_the_run(programs: Programs, url: str) -> None:
+    with pytest.raises(ProcessFailed, match="a command failed"):
+        await programs.sweep(url, 5 * MIB, is_write=False)
+
+
+async def test_relay_delivers_a_long_stream_unchanged(programs: Programs) -> None:
+    data, received = os.urandom(8 * MIB), asyncio.Queue[bytes]()
+
+    async def receive(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer):
+            received.put_nowait(await reader.readexactly(len(data)))
+
+    server = await asyncio.start_server(receive, "127.0.0.1", 0)
+    async with server, programs.delayed(server.sockets[0].getsockname()[1]) as port, asyncio.timeout(READY_SECONDS):
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        with contextlib.closing(writer):
+            writer.write(data)
+            assert await received.get() == data
+
+
+async def test_resync_sends_little_more_than_the_overwritten_regions(programs: Programs, tmp_path: Path) -> None:
+    figures = await operations.copies(tmp_path, programs, 32 * MIB)
+    assert 0.5 < float(figures["bytes sent by that resync per byte written"]) <= 1.2  # a region may be hit twice
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("digests", [False, True])
-@pytest.mark.parametrize("length", [4096, 262144])
-def test_builtin_client_writes_the_expected_data(server: Server, tmp_path: Path, length: int, digests: bool) -> None:
-    """Both logical units are filled, with 256 KiB writes that use R2Ts or 4 KiB writes that use immediate data."""
-    count = 2 * VOLUME_BYTES // length
-    load = Load(length, 32, write=True, sessions=1, digests=digests, units=2, client=Client.OWN)
-    assert run(server, load, count, 1).operations == count
-    for block in (512, 4096):
-        assert (tmp_path / f"{block}.img").read_bytes() == payload(length) * (VOLUME_BYTES // length)
-    done: Sample = run(server, Load(length, 8, random=True, sessions=4, digests=digests, client=Client.OWN), 400, 1)
-    assert done.operations == 400 and done.seconds > 0 and done.server_seconds > 0
-
-
-def test_builtin_client_reports_an_unreachable_server(server: Server) -> None:
-    gone = Server("gone", server.pid, tuple(url.replace("127.0.0.1", "127.0.0.2") for url in server.urls))
-    with pytest.raises(BenchmarkError, match="Connection refused"):
-        run(gone, Load(4096, 1, client=Client.OWN), 10, 1)
-
-
-def test_login_storm_keeps_the_requested_number_of_sessions(server: Server) -> None:
-    seconds, held = storm(Unit.of(server.urls[0]), 40, hold=8)
-    assert seconds > 0 and len(held) == 8
-    for connection in held:
-        connection.close()
-
-
-def test_cpu_time_and_memory_of_another_process_are_measured() -> None:
-    """The child prints its own CPU time and then blocks, which gives a reference value."""
-    program = "import time\nwhile time.process_time() < 0.2: pass\nprint(time.process_time(), flush=True)\ninput()"
-    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        own = float(process.stdout.readline())
-        assert own <= cpu_seconds(process.pid) < own + 0.1
-        assert 1 << 20 < resident_bytes(process.pid) < 1 << 30
-        process.communicate(b"\n")
-    with pytest.raises(BenchmarkError, match="has exited"):
-        cpu_seconds(process.pid)
+async def test_reserve_is_timed_at_both_sites(tmp_path: Path) -> None:
+    (figure,) = (await operations.reserves(tmp_path, 6)).values()
+    assert float(figure.split()[0]) > 0

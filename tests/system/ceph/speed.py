@@ -3,19 +3,20 @@
 Run ``scripts/ceph python -m tests.system.ceph.speed``. Requires Debian's tgt-rbd and qemu-block-extra.
 """
 
+import asyncio
 import json
-import os
 import re
 import subprocess
 import tempfile
 from collections import defaultdict
-from contextlib import nullcontext
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from statistics import median
 
-from scripts.benchmark import arrays, peers
-from scripts.benchmark.servers import Server
-from scripts.harness.processes import ROOT
+from scripts.benchmark.programs import tgt
+from scripts.harness.arrays import Array
+from scripts.harness.processes import running
 
 IMAGE = "rbd/speed"
 ROUNDS = 5
@@ -36,7 +37,13 @@ def _unlock(image: str) -> None:
         subprocess.run(["rbd", "lock", "rm", image, lock["id"], lock["locker"]], check=True)
 
 
-def main() -> None:
+@asynccontextmanager
+async def _array(directory: Path) -> AsyncIterator[str]:
+    async with running(Array(directory, "--portal=127.0.0.1:0", f"--volume=rbd={IMAGE}", name="array")) as array:
+        yield array.urls[0]
+
+
+async def main() -> None:
     """Print each server's median IOPS and the median per-round ratio of pairvol's IOPS to it."""
     for arguments in (
         f"create --size 256M {IMAGE}",
@@ -47,15 +54,15 @@ def main() -> None:
     rates: dict[tuple[str, str], list[float]] = defaultdict(list)
     for _ in range(ROUNDS):
         with tempfile.TemporaryDirectory() as directory:
-            for serving in (
-                arrays.array(Path(directory), ROOT, ["--volume", f"rbd={IMAGE}"]),
-                peers.tgtd(Path(directory), [Path(IMAGE)], "rbd"),
-                nullcontext(Server("librbd", os.getpid(), (f"rbd:{IMAGE}",))),
+            for name, serving in (
+                ("array", _array(Path(directory))),
+                ("tgt", tgt(Path(directory), IMAGE, "rbd")),
+                ("librbd", nullcontext(f"rbd:{IMAGE}")),
             ):
-                with serving as server:
+                async with serving as url:
                     for load, (count, more) in LOADS.items():
-                        _rate(server.urls[0], 500, more)  # warm up and acquire the exclusive lock
-                        rates[load, server.name].append(_rate(server.urls[0], count, more))
+                        _rate(url, 500, more)  # warm up and acquire the exclusive lock
+                        rates[load, name].append(_rate(url, count, more))
                 _unlock(IMAGE)
     for (load, name), theirs in sorted(rates.items()):
         ratio = median(ours / other for ours, other in zip(rates[load, "array"], theirs, strict=True))
@@ -63,4 +70,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    asyncio.run(main())

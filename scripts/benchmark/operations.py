@@ -1,0 +1,127 @@
+"""The cost of pair operations: the initial copy, a resync, and RESERVE on a quorum disk.
+
+The pairs are active/passive, and their link has no TLS. Each function returns its figures as text, by description.
+"""
+
+import re
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import replace
+from pathlib import Path
+from statistics import median, quantiles
+from typing import NamedTuple
+
+from initiator_shim.pair_client import send_pair_control
+from scripts.benchmark.programs import Programs, output_of
+from scripts.benchmark.rows import MIB, Load
+from scripts.harness.arrays import Shim
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import ProcessFailed, running
+from scripts.harness.sites import OPERATOR, STATUS_SECONDS, SiteArray, TwoSites
+from scripts.harness.waiting import wait_until
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+
+_LUN = 0
+_COPY_SECONDS = 600.0
+_COPIED = re.compile(r"copied \d+ regions, (\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
+_RESERVE, _RELEASE, _TEST_UNIT_READY = b"\x16" + bytes(5), b"\x17" + bytes(5), bytes(6)
+
+
+class _Copy(NamedTuple):
+    """The statistics of a finished copy. ``link_bytes`` counts both directions."""
+
+    link_bytes: int
+    seconds: float
+
+
+@asynccontextmanager
+async def _two_sites(directory: Path, pair: PairSpec) -> AsyncIterator[TwoSites[SiteArray]]:
+    async with running(TwoSites(SiteArray, directory / pair.name, [pair], has_cable=False)) as sites:
+        yield sites
+
+
+async def _send(array: SiteArray, action: PairOut) -> None:
+    with closing(await array.connect(OPERATOR)) as session:
+        await send_pair_control(session, _LUN, PairControlOut(action), b"", STATUS_SECONDS)
+
+
+async def _until(array: SiteArray, state: PairState, interval: float = 0.1) -> None:
+    async def is_reached() -> bool:
+        return (await array.status(_LUN)).state is state
+
+    await wait_until(is_reached, within=_COPY_SECONDS, what=f"pair state {state.name}", interval=interval)
+
+
+async def _finished_copy(array: SiteArray) -> _Copy:
+    """Wait for the end of the running copy, and return its statistics from the array's log."""
+    await _until(array, PairState.PAIR)
+    sent, fetched, seconds = _COPIED.findall(array.log)[-1]
+    return _Copy(int(sent) + int(fetched), float(seconds))
+
+
+async def copies(directory: Path, programs: Programs, size: int) -> dict[str, str]:
+    """Measure the initial copy and two resyncs of a full volume of ``size`` bytes."""
+    pair, writes = PairSpec("copies", str(size)), Load(write_percent=100, span=size)
+    async with _two_sites(directory, pair) as sites:
+        array, url = sites.a, sites.a.urls[_LUN]
+        await programs.sweep(url, size, is_write=True)
+        dd_seconds = await _time_dd(array.state / pair.file_name)
+        await _send(array, PairOut.CREATE)
+        initial = await _finished_copy(array)
+
+        regions = size // REGION_BYTES // 100
+        await _send(array, PairOut.SPLIT)
+        await programs.run(url, replace(writes, length=REGION_BYTES), count=regions)
+        await _send(array, PairOut.RESYNC)
+        delta = await _finished_copy(array)
+
+        seconds = initial.seconds / 4  # shorter than the resync, which need not allocate blocks
+        alone = await programs.run(url, writes, seconds=seconds)
+        await _send(array, PairOut.SPLIT)
+        await programs.sweep(url, size, is_write=True)
+        await _send(array, PairOut.RESYNC)
+        during = await programs.run(url, writes, seconds=seconds)
+        await _until(array, PairState.PAIR)
+    return {
+        f"initial copy of {size // MIB} MiB": f"{size / initial.seconds / 1e6:,.0f} MB/s",
+        "the same file copied locally with `dd conv=fsync`": f"{size / dd_seconds / 1e6:,.0f} MB/s",
+        "resync after 1 % of the regions were overwritten": f"{delta.seconds:.2f} s",
+        "bytes sent by that resync per byte written": f"{delta.link_bytes / (regions * REGION_BYTES):.2f}",
+        "write IOPS during a full resync, relative to none": f"{during.iops / alone.iops:.2f}",
+    }
+
+
+async def _time_dd(source: Path) -> float:
+    await output_of("sync", source)
+    started = time.perf_counter()
+    await output_of("dd", f"if={source}", f"of={source}.copy", "bs=1M", "conv=fsync")
+    return time.perf_counter() - started
+
+
+async def reserves(directory: Path, count: int) -> dict[str, str]:
+    """Time ``count`` RESERVEs through shims. Each site sends two in a row, so every second one swaps the replicas."""
+    async with _two_sites(directory, PairSpec("quorum", quorum=True)) as sites, AsyncExitStack() as stack:
+        await _send(sites.a, PairOut.CREATE)
+        await _until(sites.a, PairState.PAIR)
+        await _send(sites.a, PairOut.SPLIT)
+        hosts = []
+        for array in sites.a, sites.b:
+            options = "--listen=127.0.0.1:0", f"--array=127.0.0.1:{array.port}"
+            shim = await stack.enter_async_context(running(Shim(array.directory, *options, name=f"shim-{array.site}")))
+            hosts.append(stack.enter_context(closing(await shim.connect(f"iqn.2026-11.org.example:{array.site}"))))
+            while (await hosts[-1].execute(_LUN, _TEST_UNIT_READY)).status:
+                pass  # unit attentions
+        milliseconds = []
+        for number in range(count):
+            host = hosts[number // 2 % 2]
+            await _until(sites.a, PairState.PSUS, interval=0.01)
+            started = time.perf_counter()
+            if status := (await host.execute(_LUN, _RESERVE)).status:
+                raise ProcessFailed(f"RESERVE {number} failed with SCSI status {status:02X}h")
+            milliseconds.append((time.perf_counter() - started) * 1000)
+            await host.execute(_LUN, _RELEASE)
+    p99 = quantiles(milliseconds, n=100, method="inclusive")[-1]
+    return {"RESERVE on a quorum disk: median; 99th percentile": f"{median(milliseconds):.1f} ms; {p99:.1f} ms"}

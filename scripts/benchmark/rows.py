@@ -1,0 +1,165 @@
+"""The rows of the benchmark's tables. Each compares one load on one volume with a reference."""
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
+VOLUME_BYTES = 32 * GIB
+"""The size of every volume. The backing files are sparse."""
+CACHED_BYTES = 128 * MIB
+"""The default span of a load. It is filled with data, and is in the page cache during each run."""
+ROUND_TRIP_SECONDS = 0.002
+"""The round-trip time of the link between the distant replicas."""
+
+
+class Volume(StrEnum):
+    """A volume under test. The pairs have TLS and a witness, and are stretched unless their name says otherwise."""
+
+    TGT = "tgt"
+    UNREPLICATED = "unreplicated"
+    SHIM = "unreplicated, via shim"
+    P_VOL = "P-VOL"
+    S_VOL = "S-VOL"
+    DISTANT_P_VOL = "P-VOL, 2 ms link"
+    DISTANT_S_VOL = "S-VOL, 2 ms link"
+    ACTIVE_PASSIVE = "P-VOL, active/passive"
+
+
+def _size(length: int) -> str:
+    units = (GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB"), (1, "bytes")
+    return next(f"{length // unit} {name}" for unit, name in units if length >= unit)
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """The commands of one run. ``load.c`` describes the fields, except for ``is_uncached``."""
+
+    write_percent: int = 0
+    length: int = 4 * KIB
+    depth: int = 32
+    span: int = CACHED_BYTES
+    is_sequential: bool = False
+    is_flushed: bool = False
+    is_fua: bool = False
+    is_reserved: bool = False
+    is_uncached: bool = False
+    """Whether the span is filled with data, and evicted from the page cache before each run."""
+
+    def __str__(self) -> str:
+        """Return the kind of command and the fields that differ from the default."""
+        default = Load()
+        kind = {0: "read", 100: "write"}.get(self.write_percent, f"{100 - self.write_percent} % reads")
+        details = {
+            _size(self.length): self.length != default.length,
+            "sequential": self.is_sequential,
+            "FUA": self.is_fua,
+            "uncached": self.is_uncached,
+            f"over {_size(self.span)}": self.span != default.span,
+            f"depth {self.depth}": self.depth != default.depth,
+            "reserved": self.is_reserved,
+        }
+        parts = [f"{kind} + flush" if self.is_flushed else kind]
+        return ", ".join(parts + [detail for detail, applies in details.items() if applies])
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """A load on a volume."""
+
+    volume: Volume
+    load: Load
+
+    def __str__(self) -> str:
+        return f"{self.volume}: {self.load}"
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A run, its reference, and the lowest acceptable ratio of their IOPS.
+
+    If ``reference`` is None, it is the physical limit of the delayed link: one command per round trip and queue slot.
+    """
+
+    run: Run
+    reference: Run | None
+    goal: float | None = None
+
+
+def _versus_tgt(volume: Volume, load: Load, goal: float | None = None) -> Row:
+    return Row(Run(volume, load), Run(Volume.TGT, load), goal)
+
+
+def _versus_link(volume: Volume, load: Load, goal: float) -> Row:
+    return Row(Run(volume, load), None, goal)
+
+
+_READ, _WRITE = Load(), Load(write_percent=100)
+_RESERVED_READ, _RESERVED_WRITE = Load(is_reserved=True), Load(write_percent=100, is_reserved=True)
+_WIDE_WRITE = replace(_RESERVED_WRITE, span=VOLUME_BYTES)
+_LONE_WRITE = replace(_RESERVED_WRITE, depth=1)
+_LONG_READ = Load(length=256 * KIB, depth=16, is_sequential=True)
+_LONG_WRITE = replace(_LONG_READ, write_percent=100)
+
+MAIN_ROWS = (
+    _versus_tgt(Volume.UNREPLICATED, _READ, 3),
+    _versus_tgt(Volume.UNREPLICATED, _RESERVED_READ, 3),
+    _versus_tgt(Volume.UNREPLICATED, _WRITE, 2),
+    _versus_tgt(Volume.UNREPLICATED, _RESERVED_WRITE, 2),
+    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, length=512), 2),
+    _versus_tgt(Volume.UNREPLICATED, replace(_READ, span=2 * GIB, is_uncached=True), 0.9),
+    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_flushed=True), 1),
+    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_fua=True), 0.9),
+    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, span=VOLUME_BYTES), 1.5),
+    _versus_tgt(Volume.P_VOL, _RESERVED_READ, 1.5),
+    _versus_tgt(Volume.S_VOL, _RESERVED_READ, 1.5),
+    _versus_tgt(Volume.P_VOL, _WRITE, 0.9),
+    _versus_tgt(Volume.P_VOL, _RESERVED_WRITE, 0.9),
+    _versus_tgt(Volume.S_VOL, _RESERVED_WRITE, 0.7),
+    _versus_tgt(Volume.P_VOL, _WIDE_WRITE, 0.7),
+    _versus_tgt(Volume.P_VOL, replace(_WRITE, span=VOLUME_BYTES, depth=1), 0.3),
+    _versus_tgt(Volume.P_VOL, replace(_WIDE_WRITE, write_percent=30, length=8 * KIB), 0.9),
+    _versus_tgt(Volume.P_VOL, replace(_RESERVED_WRITE, depth=16, is_flushed=True), 0.5),
+    _versus_tgt(Volume.P_VOL, replace(_LONE_WRITE, is_flushed=True), 0.33),
+    _versus_tgt(Volume.P_VOL, replace(_RESERVED_WRITE, length=MIB, depth=8, span=2 * GIB, is_sequential=True), 0.5),
+    _versus_link(Volume.DISTANT_P_VOL, _LONE_WRITE, 0.75),
+    _versus_link(Volume.DISTANT_S_VOL, _LONE_WRITE, 0.75),
+    _versus_link(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, is_flushed=True), 0.33),
+    _versus_link(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, length=64 * KIB), 0.6),
+    _versus_link(Volume.DISTANT_P_VOL, _WIDE_WRITE, 0.6),
+    _versus_link(Volume.DISTANT_P_VOL, replace(_RESERVED_READ, depth=1), 0.75),
+)
+"""The loads of a cluster: replicated, reserved, large and flushed."""
+
+OTHER_ROWS = (
+    _versus_tgt(Volume.UNREPLICATED, replace(_READ, depth=1)),
+    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=1)),
+    _versus_tgt(Volume.UNREPLICATED, _LONG_READ),
+    _versus_tgt(Volume.UNREPLICATED, _LONG_WRITE),
+    _versus_tgt(Volume.SHIM, _READ),
+    _versus_tgt(Volume.SHIM, _WRITE),
+    _versus_tgt(Volume.ACTIVE_PASSIVE, _READ),
+    _versus_tgt(Volume.ACTIVE_PASSIVE, _WRITE),
+)
+
+# The limits of --check. Each lies well between the usual ratio and the ratio with the regression that its comment
+# names. A reference that differs from the run in only one respect keeps the ratio independent of the machine.
+CHECK_ROWS = (
+    # The fast path is off.
+    _versus_tgt(Volume.UNREPLICATED, _READ, 1.2),
+    _versus_tgt(Volume.UNREPLICATED, _WRITE, 0.7),
+    # A reservation turns the fast path off.
+    Row(Run(Volume.UNREPLICATED, _RESERVED_READ), Run(Volume.UNREPLICATED, _READ), 0.7),
+    # Each write of less than a page goes to a thread.
+    Row(Run(Volume.UNREPLICATED, replace(_WRITE, length=512)), Run(Volume.UNREPLICATED, _WRITE), 0.45),
+    # Confirmed reads leave the fast path.
+    Row(Run(Volume.S_VOL, _RESERVED_READ), Run(Volume.UNREPLICATED, _READ), 0.25),
+    # Random writes to a large volume wait for the write-intent log.
+    Row(Run(Volume.P_VOL, _WIDE_WRITE), Run(Volume.P_VOL, _RESERVED_WRITE), 0.3),
+    # A write at the S-VOL takes two round trips.
+    Row(Run(Volume.DISTANT_S_VOL, _LONE_WRITE), Run(Volume.DISTANT_P_VOL, _LONE_WRITE), 0.7),
+    Row(
+        Run(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, length=64 * KIB)),
+        Run(Volume.DISTANT_P_VOL, replace(_LONE_WRITE, length=64 * KIB)),
+        0.7,
+    ),
+)
