@@ -11,6 +11,7 @@ from dataclasses import replace
 from storage_model.errors import UserError
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import FenceLevel, PairRole
+from storage_model.pair.timeouts import WRITE_INTENT_PERIOD_SECONDS
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import VolumeError
@@ -36,6 +37,7 @@ from target.witness.registers import KeyValueStore, NoWitness, WitnessRegisters
 
 log = logging.getLogger("pairvol.array")
 
+STOP_CHECKPOINT_TIMEOUT_SECONDS = 1.0  # how long a shutdown waits for the write-intent logs to be cleared
 _NO_ARRAY = "none"
 """An expected identity that no array has."""
 
@@ -76,6 +78,7 @@ class Peer:
         self.first_contact = FirstContact(
             witness or NoWitness(), (serial, config.peer_serial), store.identity, asyncio.sleep
         )
+        self._intent_timer: asyncio.Task[None] | None = None
         self._refusal_task: asyncio.Task[None] | None = None
         self.received_facts = b""
         """The payload of the peer's latest HEALTH frame on this connection."""
@@ -232,6 +235,13 @@ class Peer:
     async def start(self) -> None:
         """Start the replication link after :meth:`prepare`, by listening or by connecting in the background."""
         await self.link.start(self._config.listen, *self._config.peer_addresses)
+        self._intent_timer = asyncio.create_task(self._time_intent_periods())
+
+    async def _time_intent_periods(self) -> None:
+        while True:
+            await asyncio.sleep(WRITE_INTENT_PERIOD_SECONDS)
+            for control in self.controls.values():
+                control.pair.intent_cleaner.end_period()
 
     @asynccontextmanager
     async def reconfiguring(self, config: RemoteCopyConfig, security: LinkSecurity) -> AsyncIterator[None]:
@@ -259,6 +269,10 @@ class Peer:
         await self.first_contact.stop()
         await self._generations.stop()
         await self._failover.stop(self.groups)
+        if self._intent_timer is not None:
+            self._intent_timer.cancel()
+            clearing = [control.pair.intent_cleaner.start_final_cleaning() for control in self.controls.values()]
+            await asyncio.wait([self._intent_timer, *clearing], timeout=STOP_CHECKPOINT_TIMEOUT_SECONDS)
         await self.link.stop()
         for group in self.groups:
             await group.stop()

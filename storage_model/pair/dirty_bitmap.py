@@ -8,38 +8,38 @@ of equal bits takes do not depend on the bits. A 10 TiB volume has 168 million r
 """
 
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 REGION_BYTES = 64 * 1024
 PAGE_BYTES = 512
 """The bitmap is saved in pages: one page covers 4,096 regions, 256 MiB of volume."""
 
-_PAGE_REGIONS = PAGE_BYTES * 8
-_FULL = (1 << _PAGE_REGIONS) - 1
+PAGE_REGIONS = PAGE_BYTES * 8
+_FULL = (1 << PAGE_REGIONS) - 1
 _EMPTY_BYTES, _FULL_BYTES = bytes(PAGE_BYTES), b"\xff" * PAGE_BYTES
 _EMPTY_TAG, _FULL_TAG, _MIXED_TAG = b"\0", b"\1", b"\2"
+_COMPRESS_PAGES = 1024
 
 
 class DirtyBitmap:
-    """A set of dirty regions that also tracks which of its pages have changed since the last save.
+    """A set of dirty regions.
 
     Region ``r`` is bit ``r & 7`` of byte ``r >> 3``. It covers ``REGION_BYTES`` bytes from offset ``r * REGION_BYTES``.
     """
 
-    __slots__ = ("_count", "_pages", "_unsaved", "region_count")
+    __slots__ = ("_count", "_pages", "region_count")
 
     def __init__(self, size_bytes: int) -> None:
         self.region_count = -(-size_bytes // REGION_BYTES)
         self._pages: dict[int, int] = {}
         self._count = 0
-        self._unsaved: set[int] = set()
 
     def __len__(self) -> int:
         """Return the number of dirty regions."""
         return self._count
 
     def __contains__(self, region: int) -> bool:
-        return bool(self._pages.get(region // _PAGE_REGIONS, 0) >> region % _PAGE_REGIONS & 1)
+        return bool(self._pages.get(region // PAGE_REGIONS, 0) >> region % PAGE_REGIONS & 1)
 
     def __iter__(self) -> Iterator[int]:
         run = self.next_run(0)
@@ -57,11 +57,21 @@ class DirtyBitmap:
     @property
     def page_count(self) -> int:
         """The number of pages that cover the volume."""
-        return -(-self.region_count // _PAGE_REGIONS)
+        return -(-self.region_count // PAGE_REGIONS)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the volume, rounded up to whole regions."""
+        return self.region_count * REGION_BYTES
+
+    @property
+    def used_pages(self) -> Collection[int]:
+        """The numbers of the pages that have a dirty region."""
+        return self._pages.keys()
 
     def copy(self) -> "DirtyBitmap":
-        """Return a bitmap with the same bits and no unsaved pages."""
-        other = DirtyBitmap(self.region_count * REGION_BYTES)
+        """Return a bitmap with the same bits."""
+        other = DirtyBitmap(self.size_bytes)
         other._pages, other._count = self._pages.copy(), self._count
         return other
 
@@ -71,20 +81,22 @@ class DirtyBitmap:
         self.clear_range(range(region_count, self.region_count))
         self.region_count = region_count
 
-    def set_dirty(self, region: int) -> bool:
-        """Set the bit of ``region``. Return True if it was clear."""
-        page, bit = region // _PAGE_REGIONS, 1 << region % _PAGE_REGIONS
-        bits = self._pages.get(page, 0)
-        if bits & bit:
-            return False
-        self._pages[page] = bits | bit
-        self._count += 1
-        self._unsaved.add(page)
-        return True
+    def set_each(self, regions: Iterable[int]) -> None:
+        """Set the bits of ``regions``. This runs for every host write."""
+        if type(regions) is range and len(regions) > 2 and regions.step == 1:
+            self.set_range(regions)
+            return
+        pages = self._pages
+        for region in regions:
+            page, bit = region // PAGE_REGIONS, 1 << region % PAGE_REGIONS
+            bits = pages.get(page, 0)
+            if not bits & bit:
+                pages[page] = bits | bit
+                self._count += 1
 
     def clear(self, region: int) -> bool:
         """Clear the bit of ``region``. Return True if it was set."""
-        page, bit = region // _PAGE_REGIONS, 1 << region % _PAGE_REGIONS
+        page, bit = region // PAGE_REGIONS, 1 << region % PAGE_REGIONS
         bits = self._pages.get(page, 0)
         if not bits & bit:
             return False
@@ -93,7 +105,6 @@ class DirtyBitmap:
         else:
             self._pages[page] = bits ^ bit
         self._count -= 1
-        self._unsaved.add(page)
         return True
 
     def set_range(self, regions: range) -> None:
@@ -104,13 +115,23 @@ class DirtyBitmap:
         """Clear the bits of the adjacent ``regions``."""
         self._clear_bits(_masks(regions))
 
+    def move_range(self, regions: range, to: "DirtyBitmap") -> None:
+        """Clear the bits of the adjacent ``regions``, and set in ``to`` those that were set."""
+        pages = self._pages
+        moved = [
+            (page, pages[page] if mask is _FULL else pages[page] & mask)
+            for page, mask in _masks(regions)
+            if page in pages
+        ]
+        to._set_bits(moved)
+        self._clear_bits(moved)
+
     def set_all_dirty(self) -> None:
         """Set every region's bit."""
         self.set_range(range(self.region_count))
 
     def clear_all(self) -> None:
         """Clear every region's bit."""
-        self._unsaved.update(self._pages)
         self._pages, self._count = {}, 0
 
     def union(self, other: "DirtyBitmap") -> None:
@@ -125,9 +146,8 @@ class DirtyBitmap:
         for page, mask in masks:
             bits = self._pages.get(page, 0)
             if added := mask & ~bits if bits else mask:
-                self._pages[page] = mask if mask is _FULL else bits | mask
+                self._pages[page] = mask if mask is _FULL or not bits else bits | mask
                 self._count += _count_bits(added)
-                self._unsaved.add(page)
 
     def _clear_bits(self, masks: Iterable[tuple[int, int]]) -> None:
         for page, mask in masks:
@@ -138,16 +158,15 @@ class DirtyBitmap:
                 else:
                     self._pages[page] = bits ^ removed
                 self._count -= _count_bits(removed)
-                self._unsaved.add(page)
 
     def next_dirty(self, start: int, stop: int | None = None) -> int | None:
         """Return the first dirty region at or after ``start`` and before ``stop``, or None."""
         stop = self.region_count if stop is None else stop
-        first = start // _PAGE_REGIONS
-        for page in filter(self._pages.__contains__, range(first, -(-stop // _PAGE_REGIONS))):
-            skipped = start % _PAGE_REGIONS if page == first else 0
+        first = start // PAGE_REGIONS
+        for page in filter(self._pages.__contains__, range(first, -(-stop // PAGE_REGIONS))):
+            skipped = start % PAGE_REGIONS if page == first else 0
             if bits := self._pages[page] >> skipped:
-                region = page * _PAGE_REGIONS + skipped + _lowest_bit(bits)
+                region = page * PAGE_REGIONS + skipped + _lowest_bit(bits)
                 return region if region < stop else None
         return None
 
@@ -158,19 +177,19 @@ class DirtyBitmap:
             return range(0)
         end, limit = first, self.region_count if max_regions is None else first + max_regions
         while end < limit:
-            bits, skipped = self._pages.get(end // _PAGE_REGIONS, 0), end % _PAGE_REGIONS
-            length = _PAGE_REGIONS - skipped if bits is _FULL else _lowest_bit(~(bits >> skipped))
+            bits, skipped = self._pages.get(end // PAGE_REGIONS, 0), end % PAGE_REGIONS
+            length = PAGE_REGIONS - skipped if bits is _FULL else _lowest_bit(~(bits >> skipped))
             end += length
-            if skipped + length < _PAGE_REGIONS:
+            if skipped + length < PAGE_REGIONS:
                 break
         return range(first, min(end, limit))
 
     def to_bytes(self) -> bytes:
         """Return the bitmap as a whole number of pages."""
-        return b"".join(map(self._page_bytes, range(self.page_count)))
+        return b"".join(map(self.page_bytes, range(self.page_count)))
 
     def load(self, bits: bytes) -> None:
-        """Replace the bitmap with stored ``bits`` and treat all pages as saved. Bits beyond the volume are ignored.
+        """Replace the bitmap with stored ``bits``. Bits beyond the volume are ignored.
 
         Raises ValueError if ``bits`` is too short.
         """
@@ -181,17 +200,25 @@ class DirtyBitmap:
         used = (page for page in range(self.page_count) if not bits.startswith(_EMPTY_BYTES, page * PAGE_BYTES))
         self._set_bits((page, _parse_page(bits, page * PAGE_BYTES)) for page in used)
         self._clear_padding()
-        self._unsaved.clear()
 
     def _clear_padding(self) -> None:
-        self.clear_range(range(self.region_count, self.page_count * _PAGE_REGIONS))
+        self.clear_range(range(self.region_count, self.page_count * PAGE_REGIONS))
 
     def compress(self) -> bytes:
         """Return the bitmap for the link: with zlib, a tag for each page, and the bits of each partly dirty page."""
-        parts = [_EMPTY_TAG] * (max(self._pages, default=-1) + 1)
-        for page, bits in self._pages.items():
-            parts[page] = _FULL_TAG if bits is _FULL or bits == _FULL else _MIXED_TAG + self._page_bytes(page)
-        return zlib.compress(b"".join(parts), 1)
+        stream, end, parts = zlib.compressobj(1), max(self._pages, default=-1) + 1, []
+        for first in range(0, end, _COMPRESS_PAGES):
+            pages = map(self._pages.get, range(first, min(first + _COMPRESS_PAGES, end)))
+            tagged = (
+                _EMPTY_TAG
+                if not bits
+                else _FULL_TAG
+                if bits is _FULL or bits == _FULL
+                else _MIXED_TAG + encode_page(bits)
+                for bits in pages
+            )
+            parts.append(stream.compress(b"".join(tagged)))
+        return b"".join([*parts, stream.flush()])
 
     @classmethod
     def decompress(cls, compressed: bytes, size_bytes: int) -> "DirtyBitmap":
@@ -208,26 +235,63 @@ class DirtyBitmap:
         bitmap._clear_padding()
         return bitmap
 
-    def take_unsaved(self) -> dict[int, bytes]:
-        """Return the pages that have changed since the last call, by page number, and treat them as saved."""
-        pages = {page: self._page_bytes(page) for page in self._unsaved}
-        self._unsaved.clear()
-        return pages
+    def page_bytes(self, page: int) -> bytes:
+        """Return one page as it is stored."""
+        return encode_page(self._pages.get(page, 0))
 
-    def requeue_unsaved(self, pages: Iterable[int]) -> None:
-        """Treat ``pages`` as unsaved again, because saving them failed."""
-        self._unsaved.update(pages)
 
-    def _page_bytes(self, page: int) -> bytes:
-        bits = self._pages.get(page)
-        return _EMPTY_BYTES if bits is None else _FULL_BYTES if bits is _FULL else bits.to_bytes(PAGE_BYTES, "little")
+class BitmapUnion:
+    """A read-only view of the regions that are set in any of several bitmaps of the same size."""
+
+    __slots__ = ("parts",)
+    regions = staticmethod(DirtyBitmap.regions)
+
+    def __init__(self, *parts: DirtyBitmap) -> None:
+        self.parts = parts
+
+    def __bool__(self) -> bool:
+        return any(self.parts)
+
+    def __len__(self) -> int:
+        return len(self.copy())
+
+    def __contains__(self, region: int) -> bool:
+        return any(region in part for part in self.parts)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.copy())
+
+    @property
+    def region_count(self) -> int:
+        """The number of regions of the volume."""
+        return self.parts[0].region_count
+
+    def page_bits(self, page: int) -> int:
+        """Return the bits of one page."""
+        bits = 0
+        for part in self.parts:
+            if more := part._pages.get(page):
+                bits = bits | more if bits else more
+        return bits
+
+    def copy(self) -> DirtyBitmap:
+        """Return the regions as one bitmap."""
+        union = self.parts[0].copy()
+        for part in self.parts[1:]:
+            union.union(part)
+        return union
+
+
+def encode_page(bits: int) -> bytes:
+    """Return the stored form of a page with the given ``bits``."""
+    return _EMPTY_BYTES if not bits else _FULL_BYTES if bits is _FULL else bits.to_bytes(PAGE_BYTES, "little")
 
 
 def _masks(regions: range) -> Iterator[tuple[int, int]]:
     """Yield each page that has some of the adjacent ``regions``, with their bits."""
     if not regions:
         return
-    (first, low), (last, high) = divmod(regions.start, _PAGE_REGIONS), divmod(regions.stop - 1, _PAGE_REGIONS)
+    (first, low), (last, high) = divmod(regions.start, PAGE_REGIONS), divmod(regions.stop - 1, PAGE_REGIONS)
     if first == last:
         yield first, (2 << high) - (1 << low)
         return
@@ -238,7 +302,7 @@ def _masks(regions: range) -> Iterator[tuple[int, int]]:
 
 
 def _count_bits(bits: int) -> int:
-    return _PAGE_REGIONS if bits is _FULL else bits.bit_count()
+    return PAGE_REGIONS if bits is _FULL else bits.bit_count()
 
 
 def _lowest_bit(bits: int) -> int:

@@ -63,6 +63,9 @@ FORWARD_MARGIN_SECONDS: Final = 0.3
 QUORUM_DEFENCE_SECONDS: Final = 4.0
 """Time after a reset in which the owner of a stretched quorum disk must repeat its RESERVE to keep the disk. Microsoft
 Cluster Server repeats it every 3 s, and its challenger waits at least 7 s after the reset."""
+WRITE_INTENT_PERIOD_SECONDS: Final = 5.0
+"""Time without writes after which a pair flushes both replicas and clears its write-intent log, at the latest after
+twice this time. On a busy pair, an extent leaves the log after six such periods without a write."""
 UNREADABLE_POLL_SECONDS: Final = 1.0
 """Time after which a copy first retries the blocks that its source could not read. The delay then doubles, unless a
 host writes near such a block."""

@@ -121,7 +121,7 @@ class FrameType(IntEnum):
     """Array-level notification of the sender's target port groups, in REPORT TARGET PORT GROUPS format (SPC-4 6.37)."""
     ANSWER = 32
     """The reply to a request. ``flags`` is an :class:`Answer`. The payload is the data for READ, and the voter's dirty
-    bitmaps for PROPOSE.
+    bitmaps for PROPOSE. The reply to PROPOSE also has ``has_kept_cache``.
     """
     ANSWERS = 33
     """A combined DONE answer. The payload lists the request IDs, 4 bytes each."""
@@ -288,6 +288,11 @@ class Frame:
     def statuses_left(self) -> int:
         """PAIR_STATUS: the number of frames that follow in this batch."""
         return self.offset_bytes
+
+    @property
+    def has_kept_cache(self) -> bool:
+        """In the reply to PROPOSE: True if the voter has all writes that it acknowledged, even the unflushed ones."""
+        return self.offset_bytes == 1
 
     @property
     def regions_left(self) -> int:

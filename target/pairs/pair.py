@@ -9,6 +9,7 @@ from target.pairs.handshake import Handshake
 from target.pairs.lu_sync import LuSync
 from target.pairs.reservations import PairReservations
 from target.pairs.scsi2_reserve import ReserveHolder
+from target.remote_copy.intent_cleaner import IntentCleaner
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
 from target.remote_copy.resync import Resync
@@ -28,6 +29,7 @@ class Pair:
         self.tasks = BackgroundTasks(replica.identity.name)
         self.p_vol = PrimaryVolume(replica)
         self.s_vol = SecondaryVolume(replica)
+        self.intent_cleaner = IntentCleaner(replica.dirty, self.p_vol, self.tasks)
         self.forwarding = CommandForwarder(replica, self.p_vol, self.s_vol.awaited_writes)
         self.lu_sync = LuSync(replica, self.tasks, wait_for)
         self.resync = Resync(replica, self.p_vol, self.tasks, lambda value: self.on_copy_done(value))

@@ -122,7 +122,7 @@ class Votes:
             raise PairRefused(Refusal.NO_VOTE, str(error)) from None
         if reply.flags != Answer.DONE:
             raise PairRefused(Refusal.NO_VOTE, "the peer rejected the proposal")
-        await self.apply(epochs, decode_dirty_bitmaps(reply.payload, epochs))
+        await self.apply(epochs, decode_dirty_bitmaps(reply.payload, epochs), has_peer_kept_cache=reply.has_kept_cache)
 
     async def retry_proposal(self, epochs: EpochsByPair) -> None:
         """Send a prepared pair change whose outcome is unknown to the peer again, and apply it if the peer commits it.
@@ -136,12 +136,17 @@ class Votes:
                 raise PairRefused(Refusal.IN_DOUBT, str(refused)) from None
 
     async def apply(
-        self, epochs: EpochsByPair, peer_bitmaps: Mapping[str, bytes], aborted: Collection[str] = ()
+        self,
+        epochs: EpochsByPair,
+        peer_bitmaps: Mapping[str, bytes],
+        aborted: Collection[str] = (),
+        *,
+        has_peer_kept_cache: bool = False,
     ) -> None:
         """Apply committed epochs: persist the dirty bitmaps, save all records in one transaction, start the copies.
 
         ``peer_bitmaps`` are the peer's compressed dirty bitmaps, by pair name. ``aborted`` names further pairs whose
-        prepared epoch can never commit and is dropped.
+        prepared epoch can never commit and is dropped. ``has_peer_kept_cache`` is passed to ``Resync.prepare``.
         """
         if not epochs:
             return
@@ -157,7 +162,8 @@ class Votes:
             # Drain the peer's writes, so that none from the old epoch reaches the disk in the new one.
             async with ClosedGates([pair.replica.peer_gate for pair in pairs.values()]):
                 await gather_all(
-                    pair.resync.prepare(epochs[name], peer_bitmaps.get(name)) for name, pair in pairs.items()
+                    pair.resync.prepare(epochs[name], peer_bitmaps.get(name), has_peer_kept_cache=has_peer_kept_cache)
+                    for name, pair in pairs.items()
                 )
                 await self._replicas.save(committed, [*epochs, *aborted])
                 await self._finish_apply(epochs)
@@ -192,11 +198,12 @@ class Votes:
                     # The connection may have closed during the commit, even if a new one is up by now.
                 ):
                     await replica.handle_link_loss("the replication link went down during a pair change")
-        return (
-            Frame(FrameType.ANSWER, epoch=frame.epoch, payload=encode_dirty_bitmaps(local_bitmaps))
-            if voted
-            else refused
-        )
+        if not voted:
+            return refused
+        # Check after the commit, because a disk can lose writes until then, and the commit stops tracking them.
+        has_kept_cache = not any(self._replicas[name].dirty.may_have_lost_cache for name in proposal.epochs)
+        payload = encode_dirty_bitmaps(local_bitmaps)
+        return Frame(FrameType.ANSWER, epoch=frame.epoch, offset_bytes=int(has_kept_cache), payload=payload)
 
     def _is_obsolete(self, epochs: EpochsByPair) -> bool:
         """Return True if the peer proposes an already committed epoch number for a pair that this array now leads.

@@ -1,38 +1,37 @@
-"""The write-intent bitmap of a replica: a region's dirty bit is durable before the replicas can differ there. [C]
+"""The two-level write-intent log of a replica: a region is durably dirty before the replicas can differ there. [C]
 
-A dirty region is in one of two states:
+The fine level is in memory. A dirty region is in one of two states:
 
-- *Out of sync*: the region is known to differ, because it has not been copied yet or was written while suspended.
-- *Write intent*: a mirrored write is in flight, or has completed but is not yet flushed on both disks. The bit covers
-  data that a power loss removes from a page cache. Repeated writes to the region need only one bitmap save.
-  A region that has just been copied is in this state too.
+- *Out of sync*: a resync must compare or copy it, for example because it was written while the pair was suspended.
+- *Unflushed*: it was mirrored or copied, or a mirrored write is in flight, but no checkpoint has flushed both disks
+  since. It is equal on both replicas, and a resync skips it, unless one of them may have lost its cache.
 
-The distinction exists only in memory. After a restart, every dirty region is out of sync.
+The coarse level is ``active_extents``. The bitmap file holds the dirty regions outside the active extents, and every
+region inside them. After a restart, every region in the file is out of sync.
 """
 
-from asyncio import Lock
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from asyncio import Event, Lock
+from collections.abc import Collection, Iterable, Mapping
 from typing import Protocol
 
-from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.volume import VolumeError
+from storage_model.pair.dirty_bitmap import PAGE_REGIONS, BitmapUnion, DirtyBitmap, encode_page
+from storage_model.pair.extents import Extents
+from target.remote_copy import active_extents
+from target.remote_copy.active_extents import ActiveExtents
 
-MAX_INTENT_REGIONS = 4096
-"""The number of regions with a write intent above which both disks are flushed, so that their bits can be cleared.
+MIN_CHECKPOINT_REGIONS = 4096
+"""The number of unflushed regions (256 MiB) up to which a busy pair needs no checkpoint."""
+MIN_CHECKPOINT_WRITES = 8192
+"""The initial and lowest number of writes between checkpoints. A write counts once for each region that it touches."""
+MAX_CHECKPOINT_WRITES = 131_072
+"""The highest number of writes between checkpoints."""
+TARGET_FLUSH_SECONDS = 2.0
+"""The duration of a checkpoint at which the number of writes between checkpoints is aimed.
 
-After a crash, every dirty region is copied, even if it is equal on both replicas. This limit keeps that needless
-copying to 256 MiB, plus the regions with writes in flight.
+A flush of an unlimited backlog could outlast the timeouts of the link and of the disk watchdog.
 """
-
-FIRST_PREMARK_REGIONS = 16
-"""The number of regions that are set dirty together when a sequential write pattern is first detected."""
-
-NEXT_PREMARK_REGIONS = 64
-"""The number of regions (4 MiB) that are set dirty in advance while a host keeps writing sequentially.
-
-The host's next writes then find their bits already saved, and do not each wait for a bitmap save.
-"""
+MAX_UNFLUSHED_PAGES = 8192
+"""The number of bitmap pages with unflushed regions (5 MiB of memory) above which a checkpoint is due."""
 
 
 class BitmapStore(Protocol):
@@ -44,43 +43,55 @@ class BitmapStore(Protocol):
 
 
 class DirtyRegions:
-    """The dirty bitmap of one replica, with its write intents and its persistence."""
+    """The dirty regions of one replica, and their persistence. ``stored`` is the bitmap that ``store`` holds."""
 
-    def __init__(self, bitmap: DirtyBitmap, store: BitmapStore) -> None:
-        self.bitmap = bitmap
+    def __init__(self, stored: DirtyBitmap, store: BitmapStore) -> None:
         self._store = store
-        self._out_of_sync = bitmap.copy()
-        self._intents: dict[int, int] = {}  # region -> number of mirrored writes in flight
-        self._clearable: set[int] = set()  # in sync, and not written since the running checkpoint began
-        self._clearable_copies: DirtyBitmap | None = None  # likewise, for copied regions, which are not in _intents
+        self._out_of_sync = stored
+        self._unflushed = DirtyBitmap(stored.size_bytes)  # written since the last checkpoint began
+        self._flushing = DirtyBitmap(stored.size_bytes)  # written before that; cleared if the checkpoint succeeds
+        self.bitmap = BitmapUnion(self._out_of_sync, self._unflushed, self._flushing)
+        """All dirty regions, whether out of sync or unflushed."""
+        self._may_have_lost_cache = True
+        self._has_coarse_bits = len(stored) > 0
+        self._extents = ActiveExtents()
+        self._extent_regions = active_extents.EXTENT_REGIONS
+        self._mismatches: Extents = ()
+        self._excluded = DirtyBitmap(stored.size_bytes)  # mismatched regions that hosts have not written
+        self._in_flight: list[Collection[int]] = []  # the regions of each mirrored write or batch
+        self._writes = self._flushing_writes = 0  # since the last checkpoint began, and before that
+        self._checkpoint_writes = MIN_CHECKPOINT_WRITES
+        self._checkpoint_ended: Event | None = None  # None unless a checkpoint is running
+        self._was_written = self._was_rewritten = False
+        self._unsaved_pages: set[int] = set()
         self._save_lock = Lock()
-        self._last_ticket = 0
-        self._saved_ticket = 0
-        self._unsaved: set[int] = set()  # set dirty since the last save began
-        self._being_saved: set[int] = set()  # set dirty, and part of the save in flight
-        self._unsaved_resets = 0  # number of resets and merges that are not saved yet
-        self._premark_end = (
-            self._premark_trigger
-        ) = -1  # the end of the premarked regions, and the region whose write triggers the next premark
-        self.needs_premark = False
-        """True if a sequential writer is nearing the end of the regions that were set dirty in advance for it.
+        self._last_ticket = self._saved_ticket = 0
 
-        :meth:`premark` should then be called.
-        """
-        self._was_rewritten = False
-        self._has_coarse_bits = len(bitmap) > 0
+    def __len__(self) -> int:
+        """Return the number of regions that are out of sync. Unflushed regions are not counted."""
+        return len(self._out_of_sync)
 
     @property
     def has_coarse_bits(self) -> bool:
-        """True if out-of-sync regions come from write intents after a crash, so that most are probably equal."""
+        """True if out-of-sync regions stem from active extents or unflushed regions, so most are probably equal."""
         return self._has_coarse_bits and len(self._out_of_sync) > 0
 
-    def __len__(self) -> int:
-        """Return the number of regions that are out of sync. Write intents are not counted."""
-        return len(self._out_of_sync)
+    @property
+    def may_have_lost_cache(self) -> bool:
+        """True if this replica may lack writes that the peer counts as unflushed, after a restart or a disk failure."""
+        return self._may_have_lost_cache
+
+    def set_cache_lost(self, *, is_lost: bool) -> None:
+        """Record that the disk has lost writes, or that a resync has taken every earlier loss into account."""
+        self._may_have_lost_cache = is_lost
+
+    @property
+    def has_unflushed(self) -> bool:
+        """True if a checkpoint has regions to clear."""
+        return len(self._unflushed) + len(self._flushing) > 0
 
     def is_out_of_sync(self, region: int) -> bool:
-        """Return True if ``region`` is known to differ between the replicas."""
+        """Return True if a resync must compare or copy ``region``."""
         return region in self._out_of_sync
 
     def next_out_of_sync(self, start: int, stop: int | None = None) -> int | None:
@@ -91,199 +102,204 @@ class DirtyRegions:
         """Return the first adjacent out-of-sync regions at or after ``start``, at most ``max_regions``."""
         return self._out_of_sync.next_run(start, max_regions)
 
-    async def begin_write(self, regions: range) -> None:
-        """Record the intent of a mirrored write to ``regions``. Their dirty bits are durable on return."""
+    # Writes
+
+    def try_begin_write(self, regions: Collection[int]) -> bool:
+        """Record the intent of a mirrored write, or of a batch of them, and return True if that needs no waiting.
+
+        ``regions`` may have duplicates, and must stay unchanged until it is passed to :meth:`end_write`.
+        """
+        recent, extent_regions = self._extents.recent, self._extent_regions
+        for region in regions:
+            if region // extent_regions not in recent and not self._is_covered(region):
+                return False
+        if self._checkpoint_ended is not None and self.needs_checkpoint:
+            return False
+        self._add_write(regions)
+        return True
+
+    async def begin_write(self, regions: Collection[int]) -> None:
+        """Record the intent of a mirrored write to ``regions``. They are durably dirty on return. Raises VolumeError.
+
+        If a checkpoint is due while another is still running, hosts are outrunning a disk, and the write waits.
+        """
+        while self._checkpoint_ended is not None and self.needs_checkpoint:
+            await self._checkpoint_ended.wait()
         if self.try_begin_write(regions):
             return
-        intents = self._intents
-        for region in regions:
-            if region not in intents:
-                self._track_if_dirty(region)
-            if region in intents:
-                intents[region] += 1
-                self._clearable.discard(region)
-            elif self._mark_dirty(region):
-                intents[region] = 1
-                if region - 1 in intents:
-                    self._premark_from(region + 1, FIRST_PREMARK_REGIONS - 1)
+        self._add_write(regions)
         try:
-            await self.save()
+            await self._activate(regions)
         except BaseException:
             self.end_write(regions, equal=True)  # the write does not start
             raise
 
-    def try_begin_write(self, regions: range) -> bool:
-        """Record the intent of a mirrored write to ``regions`` and return True, if no bitmap save is needed for it.
+    def _add_write(self, regions: Collection[int]) -> None:
+        self._in_flight.append(regions)
+        self._unflushed.set_each(regions)
+        self._writes += len(regions)
+        self._was_written = True
 
-        That requires their dirty bits to be set and durable already. Otherwise return False.
-        """
-        intents = self._intents
-        for region in regions:
-            if region not in intents and not self._track_if_dirty(region):
-                return False
-        if (self._unsaved or self._being_saved or self._unsaved_resets) and not self._is_durable(regions):
-            return False
-        for region in regions:
-            count = intents.get(region)
-            if count is not None:
-                intents[region] = count + 1
-        if self._clearable:
-            self._clearable.difference_update(regions)
-        if self._premark_trigger in regions:
-            self.needs_premark = True
-        return True
-
-    def _track_if_dirty(self, region: int) -> bool:
-        """Return True if ``region``, which is not in ``_intents``, is dirty. If it has been copied, add it there."""
-        if region not in self.bitmap:
-            return False
-        if region not in self._out_of_sync:
-            self._intents[region] = 0
-            if self._clearable_copies is not None:
-                self._clearable_copies.clear(region)
-        return True
-
-    def _is_durable(self, regions: Iterable[int]) -> bool:
-        """Return True if none of ``regions`` has a dirty bit that still has to be saved."""
-        return not self._unsaved_resets and self._unsaved.isdisjoint(regions) and self._being_saved.isdisjoint(regions)
-
-    def _mark_dirty(self, region: int) -> bool:
-        """Set the dirty bit of ``region`` in memory. Return True if it was clear."""
-        was_clean = self.bitmap.set_dirty(region)
-        if was_clean:
-            self._unsaved.add(region)
-        return was_clean
-
-    def _premark_from(self, start: int, count: int) -> None:
-        """Set ``count`` regions from ``start`` dirty in advance, because a sequential writer is expected to reach them.
-
-        Clean regions become write intents, not out of sync. The bits become durable with the next bitmap save.
-        """
-        end = min(start + count, self.bitmap.region_count)
-        for region in range(start, end):
-            if self._mark_dirty(region):
-                self._intents[region] = 0
-        self._premark_end, self._premark_trigger = end, end - count // 2 if end < self.bitmap.region_count else -1
-
-    async def premark(self) -> None:
-        """Set and save the dirty bits of the regions that a sequential writer will reach next.
-
-        A failed save is ignored.
-        """
-        self.needs_premark = False
-        self._premark_from(self._premark_end, NEXT_PREMARK_REGIONS)
-        with suppress(VolumeError):  # a write that needs these bits retries the save
-            await self.save()
-
-    def end_write(self, regions: Iterable[int], *, equal: bool) -> None:
-        """Record that a mirrored write to ``regions`` has ended.
+    def end_write(self, regions: Collection[int], *, equal: bool) -> None:
+        """Record that the mirrored write that began with ``regions`` has ended.
 
         ``equal`` is False if the replicas may now differ; the regions are then marked out of sync.
         """
-        intents = self._intents
-        for region in regions:
-            count = intents.get(region)
-            if count is None:
-                self._was_rewritten = True  # the region stays out of sync
-            elif equal:
-                intents[region] = count - 1
-            else:
-                del intents[region]
-                self._out_of_sync.set_dirty(region)
+        self._in_flight.remove(regions)
+        if len(self._out_of_sync) and any(region in self._out_of_sync for region in regions):
+            self._was_rewritten = True
+        if not equal:
+            self._out_of_sync.set_each(regions)
+
+    async def mark_out_of_sync(self, regions: Collection[int]) -> None:
+        """Mark ``regions`` out of sync, for example before an unmirrored write. They are durably dirty on return."""
+        self._out_of_sync.set_each(regions)
+        self._was_written = True
+        if not all(map(self._is_covered, regions)):
+            await self._activate(regions)
 
     def take_rewritten(self) -> bool:
         """Return True if a mirrored write to an out-of-sync region has ended since the last call."""
         was_rewritten, self._was_rewritten = self._was_rewritten, False
         return was_rewritten
 
+    # Active extents
+
+    def _is_covered(self, region: int) -> bool:
+        """Return True if an active extent makes ``region`` durably dirty, and count that extent as used."""
+        extent = region // self._extent_regions
+        if not self._extents.is_durable(extent) or region in self._excluded:
+            return False
+        self._extents.touch(extent)
+        start = extent * self._extent_regions
+        if self._excluded.next_dirty(start, start + self._extent_regions) is not None:
+            self._extents.recent.discard(extent)  # each of its regions needs this check
+        return True
+
+    async def _activate(self, regions: Iterable[int]) -> None:
+        """Activate the extents of ``regions``, and save.
+
+        The regions are already dirty in memory, so they stay in the file even if an extent is deactivated meanwhile.
+        """
+        extent_count = -(-self._out_of_sync.region_count // self._extent_regions)
+        for region in regions:
+            extent = region // self._extent_regions
+            if self._excluded.clear(region):
+                self._extents.deactivate([extent])  # the file lacks this region of the extent
+            self._extents.activate(extent, extent_count)
+        await self.save()
+
+    def exclude_mismatches(self, mismatches: Extents) -> None:
+        """Keep the byte ranges ``mismatches`` out of active extents, so that a crash does not get them overwritten."""
+        if mismatches != self._mismatches:
+            self._mismatches = mismatches
+            self._excluded.clear_all()
+            for start, end in mismatches:
+                self._excluded.set_range(DirtyBitmap.regions(start, end - start))
+            self._extents.deactivate_all()
+
+    def end_period(self) -> bool:
+        """Deactivate the extents that hosts no longer write. Return True if there was no write since the last call."""
+        is_idle, self._was_written = not (self._was_written or self._in_flight), False
+        if is_idle:
+            self._extents.deactivate_all()
+        self._extents.end_period()
+        return is_idle
+
+    async def save_exact(self) -> None:
+        """Deactivate all extents and save, so that the file holds only the dirty regions. Raises VolumeError."""
+        self._extents.deactivate_all()
+        if self.needs_save:
+            await self.save()
+
+    # Checkpoints
+
     @property
     def needs_checkpoint(self) -> bool:
-        """True if there are so many write intents that both disks should be flushed to clear them."""
-        return len(self._intents) > MAX_INTENT_REGIONS
+        """True if so much was written since the last checkpoint began that both disks should be flushed."""
+        if self._writes > self._checkpoint_writes and len(self._unflushed) > MIN_CHECKPOINT_REGIONS:
+            return True
+        return self._writes > MAX_UNFLUSHED_PAGES and len(self._unflushed.used_pages) > MAX_UNFLUSHED_PAGES
 
     def begin_checkpoint(self) -> None:
-        """Remember the dirty regions that are in sync and have no write in flight. Call before flushing both disks.
+        """Set aside the unflushed regions that have no write in flight. Call before flushing both disks."""
+        self._flushing.union(self._unflushed)
+        self._unflushed.clear_all()
+        for regions in self._in_flight:
+            self._unflushed.set_each(regions)
+        self._flushing_writes, self._writes = self._writes, 0
+        self._checkpoint_ended = Event()
 
-        After the flush, :meth:`end_checkpoint` clears their dirty bits.
-        """
-        self._clearable = {region for region, count in self._intents.items() if not count}
-        self._clearable_copies = None
-        if len(self.bitmap) > len(self._out_of_sync) + len(self._intents):
-            self._clearable_copies = copied = self.bitmap.copy()
-            copied.subtract(self._out_of_sync)
-            for region in self._intents:
-                copied.clear(region)
+    def end_checkpoint(self, *, is_flushed: bool = True, seconds: float = 0.0) -> None:
+        """End the checkpoint, which took ``seconds``. If both disks were flushed, clear the regions set aside."""
+        assert self._checkpoint_ended is not None
+        self._checkpoint_ended.set()
+        self._checkpoint_ended = None
+        if not is_flushed:
+            return
+        self._unsaved_pages.update(self._flushing.used_pages)  # saved lazily, with the next save
+        self._flushing.clear_all()
+        if seconds and self._flushing_writes >= MIN_CHECKPOINT_WRITES:  # a smaller sample shows latency, not speed
+            writes = int(self._flushing_writes * TARGET_FLUSH_SECONDS / seconds)
+            self._checkpoint_writes = max(MIN_CHECKPOINT_WRITES, min(writes, MAX_CHECKPOINT_WRITES))
 
-    def end_checkpoint(self) -> None:
-        """Clear the dirty bits of regions that have stayed in sync and unwritten since :meth:`begin_checkpoint`.
-
-        Call this after both disks have been flushed.
-        """
-        for region in self._clearable:
-            del self._intents[region]
-            self.bitmap.clear(region)  # saved lazily, with the next save
-        if self._clearable_copies is not None:
-            self.bitmap.subtract(self._clearable_copies)
-        self._clearable, self._clearable_copies = set(), None
-
-    async def mark_out_of_sync(self, regions: Iterable[int]) -> None:
-        """Mark ``regions`` out of sync, for example before an unmirrored write.
-
-        Their dirty bits are durable on return.
-        """
-        regions = list(regions)
-        for region in regions:
-            self._clearable.discard(region)
-            if self._clearable_copies is not None:
-                self._clearable_copies.clear(region)
-            self._intents.pop(region, None)
-            self._mark_dirty(region)
-            self._out_of_sync.set_dirty(region)
-        if not self._is_durable(regions):
-            await self.save()
+    # Resync
 
     def on_copied(self, regions: range) -> None:
         """Record that ``regions`` have been copied, and so are no longer out of sync. The caller holds the range lock.
 
-        Their dirty bits stay set, as write intents, until both disks have been flushed.
+        They stay dirty, as unflushed regions, until the next checkpoint.
         """
-        self._out_of_sync.clear_range(regions)
+        self._out_of_sync.move_range(regions, self._unflushed)
         self._has_coarse_bits = self.has_coarse_bits
 
     def invalidate_unflushed(self) -> None:
-        """Mark all dirty regions out of sync, even mirrored ones, because the local disk lost unflushed data."""
-        self._intents.clear()
-        self._clearable, self._clearable_copies = set(), None
-        self._out_of_sync = self.bitmap.copy()
+        """Mark the unflushed regions out of sync, because one of the replicas may have lost unflushed data."""
+        self._has_coarse_bits |= self.has_unflushed
+        for each in (self._unflushed, self._flushing):
+            self._out_of_sync.union(each)
+            each.clear_all()
 
-    async def merge(self, other: DirtyBitmap) -> None:
-        """Add the dirty bits of ``other``, mark all dirty regions out of sync, and save."""
-        self.bitmap.union(other)
-        self._drop_intents()
+    async def merge(self, other: DirtyBitmap, *, is_coarse: bool = False) -> None:
+        """Mark the regions of ``other`` out of sync, and save. ``is_coarse`` means that most are probably equal."""
+        self._extents.deactivate_all()
+        self._out_of_sync.union(other)
+        self._has_coarse_bits |= is_coarse and len(other) > 0
+        self._unsaved_pages.update(other.used_pages)
+        await self.save()
+
+    async def reset(self, *, marked: bool) -> None:
+        """Mark all regions out of sync (``marked``) or all regions clean. The bitmap is durable on return."""
+        self._extents.deactivate_all()
+        self._has_coarse_bits = False
+        for each in self.bitmap.parts:
+            self._unsaved_pages.update(each.used_pages)
+            each.clear_all()
+        if marked:
+            self._out_of_sync.set_all_dirty()
+            self._unsaved_pages.update(self._out_of_sync.used_pages)
         await self.save()
 
     def resize(self, size_bytes: int) -> None:
         """Cover a volume of ``size_bytes``. Added regions are clean. The store must already have space for them."""
-        self.bitmap.resize(size_bytes)
-        self._out_of_sync.resize(size_bytes)
+        if len(DirtyBitmap.regions(0, size_bytes)) == self._out_of_sync.region_count:
+            return
+        self._extents.deactivate_all()  # the file has the last extent only up to the old size
+        self._excluded.resize(size_bytes)
+        for each in self.bitmap.parts:
+            if size_bytes < each.size_bytes:
+                self._unsaved_pages.update(each.used_pages)
+            each.resize(size_bytes)
 
-    async def reset(self, *, marked: bool) -> None:
-        """Mark all regions out of sync (``marked``) or all regions clean. The bitmap is durable on return."""
-        if marked:
-            self.bitmap.set_all_dirty()
-        else:
-            self.bitmap.clear_all()
-        self._has_coarse_bits = False
-        self._drop_intents()
-        await self.save()
+    # Persistence
 
-    def _drop_intents(self) -> None:
-        self.invalidate_unflushed()
-        self._unsaved_resets += 1
-        self._premark_trigger, self.needs_premark = -1, False
+    @property
+    def needs_save(self) -> bool:
+        """True if the file lags behind memory."""
+        return bool(self._unsaved_pages) or self._extents.has_changes
 
     async def save(self) -> None:
-        """Make all dirty bits that were set before this call durable.
+        """Make all regions that were dirty before this call durably dirty. Raises VolumeError.
 
         Concurrent callers share one write (group commit).
         """
@@ -292,16 +308,21 @@ class DirtyRegions:
         async with self._save_lock:
             if self._saved_ticket >= ticket:
                 return
-            covers, resets = self._last_ticket, self._unsaved_resets
-            pages = self.bitmap.take_unsaved()
-            self._being_saved, self._unsaved = self._unsaved, set()
+            covers, pages, self._unsaved_pages = self._last_ticket, self._unsaved_pages, set()
+            pages.update(extent * self._extent_regions // PAGE_REGIONS for extent in self._extents.begin_save())
             try:
-                await self._store.save(pages)
+                await self._store.save(self._encode_pages(pages))
             except BaseException:
-                self.bitmap.requeue_unsaved(pages)
-                self._unsaved |= self._being_saved
+                self._unsaved_pages |= pages
                 raise
-            finally:
-                self._being_saved = set()
+            self._extents.end_save()
             self._saved_ticket = covers
-            self._unsaved_resets -= resets
+
+    def _encode_pages(self, pages: Collection[int]) -> dict[int, bytes]:
+        """Return the contents of ``pages`` for the file: the dirty regions, and all regions of active extents."""
+        coarse, size = DirtyBitmap(self._out_of_sync.size_bytes), self._extent_regions
+        for extent in self._extents.find(pages, PAGE_REGIONS // size):
+            coarse.set_range(range(extent * size, min((extent + 1) * size, coarse.region_count)))
+        coarse.subtract(self._excluded)
+        stored = BitmapUnion(*self.bitmap.parts, coarse)
+        return {page: encode_page(stored.page_bits(page)) for page in pages}

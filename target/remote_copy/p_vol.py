@@ -48,6 +48,7 @@ class PrimaryVolume:
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self.local_writes = LocalWrites(replica)
         self._checkpoint_lock = Lock()
+        self._is_checkpoint_started = False
         self._batch: WriteBatch | None = None
         self._tasks = BackgroundTasks(replica.identity.name)
 
@@ -186,8 +187,8 @@ class PrimaryVolume:
         finally:
             replica.saving.clean.end_write()
             replica.range_lock.release(held)
-        if replica.dirty.needs_checkpoint or replica.dirty.needs_premark:
-            await self.maintain_bitmap()
+        if replica.dirty.needs_checkpoint:
+            self.start_checkpoint()
 
     async def flush(self) -> None:
         """Flush the local volume and, while mirroring, the S-VOL. The caller is inside the host gate."""
@@ -207,7 +208,7 @@ class PrimaryVolume:
         if (
             replica.state is PairState.PSUE
             and replica.record.committed.effective_fence is FenceLevel.DATA
-            and len(replica.dirty.bitmap)
+            and replica.dirty.bitmap
         ):
             await (
                 self.check_fence_level()
@@ -220,25 +221,48 @@ class PrimaryVolume:
         """
         replica = self._replica
         async with self._checkpoint_lock:
+            clock = replica.copy.throttle.clock
+            started_at, is_flushed = clock(), False
             replica.dirty.begin_checkpoint()
-            with suppress(VolumeError):  # the failed flush has already suspended the pair
-                if await self._flush_both():
-                    replica.dirty.end_checkpoint()
-                    return True
-            return False
+            try:
+                with suppress(VolumeError):  # the failed flush has already suspended the pair
+                    is_flushed = await self._flush_both()
+            finally:
+                replica.dirty.end_checkpoint(is_flushed=is_flushed, seconds=clock() - started_at)
+            return is_flushed
 
-    async def maintain_bitmap(self) -> None:
-        """Do the dirty bitmap's housekeeping after a write, if any is due.
+    def start_checkpoint(self) -> None:
+        """Start a checkpoint in the background, unless one is running or the pair's state does not allow one."""
+        if not self._is_checkpoint_started and self._can_checkpoint:
+            self._is_checkpoint_started = True
+            self.spawn(self._run_started_checkpoint())
 
-        Regions ahead of a sequential writer are set dirty in advance. If too many mirrored regions are dirty, both
-        replicas are flushed so that the bits can be cleared. That flush is skipped in COPY, where the copy task does
-        it.
-        """
-        dirty = self._replica.dirty
-        if dirty.needs_premark:
-            await dirty.premark()
-        if dirty.needs_checkpoint and self._replica.state is PairState.PAIR and not self._checkpoint_lock.locked():
-            await self.checkpoint()
+    async def _run_started_checkpoint(self) -> None:
+        try:
+            await self.checkpoint_if_possible()
+        finally:
+            self._is_checkpoint_started = False
+
+    async def checkpoint_if_possible(self) -> None:
+        """Run a checkpoint inside the host gate, unless one is running or the pair's state does not allow one."""
+        if self._can_checkpoint:
+            self._replica.host_gate.enter_nowait()
+            try:
+                await self.checkpoint()
+            finally:
+                self._replica.host_gate.leave()
+
+    @property
+    def _can_checkpoint(self) -> bool:
+        """True for a connected P-VOL in PAIR. The copy task and pair changes run their own checkpoints."""
+        replica = self._replica
+        return (
+            replica.state is PairState.PAIR
+            and replica.is_mirror_source
+            and replica.is_connected
+            and replica.is_stable
+            and not (replica.host_gate.close_count or self._checkpoint_lock.locked())
+        )
 
     async def _flush_both(self) -> bool:
         """Flush both replicas. If the peer's flush fails, suspend the pair and return False. Raises VolumeError."""

@@ -152,6 +152,7 @@ class Replica:
         self.record = record
         pending = self.saving.pending_epoch  # the bitmap may already be prepared for it
         self.dirty.resize(max(record.required_bytes, pending.size_bytes if pending else 0) or self.volume.size_bytes)
+        self.dirty.exclude_mismatches(record.mismatches)
         self.state = record.state
         self.role = record.committed.role_at(self.identity.serial)
         if self.role is not PairRole.P_VOL or self.state is PairState.COPY:
@@ -363,7 +364,7 @@ class Replica:
         flushed count too, because the peer may have lost them in a power failure. A split from PAIR leaves no such
         regions, because it flushes both replicas first.
         """
-        return len(self.dirty) > 0 or (not self.record.was_in_sync and len(self.dirty.bitmap) > 0)
+        return len(self.dirty) > 0 or (not self.record.was_in_sync and self.dirty.has_unflushed)
 
     @property
     def has_unmirrored_writes(self) -> bool:

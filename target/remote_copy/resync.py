@@ -19,6 +19,8 @@ from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.pair")
 
+_EXACT, _COARSE = b"\0", b"\1"
+
 
 class Resync:
     """Prepares the dirty bitmap for each change of one pair, and starts and stops the pair's background copy.
@@ -41,14 +43,17 @@ class Resync:
         self.task: Task[None] | None = None
 
     def compress_bitmap(self) -> bytes:
-        """Return the compressed dirty bitmap, for sending to the peer."""
-        return self._replica.dirty.bitmap.compress()
+        """Return the dirty bitmap for the peer: a byte that is 1 if most regions are probably equal, and the bits."""
+        dirty = self._replica.dirty
+        is_coarse = dirty.has_coarse_bits or dirty.has_unflushed
+        return (_COARSE if is_coarse else _EXACT) + dirty.bitmap.copy().compress()
 
-    async def prepare(self, value: PairEpoch, peer_bitmap: bytes | None) -> None:
+    async def prepare(self, value: PairEpoch, peer_bitmap: bytes | None, *, has_peer_kept_cache: bool = False) -> None:
         """Durably update the dirty bitmap for a pair change, before its epoch ``value`` is saved as committed.
 
         For example, a new pair marks all regions dirty, and a resync adds the peer's dirty bits. ``peer_bitmap`` is the
         peer's compressed bitmap, if it sent one. Raises RemoteProtocolError if that is malformed.
+        ``has_peer_kept_cache`` is True if the peer has confirmed that it has every write that it acknowledged.
         """
         replica = self._replica
         size_bytes = value.size_bytes or replica.volume.size_bytes
@@ -57,23 +62,39 @@ class Resync:
             await replica.dirty.reset(marked=True)  # the added range was made equal before the rollback
         role = value.role_at(replica.identity.serial)
         source = PairRole.P_VOL if value.source is Side.P_VOL else PairRole.S_VOL
+        if replica.role is PairRole.SMPL or (value.state is PairState.COPY and role is PairRole.P_VOL):
+            replica.dirty.set_cache_lost(is_lost=False)  # the peer counts no region as unflushed from now on
+        elif replica.has_lost_writes:
+            replica.dirty.set_cache_lost(is_lost=True)
+        keeps_unflushed = (
+            has_peer_kept_cache
+            and replica.role is role is source is PairRole.P_VOL
+            and not (replica.has_lost_writes or replica.record.disk_failed)
+        )
         if value.state is PairState.COPY and (role is not source or (value.is_forced and replica.has_lost_writes)):
             # The copy overwrites the lost regions, or an operator has forced this source.
             replica.disk_health.clear_lost_writes()
         if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
             await replica.dirty.reset(marked=True)  # a new pair needs a full copy
         elif value.state is PairState.COPY:
-            if peer_bitmap is not None:
-                await replica.dirty.merge(_decompress_bitmap(peer_bitmap, size_bytes))
-            for start, end in replica.record.mismatches if value.is_repair else ():
-                length = min(end, size_bytes) - start
-                await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(start, length))
+            if not keeps_unflushed:
+                replica.dirty.invalidate_unflushed()
+            await self._merge(value, peer_bitmap, size_bytes)
         elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
             await replica.volume.flush()  # clean regions must be equal on disk, not only in the page cache
             await replica.dirty.reset(marked=False)
         elif value.state is PairState.PSUS and role is PairRole.S_VOL and replica.state is not PairState.PSUS:
             # The P-VOL tracks the uncopied regions. From now on, the S-VOL's bits record only its own writes.
             await replica.dirty.reset(marked=False)
+        elif value.state is PairState.PSUS:
+            await replica.dirty.save_exact()  # or after a crash, the replica would count as written since the split
+
+    async def _merge(self, value: PairEpoch, peer_bitmap: bytes | None, size_bytes: int) -> None:
+        """Durably mark the peer's dirty regions out of sync and, for a repair, the mismatches."""
+        added = DirtyBitmap(size_bytes) if peer_bitmap is None else _decompress_bitmap(peer_bitmap[1:], size_bytes)
+        for start, end in self._replica.record.mismatches if value.is_repair else ():
+            added.set_range(added.regions(start, min(end, size_bytes) - start))
+        await self._replica.dirty.merge(added, is_coarse=peer_bitmap is not None and peer_bitmap[:1] == _COARSE)
 
     def start(self, value: PairEpoch) -> None:
         """Start the copy for the newly applied epoch ``value``, if the replica is a P-VOL in COPY."""
@@ -99,7 +120,7 @@ class Resync:
         await self._send_state(value.epoch, PairState.COPY)
         try:
             is_complete = await copy.run()
-            if is_complete and (differing or replica.has_lost_writes):
+            if is_complete and (differing or replica.dirty.has_unflushed or replica.has_lost_writes):
                 await self._primary.checkpoint()
         finally:
             summary = copy.progress.summary(replica.copy.throttle.clock())

@@ -332,6 +332,8 @@ class SecondaryVolume:
             await replica.suspend("the peer has suspended the pair")
             await replica.persist()  # the reply lets the peer continue alone, so a restart must not undo this
         elif state is PairState.COPY:
+            if replica.state is PairState.COPY:  # or the array has restarted since it voted
+                replica.dirty.set_cache_lost(is_lost=False)
             await replica.dirty.reset(marked=False)  # the P-VOL has merged these bits and tracks the copy
         elif state is PairState.PAIR:
             if replica.has_lost_writes:  # nothing was copied, or a flush would have reported the loss

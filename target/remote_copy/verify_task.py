@@ -127,7 +127,8 @@ class VerifyTask:
         if any(region in replica.dirty.bitmap for region in differing):
             # Clear the write intents, or an automatic resync would copy these regions.
             await self._primary.checkpoint()
-            await replica.dirty.save()
+        if differing:
+            await replica.dirty.save_exact()
         found = [(region * REGION_BYTES, min(end, (region + 1) * REGION_BYTES)) for region in differing]
 
         def update(record: PairRecord) -> Extents:

@@ -8,6 +8,7 @@ from asyncio import gather
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, Protocol
 
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, forwarded_frame, writes_frame
 from storage_model.volume import Buffer, DirectVolume, InTransition, VolumeError
 from target.link.interface import LinkDown
@@ -40,8 +41,8 @@ class BatchOwner(Protocol):
         """After a fault, raise an exception unless a write that only the P-VOL has may be acknowledged."""
         ...
 
-    async def maintain_bitmap(self) -> None:
-        """Set dirty bits ahead of a sequential writer, or flush both replicas to clear dirty bits, if either is due."""
+    def start_checkpoint(self) -> None:
+        """Start to flush both replicas in the background, so that dirty bits can be cleared."""
         ...
 
 
@@ -78,7 +79,7 @@ class WriteBatch:
         self._writes: list[tuple[int, Buffer]] = []
         self._write_ids: list[Buffer] = []
         self._locked_ranges: list[BlockRange] = []
-        self._regions: list[range] = []
+        self._regions: list[list[int]] = []  # for each call of add
         self._callbacks: list[tuple[Callable[[Exception | None], None], range]] = []  # with the indexes of its writes
         self._errors: dict[int, Exception] = {}  # of the local writes, by index
         self._is_written = False  # True once the local writes have succeeded, failed or timed out
@@ -112,25 +113,26 @@ class WriteBatch:
     def _try_lock(self, writes: Sequence[tuple[int, Buffer]]) -> bool:
         """Lock the ranges of all ``writes`` and record their write intents, or do nothing and return False."""
         ranges, dirty, first = self._replica.range_lock, self._replica.dirty, len(self._writes)
+        regions: list[int] = []
         for offset, data in writes:
-            held = ranges.try_acquire_exclusive(offset, offset + len(data))
+            end = offset + len(data)
+            held = ranges.try_acquire_exclusive(offset, end)
             if held is None:
                 break
             self._locked_ranges.append(held)
-            regions = dirty.bitmap.regions(offset, len(data))
-            if not dirty.try_begin_write(regions):
-                break
-            self._regions.append(regions)
+            regions.append(region := offset // REGION_BYTES)
+            if end > (region + 1) * REGION_BYTES:
+                regions += range(region + 1, (end - 1) // REGION_BYTES + 1)
         else:
-            return True
-        self._end_intents(first, equal=True)
+            if dirty.try_begin_write(regions):
+                self._regions.append(regions)
+                return True
         self._unlock(first)
         return False
 
-    def _end_intents(self, first: int, *, equal: bool) -> None:
-        for regions in self._regions[first:]:
+    def _end_intents(self, *, equal: bool) -> None:
+        for regions in self._regions:
             self._replica.dirty.end_write(regions, equal=equal)
-        del self._regions[first:]
 
     def _unlock(self, first: int) -> None:
         for held in self._locked_ranges[first:]:
@@ -223,26 +225,18 @@ class WriteBatch:
             for done, _ in self._callbacks:  # first, because hosts do not wait for the cleanup
                 done(None)
         finally:
-            self._end_intents(0, equal=True)
+            self._end_intents(equal=True)
             self._unlock(0)
-            if dirty.needs_premark or dirty.needs_checkpoint:
-                self._owner.spawn(self._maintain_bitmap())
-            else:
-                replica.host_gate.leave()
-
-    async def _maintain_bitmap(self) -> None:
-        """Do the dirty bitmap's housekeeping after the batch was acknowledged, then release the host write gate."""
-        try:
-            await self._owner.maintain_bitmap()
-        finally:
-            self._replica.host_gate.leave()
+            replica.host_gate.leave()
+            if dirty.needs_checkpoint:
+                self._owner.start_checkpoint()
 
     async def _finish_unmirrored(self, reply: Frame | LinkDown) -> None:
         """Suspend the pair after a failure at either replica. Acknowledge the writes that the P-VOL may keep alone."""
         replica, local_error = self._replica, next(iter(self._errors.values()), None)
         refused: Exception | None = None
         try:
-            self._end_intents(0, equal=False)
+            self._end_intents(equal=False)
             if isinstance(local_error, VolumeError):
                 await replica.handle_disk_error(local_error)
                 replica.raise_if_failing_over(local_error)

@@ -1,7 +1,7 @@
 """The on-disk copy of a replica's dirty bitmap (write-intent bitmap), one file per replica. [IO]
 
 Pages are written in place. A torn page can only affect bits that were being set, whose writes had not started, or bits
-that were being cleared lazily. Pages are 512 bytes, one sector, so in practice they are not torn.
+of clean regions. Pages are 512 bytes, one sector, so in practice they are not torn.
 """
 
 import os
@@ -66,7 +66,7 @@ class BitmapFile:
         file = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             os.posix_fallocate(file, 0, bitmap.page_count * PAGE_BYTES)
-            _write_pages(file, bitmap.take_unsaved())
+            _write_pages(file, {page: bitmap.page_bytes(page) for page in bitmap.used_pages})
             os.fsync(file)
         finally:
             os.close(file)

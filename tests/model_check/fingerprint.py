@@ -36,10 +36,11 @@ _OPAQUE = frozenset(
 """Names of types that are not traversed. Their mutable state is listed explicitly among the roots."""
 _IGNORED_ATTRIBUTES = {
     "BackgroundTasks": frozenset({"_tasks"}),  # only keeps tasks alive; they are traversed elsewhere
+    # The bitmap is saved immediately, no block is unreadable, and no period ends or checkpoint becomes due.
     "DirtyRegions": frozenset(
-        {"_last_ticket", "_saved_ticket", "_was_rewritten"}
-    ),  # the bitmap is saved immediately, and no block is unreadable
-    "DirtyBitmap": frozenset({"_unsaved"}),  # the pages that differ from the disk
+        "_last_ticket _saved_ticket _unsaved_pages _was_rewritten _was_written _writes _flushing_writes".split()
+    ),
+    "ActiveExtents": frozenset({"recent", "_changed", "_misses"}),
     "_CheckedPortal": frozenset(
         "receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log".split()
     ),

@@ -172,7 +172,7 @@ def _suspended_writes_are_not_marked() -> Patches:
 
 
 def _marks_are_not_merged() -> Patches:
-    async def merge(self: DirtyRegions, other: Any) -> None:
+    async def merge(self: DirtyRegions, other: Any, *, is_coarse: bool) -> None:
         return
 
     return [(DirtyRegions, "merge", merge)]

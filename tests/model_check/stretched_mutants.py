@@ -156,7 +156,7 @@ def _gate_held_while_forwarding() -> Patches:
 
 
 def _marks_are_not_merged() -> Patches:
-    async def merge(self: DirtyRegions, bits: bytes) -> None:
+    async def merge(self: DirtyRegions, bits: bytes, *, is_coarse: bool) -> None:
         return
 
     return [(DirtyRegions, "merge", merge)]

@@ -37,7 +37,7 @@ from target.history.recorder import EventHistory
 from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.pairs.control import PairControl
-from target.remote_copy import copy_task, dirty_regions
+from target.remote_copy import active_extents, copy_task, dirty_regions
 from target.remote_copy.disk_watchdog import WatchedIo
 from target.scsi.unit.block_range_lock import BlockRange
 from target.state.group_commit import GroupCommit
@@ -60,7 +60,14 @@ _STOP_TIMEOUT_SECONDS = 10.0
 
 
 _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
-    ((dirty_regions, "MAX_INTENT_REGIONS", 2),),
+    (
+        (dirty_regions, "MIN_CHECKPOINT_REGIONS", 2),
+        (dirty_regions, "MIN_CHECKPOINT_WRITES", 4),
+        (dirty_regions, "MAX_CHECKPOINT_WRITES", 8),
+    ),
+    ((active_extents, "EXTENT_REGIONS", 2), (active_extents, "MISSES_PER_DOUBLING", 2)),
+    ((active_extents, "EXTENT_REGIONS", 1), (active_extents, "MAX_ACTIVE_EXTENTS", 2)),
+    ((target.peer, "WRITE_INTENT_PERIOD_SECONDS", 0.3), (active_extents, "MAX_UNUSED_PERIODS", 1)),
     ((copy_task, "CHECKPOINT_SECONDS", 0.0), (copy_task, "FLUSH_REGIONS", 1), (copy_task, "MAX_UNFLUSHED_REGIONS", 1)),
     ((copy_task, "CHUNK_REGIONS", 1), (copy_task, "BUSY_CHUNK_REGIONS", 1)),
     ((copy_task, "MAX_SCAN_REGIONS", 2),),

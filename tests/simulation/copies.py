@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.pair.dirty_bitmap import REGION_BYTES, BitmapUnion, DirtyBitmap
 from storage_model.pair.states import PairState
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.journal import Journal
@@ -58,7 +58,7 @@ class Copies:
         return [region for region in regions if one[at[region]] != other[at[region]]]
 
     @staticmethod
-    def _marks(array: SimulatedArray, pair: str) -> DirtyBitmap | None:
+    def _marks(array: SimulatedArray, pair: str) -> BitmapUnion | DirtyBitmap | None:
         control = array.controls.get(pair)
         if control is not None:
             return control.replica.dirty.bitmap

@@ -8,8 +8,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import storage_model.pair.request
+from storage_model.pair.dirty_bitmap import BitmapUnion
 from storage_model.pair.record import MIRRORED_STATES, transition_in_epoch
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb, Side
@@ -22,6 +24,7 @@ from target.pairs.handshake import Handshake
 from target.pairs.reservations import PairReservations
 from target.pairs.votes import Votes
 from target.remote_copy import host_access
+from target.remote_copy.active_extents import ActiveExtents
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
@@ -42,10 +45,27 @@ def _cleared_on_send(original: Method) -> Method:
     async def begin(self: Any, regions: range) -> None:
         await original(self, regions)
         for region in regions:
-            if self._intents.pop(region, None) is not None:
-                self.bitmap.clear(region)
+            self._unflushed.clear(region)
 
     return begin
+
+
+def _only_extents_saved(original: Method) -> Method:
+    """Save a deactivated extent without its unflushed regions, as if deactivation implied a flush."""
+
+    def encode(self: Any, pages: Any) -> Any:
+        with patch.object(self, "bitmap", BitmapUnion(self._out_of_sync)):
+            return original(self, pages)
+
+    return encode
+
+
+def _usable_before_saved(original: Method) -> Method:
+    return lambda self, extent: extent in self._last_used
+
+
+def _cache_always_kept(original: Method) -> Any:
+    return property(lambda self: True)
 
 
 def _acknowledged_early(original: Method) -> Method:
@@ -274,6 +294,9 @@ def _believed(original: Method) -> Method:
 
 MUTANTS: dict[str, tuple[Patch, ...]] = {
     "bitmap-cleared-on-send": ((DirtyRegions, "begin_write", _cleared_on_send),),
+    "extent-drops-unflushed-regions": ((DirtyRegions, "_encode_pages", _only_extents_saved),),
+    "extent-used-before-saved": ((ActiveExtents, "is_durable", _usable_before_saved),),
+    "peer-power-loss-ignored": ((Frame, "has_kept_cache", _cache_always_kept),),
     "s-vol-acknowledges-early": ((SecondaryVolume, "_execute", _acknowledged_early),),
     "burst-written-in-part": ((SecondaryVolume, "_decode_writes", _first_of_a_burst),),
     "good-before-vote": ((Votes, "propose", _decided_alone),),

@@ -1,42 +1,14 @@
-"""The write-intent bitmap: dirty bits are durable before the write, saves are batched, and checkpoints clear bits."""
+"""The fine level of the write-intent log: bits are durable before the write, and checkpoints clear them."""
 
 import asyncio
-from collections.abc import Mapping
 
 import pytest
 
-from storage_model.pair.dirty_bitmap import PAGE_BYTES, REGION_BYTES, DirtyBitmap
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.volume import MediumFailure
-from target.remote_copy import dirty_regions
+from target.remote_copy import active_extents, dirty_regions
 from target.remote_copy.dirty_regions import DirtyRegions
-
-
-class BitmapStore:
-    """A bitmap store that counts its saves and stalls them while ``running`` is clear."""
-
-    def __init__(self) -> None:
-        self.pages: dict[int, bytes] = {}
-        self.saves = 0
-        self.running = asyncio.Event()
-        self.running.set()
-        self.fails = False
-
-    async def save(self, pages: Mapping[int, bytes]) -> None:
-        await asyncio.sleep(0)
-        await self.running.wait()
-        self.saves += 1
-        if self.fails:
-            raise MediumFailure("full")
-        self.pages.update(pages)
-
-    def restarted(self, size_bytes: int) -> DirtyRegions:
-        bitmap = DirtyBitmap(size_bytes)
-        saved = bytearray(bitmap.to_bytes())
-        for page, data in self.pages.items():
-            saved[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = data
-        bitmap.load(bytes(saved))
-        return DirtyRegions(bitmap, self)
-
+from tests.support.bitmap_store import BitmapStore
 
 SIZE = 5000 * REGION_BYTES
 
@@ -47,10 +19,10 @@ def store() -> BitmapStore:
 
 
 @pytest.fixture(autouse=True)
-def nothing_ahead(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Disable premarking, except in tests whose name contains "ahead"."""
-    if "ahead" not in request.node.name:
-        monkeypatch.setattr(dirty_regions, "FIRST_PREMARK_REGIONS", 1)
+def exact_extents(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make each extent one region, and activate none in advance."""
+    monkeypatch.setattr(active_extents, "EXTENT_REGIONS", 1)
+    monkeypatch.setattr(active_extents, "MAX_DOUBLINGS", 0)
 
 
 @pytest.fixture
@@ -165,9 +137,11 @@ async def test_next_out_of_sync_skips_write_intent_regions(dirty: DirtyRegions) 
 
 
 async def test_excess_write_intents_are_cleared_except_those_in_flight(
-    dirty: DirtyRegions, store: BitmapStore, monkeypatch: pytest.MonkeyPatch
+    store: BitmapStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dirty_regions, "MAX_INTENT_REGIONS", 8)
+    monkeypatch.setattr(dirty_regions, "MIN_CHECKPOINT_REGIONS", 8)
+    monkeypatch.setattr(dirty_regions, "MIN_CHECKPOINT_WRITES", 8)
+    dirty = DirtyRegions(DirtyBitmap(SIZE), store)
     await dirty.begin_write(range(3))  # stays in flight for the whole test
     for region in range(10, 16):
         assert not dirty.needs_checkpoint
@@ -178,8 +152,8 @@ async def test_excess_write_intents_are_cleared_except_those_in_flight(
     dirty.end_checkpoint()
     assert list(dirty.bitmap) == [0, 1, 2]
     assert len(dirty) == 0
-    await dirty.begin_write(range(10, 11))  # cleared by the checkpoint, so it is set and saved again
-    assert 10 in store.restarted(SIZE).bitmap
+    await dirty.save_exact()
+    assert list(store.restarted(SIZE).bitmap) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("write_mode", ["mirrored", "alone"])
@@ -211,6 +185,8 @@ async def test_copied_region_stays_dirty_until_checkpoint(dirty: DirtyRegions) -
 async def test_copied_region_written_during_checkpoint_stays_dirty(dirty: DirtyRegions, write_mode: str) -> None:
     await dirty.reset(marked=True)
     dirty.on_copied(range(4999))
+    await dirty.begin_write(range(4096, 4097))
+    dirty.end_write(range(4096, 4097), equal=True)
     dirty.begin_checkpoint()
     if write_mode == "general":
         await dirty.begin_write(range(4096, 4097))
@@ -224,10 +200,10 @@ async def test_copied_region_written_during_checkpoint_stays_dirty(dirty: DirtyR
 
 async def test_merge_and_reset_are_durable(dirty: DirtyRegions, store: BitmapStore) -> None:
     other = DirtyBitmap(SIZE)
-    other.set_dirty(4999)
+    other.set_each([4999])
     await dirty.begin_write(range(1))
     await dirty.merge(other)
-    assert [region for region in (0, 4999) if dirty.is_out_of_sync(region)] == [0, 4999]
+    assert [region for region in (0, 4999) if dirty.is_out_of_sync(region)] == [4999]
     assert len(store.restarted(SIZE)) == 2
     await dirty.reset(marked=True)
     assert len(store.restarted(SIZE)) == 5000
@@ -243,7 +219,7 @@ async def test_failed_save_raises_and_is_retried_by_next_write(
     with pytest.raises(MediumFailure):
         await getattr(dirty, kind)(range(1))
     store.fails = False
-    assert store.restarted(SIZE).bitmap.next_dirty(0) is None
+    assert not store.restarted(SIZE).bitmap
     await getattr(dirty, kind)(range(1))  # the bit is already set in memory, but not durable
     assert 0 in store.restarted(SIZE).bitmap
 
@@ -282,33 +258,6 @@ async def test_cancelled_write_lets_the_next_one_save(dirty: DirtyRegions, store
     assert 0 in store.restarted(SIZE).bitmap
 
 
-async def test_sequential_writes_set_dirty_bits_ahead(dirty: DirtyRegions, store: BitmapStore) -> None:
-    for region in range(100, 164):
-        await dirty.begin_write(range(region, region + 1))
-        dirty.end_write(range(region, region + 1), equal=True)
-        assert store.restarted(SIZE).is_out_of_sync(region)
-    assert store.saves == 5  # the first region alone, then 16 at a time
-    assert len(dirty) == 0
-
-
-async def test_region_marked_ahead_is_in_sync_until_unmirrored_write(dirty: DirtyRegions, store: BitmapStore) -> None:
-    await dirty.begin_write(range(2))
-    dirty.end_write(range(2), equal=True)
-    assert 10 in store.restarted(SIZE).bitmap
-    assert not dirty.is_out_of_sync(10)
-    await dirty.mark_out_of_sync(range(10, 11))
-    assert dirty.is_out_of_sync(10) and store.saves == 1
-    dirty.begin_checkpoint()
-    dirty.end_checkpoint()
-    assert list(dirty.bitmap) == [10]
-
-
-async def test_random_writes_and_writes_at_end_of_volume_set_no_bits_ahead(dirty: DirtyRegions) -> None:
-    for region in (5, 100, 4998, 4999):
-        await dirty.begin_write(range(region, region + 1))
-    assert list(dirty.bitmap) == [5, 100, 4998, 4999]
-
-
 async def test_try_begin_write_fails_while_dirty_bit_is_being_saved(dirty: DirtyRegions, store: BitmapStore) -> None:
     store.running.clear()
     first = asyncio.create_task(dirty.begin_write(range(1)))
@@ -342,49 +291,67 @@ async def test_no_dirty_bit_is_usable_while_reset_is_being_saved(dirty: DirtyReg
     assert not dirty.try_begin_write(range(1)) and not dirty.try_begin_write(range(9, 10))
     store.running.set()
     await renewing
-    assert dirty.try_begin_write(range(1)) and dirty.try_begin_write(range(9, 10))
 
 
 async def test_dirty_bit_whose_save_failed_is_usable_after_next_save(dirty: DirtyRegions, store: BitmapStore) -> None:
     store.fails = True
-    for attempt in (dirty.begin_write(range(1)), dirty.reset(marked=True)):
+    for attempt in (dirty.reset(marked=True), dirty.begin_write(range(1))):
         with pytest.raises(MediumFailure):
             await attempt
         assert not dirty.try_begin_write(range(1))
     store.fails = False
     await dirty.save()
-    assert dirty.try_begin_write(range(1)) and store.restarted(SIZE).is_out_of_sync(0)
+    assert dirty.try_begin_write(range(1)) and len(store.restarted(SIZE)) == 5000
 
 
-async def written(dirty: DirtyRegions, region: int) -> bool:
-    """Simulate a mirrored write of one region. Return True if it did not wait for a bitmap save."""
-    one = range(region, region + 1)
-    ready = dirty.try_begin_write(one)
-    if not ready:
-        await dirty.begin_write(one)
-    dirty.end_write(one, equal=True)
-    if dirty.needs_premark:
-        await dirty.premark()
-    return ready
+async def write(dirty: DirtyRegions, regions: range) -> None:
+    await dirty.begin_write(regions)
+    dirty.end_write(regions, equal=True)
 
 
-async def test_long_sequential_write_finds_its_dirty_bits_set_ahead(dirty: DirtyRegions, store: BitmapStore) -> None:
-    waited = [region for region in range(100, 1000) if not await written(dirty, region)]
-    assert waited == [100, 101]
-    assert store.saves == 17  # two for the first two writes, one nine regions later, then one per 64 regions
-    assert len(dirty) == 0 and 1040 in store.restarted(SIZE).bitmap
+async def test_failed_checkpoint_clears_nothing_and_the_next_clears_all(dirty: DirtyRegions) -> None:
+    for region in range(2):
+        await write(dirty, range(region, region + 1))
+        dirty.begin_checkpoint()
+        dirty.end_checkpoint(is_flushed=False)
+    assert list(dirty.bitmap) == [0, 1]
+    dirty.begin_checkpoint()
+    dirty.end_checkpoint()
+    assert not dirty.bitmap
 
 
-async def test_marking_ahead_stops_at_end_of_volume_and_ignores_failed_saves(
-    dirty: DirtyRegions, store: BitmapStore
+async def test_batch_in_flight_stays_dirty_through_a_checkpoint(dirty: DirtyRegions) -> None:
+    await write(dirty, range(10))
+    batch = [7, 2, 7]
+    assert not dirty.try_begin_write([*batch, 10]) and dirty.try_begin_write(batch)
+    dirty.begin_checkpoint()
+    dirty.end_write(batch, equal=True)
+    dirty.end_checkpoint()
+    assert list(dirty.bitmap) == [2, 7]
+
+
+async def test_writes_wait_for_a_checkpoint_only_once_the_next_is_due(dirty: DirtyRegions) -> None:
+    dirty.begin_checkpoint()
+    for _ in range(2):
+        await asyncio.wait_for(write(dirty, range(4097)), 5)
+    waiting = asyncio.create_task(write(dirty, range(1)))
+    await turns()
+    assert not waiting.done() and not dirty.try_begin_write(range(1))
+    dirty.end_checkpoint(is_flushed=False)
+    await waiting
+
+
+@pytest.mark.parametrize(("seconds", "writes"), [(60, 10_000), (1, 25_000), (0.01, 135_000)])
+async def test_checkpoint_interval_follows_the_speed_of_the_last_flush(
+    store: BitmapStore, monkeypatch: pytest.MonkeyPatch, seconds: float, writes: int
 ) -> None:
-    assert not await written(dirty, 4900) and not await written(dirty, 4901)
-    store.fails = True
-    for region in range(4902, 4917):
-        assert await written(dirty, region)
-    with pytest.raises(MediumFailure):
-        await written(dirty, 4917)
-    store.fails = False
-    assert not await written(dirty, 4917)
-    waited = [region for region in range(4918, 5000) if not await written(dirty, region)]
-    assert waited == [] and max(dirty.bitmap) == 4999
+    monkeypatch.undo()
+    dirty = DirtyRegions(DirtyBitmap(SIZE), store)
+    for _ in range(2):
+        await write(dirty, range(5000))
+    dirty.begin_checkpoint()
+    dirty.end_checkpoint(seconds=seconds)
+    for _ in range(writes // 5000):
+        assert not dirty.needs_checkpoint
+        await write(dirty, range(5000))
+    assert dirty.needs_checkpoint

@@ -131,24 +131,6 @@ async def test_refused_writes_leave_batch_unchanged(pair: Pair) -> None:
     assert not len(pair.a.replica.dirty), "the regions' in-flight counts must be unchanged"
 
 
-async def test_batch_completes_without_waiting_for_premark(pair: Pair) -> None:
-    """The batch's own regions are already dirty; premarking serves only later writes."""
-    resume = asyncio.Event()
-    pair.a.replica.dirty.needs_premark = True
-    real = pair.a.replica.dirty.premark
-
-    async def mark_ahead() -> None:
-        await resume.wait()
-        await real()
-
-    pair.a.replica.dirty.premark = mark_ahead  # type: ignore[method-assign]  # a slow premark
-    assert await ended(pair, [write(pair, 0, block("first"))]) == [0]
-    assert pair.a.replica.host_gate.in_flight, "a pair state change must wait for the premark"
-    resume.set()
-    await pair.quiet()
-    assert not pair.a.replica.host_gate.in_flight
-
-
 async def test_unknown_reply_code_suspends_pair(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """A newer peer may send such a code. The write must still release its gate entry and range lock."""
     send_request = pair.a.replica.link.send_request

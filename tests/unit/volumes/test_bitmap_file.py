@@ -28,12 +28,15 @@ def loaded(path: Path, size_bytes: int = SIZE, *, paired: bool = False) -> Dirty
     return bitmap
 
 
+def pages(bitmap: DirtyBitmap) -> dict[int, bytes]:
+    return {page: bitmap.page_bytes(page) for page in {0, *bitmap.used_pages}}
+
+
 async def test_dirty_bits_on_different_pages_survive_a_restart(path: Path) -> None:
     bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
-    for region in (0, 9_999):
-        bitmap.set_dirty(region)
-    await file.save(bitmap.take_unsaved())
+    bitmap.set_each([0, 9_999])
+    await file.save(pages(bitmap))
     file.close()
     assert list(loaded(path)) == [0, 9_999]
     assert path.stat().st_size == 3 * PAGE_BYTES
@@ -42,11 +45,11 @@ async def test_dirty_bits_on_different_pages_survive_a_restart(path: Path) -> No
 async def test_saved_bits_are_in_the_file_without_a_close(path: Path) -> None:
     bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
-    bitmap.set_dirty(5)
-    await file.save(bitmap.take_unsaved())
+    bitmap.set_each([5])
+    await file.save(pages(bitmap))
     assert list(loaded(path)) == [5]
     bitmap.clear(5)
-    await file.save(bitmap.take_unsaved())
+    await file.save(pages(bitmap))
     assert list(loaded(path)) == []
     file.close()
 
@@ -71,10 +74,10 @@ async def test_load_and_save_sync_the_file_before_they_return(path: Path, monkey
     # A killed array may have left an unsynced save in the page cache, which the kernel may not write back.
     assert calls == ["pwrite", "fdatasync"]
     calls.clear()
-    await file.save(bitmap.take_unsaved())
+    await file.save({})
     assert calls == []  # no I/O if nothing changed
     bitmap.set_all_dirty()
-    await file.save(bitmap.take_unsaved())
+    await file.save(pages(bitmap))
     assert calls == ["pwrite", "fdatasync"]  # adjacent pages are written together
     file.close()
 
@@ -122,8 +125,8 @@ def test_failed_creation_leaves_no_file(path: Path, monkeypatch: pytest.MonkeyPa
 async def test_file_reserved_for_a_larger_volume_keeps_its_bits_at_either_size(path: Path) -> None:
     bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
-    bitmap.set_dirty(9_999)
-    await file.save(bitmap.take_unsaved())
+    bitmap.set_each([9_999])
+    await file.save(pages(bitmap))
     await file.reserve_in_thread(2 * SIZE)
     file.close()
     assert list(loaded(path, paired=True)) == list(loaded(path, 2 * SIZE, paired=True)) == [9_999]
@@ -155,7 +158,7 @@ def test_path_that_cannot_be_opened_is_a_user_error(tmp_path: Path) -> None:
 async def test_failed_save_raises_medium_failure(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
-    bitmap.set_dirty(1)
+    bitmap.set_each([1])
 
     def full(*_: object) -> int:
         raise OSError(28, "No space left on device")
@@ -163,6 +166,6 @@ async def test_failed_save_raises_medium_failure(path: Path, monkeypatch: pytest
     with monkeypatch.context() as patch:
         patch.setattr(os, "pwrite", full)
         with pytest.raises(MediumFailure, match="No space left"):
-            await file.save(bitmap.take_unsaved())
+            await file.save(pages(bitmap))
     file.close()
     assert len(loaded(path)) == 0

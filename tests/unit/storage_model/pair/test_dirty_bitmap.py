@@ -1,13 +1,14 @@
 """The dirty bitmap, tested against a set of regions, including saving and reloading."""
 
 import zlib
+from collections.abc import Collection
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from storage_model.pair.dirty_bitmap import PAGE_BYTES, REGION_BYTES, DirtyBitmap
+from storage_model.pair.dirty_bitmap import PAGE_BYTES, REGION_BYTES, BitmapUnion, DirtyBitmap
 
 REGIONS = 2 * PAGE_BYTES * 8 + 13  # two whole pages and a part of a third
 
@@ -19,12 +20,20 @@ class BitmapAgainstSet(RuleBasedStateMachine):
         super().__init__()
         self.bitmap = DirtyBitmap(REGIONS * REGION_BYTES - 512)
         self.model: set[int] = set()
-        self.saved = bytearray(3 * PAGE_BYTES)
 
-    @rule(region=regions)
-    def set_dirty(self, region: int) -> None:
-        assert self.bitmap.set_dirty(region) is (region not in self.model)
-        self.model.add(region)
+    @rule(added=st.lists(regions, max_size=3) | st.builds(range, regions, regions))
+    def set_each(self, added: Collection[int]) -> None:
+        self.bitmap.set_each(added)
+        self.model.update(added)
+
+    @rule(start=regions, last=regions)
+    def move_range(self, start: int, last: int) -> None:
+        other, before = DirtyBitmap(REGIONS * REGION_BYTES), self.bitmap.to_bytes()
+        self.bitmap.move_range(range(start, last + 1), other)
+        moved = self.model.intersection(range(start, last + 1))
+        self.model -= moved
+        assert len(other) == len(moved) and set(other) == moved
+        assert BitmapUnion(self.bitmap, other).copy().to_bytes() == before
 
     @rule(region=regions)
     def clear(self, region: int) -> None:
@@ -44,8 +53,7 @@ class BitmapAgainstSet(RuleBasedStateMachine):
     @rule(others=st.sets(regions, max_size=5))
     def union(self, others: set[int]) -> None:
         other = DirtyBitmap(REGIONS * REGION_BYTES)
-        for region in others:
-            other.set_dirty(region)
+        other.set_each(others)
         self.bitmap.union(DirtyBitmap.decompress(other.compress(), REGIONS * REGION_BYTES))
         self.model |= others
 
@@ -73,25 +81,11 @@ class BitmapAgainstSet(RuleBasedStateMachine):
         received.subtract(self.bitmap)
         assert not len(received)
 
-    @rule(succeeds=st.booleans())
-    def save(self, succeeds: bool) -> None:
-        pages = self.bitmap.take_unsaved()
-        assert self.bitmap.take_unsaved() == {}
-        if succeeds:
-            for page, data in pages.items():
-                self.saved[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = data
-        else:
-            self.bitmap.requeue_unsaved(pages)
-
     @rule()
     def restart(self) -> None:
-        """Save the remaining pages, check that the saved copy equals the bitmap, and reload it."""
-        for page, data in self.bitmap.take_unsaved().items():
-            self.saved[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = data
-        assert bytes(self.saved) == self.bitmap.to_bytes()
+        saved = self.bitmap.to_bytes()
         self.bitmap = DirtyBitmap(REGIONS * REGION_BYTES)
-        self.bitmap.load(bytes(self.saved))
-        assert self.bitmap.take_unsaved() == {}
+        self.bitmap.load(saved)
 
     @rule(start=regions)
     def next_dirty(self, start: int) -> None:
@@ -143,15 +137,14 @@ def test_region_and_page_counts_follow_the_volume_size(size_bytes: int, regions:
 
 def test_first_region_is_the_least_significant_bit() -> None:
     bitmap = DirtyBitmap(100 * REGION_BYTES)
-    bitmap.set_dirty(0)
-    bitmap.set_dirty(11)
+    bitmap.set_each([0, 11])
     assert bitmap.to_bytes()[:3] == b"\x01\x08\x00"
 
 
 @pytest.mark.parametrize("length", [0, PAGE_BYTES - 1])
 def test_bitmap_that_is_too_short_is_rejected_and_changes_nothing(length: int) -> None:
     bitmap = DirtyBitmap(REGION_BYTES)
-    bitmap.set_dirty(0)
+    bitmap.set_each([0])
     with pytest.raises(ValueError, match=f"{length} bytes"):
         bitmap.load(bytes(length))
     assert list(bitmap) == [0]
@@ -170,13 +163,3 @@ def test_stored_bits_beyond_the_volume_are_ignored() -> None:
 def test_malformed_compressed_bitmap_is_rejected(payload: bytes) -> None:
     with pytest.raises(ValueError, match=r"truncated|malformed|Error -3"):
         DirtyBitmap.decompress(payload, REGION_BYTES)
-
-
-def test_only_pages_that_changed_are_saved() -> None:
-    bitmap = DirtyBitmap(REGIONS * REGION_BYTES)
-    bitmap.set_dirty(4096)
-    assert list(bitmap.take_unsaved()) == [1]
-    bitmap.clear_all()
-    assert list(bitmap.take_unsaved()) == [1]
-    bitmap.clear(4096)
-    assert bitmap.take_unsaved() == {}
