@@ -1,14 +1,16 @@
-"""Payloads of FORWARD, FORWARD_WRITES and CONFIRM, which the S-VOL's array of a stretched pair sends to its peer.
+"""Payloads of the frames that forward a stretched pair's host commands and confirm its reads.
 
 Sizes are in bytes. FORWARD: CDB (16), version of the sender's reservation state (8), Data-Out. Its answer: SCSI status
 (1), sense data length (1), transfer length implied by the CDB (4), sense data, Data-In. The status is TASK ABORTED
-if the command may or may not have taken effect.
+if the command may or may not have taken effect. An answer without a payload means GOOD.
 
 CONFIRM: byte offset (8) and length (4) of each extent that was read. If the arrays are not mirroring, the answer is
 REFUSED and carries ``Frame.reservation_seq``.
 
-FORWARD_WRITES: version of the sender's reservation state (8); number (4), byte offset (8) and length (4) of each write;
-then all their data. Its answer has a one-byte ``Answer`` code per write, or no payload if all are DONE.
+FORWARD_WRITES: batch number (4), version of the sender's reservation state (8), byte offset (8) and length (4) of each
+write, then all their data. Its answer is that of FORWARD, with one status for the whole batch.
+
+FORWARDED: batch number (4), index of the first write in that batch (4), number of writes (4).
 """
 
 import struct
@@ -17,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
@@ -24,8 +27,9 @@ from storage_model.volume import Buffer
 _COMMAND = struct.Struct("!16sQ")
 _OUTCOME = struct.Struct("!BBI")
 _EXTENT = struct.Struct("!QQ")  # GET LBA STATUS confirms ranges of 4 GiB and more
-_VERSION_BYTES = 8
-_WRITE = struct.Struct("!IQI")
+_BATCH = struct.Struct("!IQ")
+_WRITE = struct.Struct("!QI")
+_PART = struct.Struct("!III")
 MAX_CONFIRM_EXTENTS = 256
 """The maximum number of extents in a CONFIRM frame."""
 
@@ -48,6 +52,10 @@ class ForwardedCommand:
             return None
         lba, count = int.from_bytes(self.cdb[2:10], "big"), int.from_bytes(self.cdb[10:14], "big")
         return (lba * block_length, count * block_length) if count else None
+
+    def transfer_length(self, written_bytes: int) -> int:
+        """Return the Data-Out length that the CDB implies, if the command writes ``written_bytes``."""
+        return 2 * written_bytes if self.cdb[0] == OperationCode.COMPARE_AND_WRITE else written_bytes
 
     def encode(self) -> bytes:
         """Encode the command as a frame's payload."""
@@ -74,14 +82,23 @@ class ForwardedOutcome:
     data_in: Buffer = field(default=b"", repr=False)
     transfer_length_bytes: int = 0
 
+    @property
+    def was_refused(self) -> bool:
+        """True if the peer has not executed the command, and it may be sent again."""
+        return self.status in (ScsiStatus.BUSY, ScsiStatus.TASK_SET_FULL)
+
     def encode(self) -> bytes:
         """Encode the outcome as an answer's payload."""
+        if self is GOOD_OUTCOME:
+            return b""
         head = _OUTCOME.pack(self.status, len(self.sense), self.transfer_length_bytes)
         return b"".join((head, self.sense, self.data_in))
 
     @classmethod
     def decode(cls, payload: Buffer) -> "ForwardedOutcome":
-        """Decode the payload of the answer to FORWARD. Raises RemoteProtocolError."""
+        """Decode the payload of the answer to FORWARD or FORWARD_WRITES. Raises RemoteProtocolError."""
+        if not payload:
+            return GOOD_OUTCOME
         try:
             status, sense_length, transfer_length = _OUTCOME.unpack_from(payload)
             data = memoryview(payload)[_OUTCOME.size :]
@@ -90,41 +107,66 @@ class ForwardedOutcome:
             raise RemoteProtocolError(f"the answer to a FORWARD cannot be read: {error}", 0) from None
 
 
-class ForwardedWrite(NamedTuple):
-    """One write in a FORWARD_WRITES frame. A FORWARDED frame refers to the write by ``number`` to omit its data."""
+GOOD_OUTCOME = ForwardedOutcome(ScsiStatus.GOOD)
+
+
+class ForwardedBatch(NamedTuple):
+    """The content of FORWARD_WRITES: the byte offset and data of each write, and the state that admitted them."""
 
     number: int
-    offset_bytes: int
-    data: Buffer
+    reservation_version: int
+    writes: Sequence[tuple[int, Buffer]]
 
-
-def encode_forwarded_writes(writes: Sequence[ForwardedWrite], reservation_version: int) -> bytes:
-    """Encode the payload of FORWARD_WRITES."""
-    table = [_WRITE.pack(number, offset, len(data)) for number, offset, data in writes]
-    return b"".join([reservation_version.to_bytes(_VERSION_BYTES), *table, *(write.data for write in writes)])
-
-
-def decode_forwarded_writes(payload: Buffer, count: int) -> tuple[list[ForwardedWrite], int]:
-    """Return the ``count`` writes and the reservation version in FORWARD_WRITES. Raises RemoteProtocolError."""
-    position = count * _WRITE.size
-    view = memoryview(payload)[_VERSION_BYTES:]
-    if not 0 < position <= len(view):
-        raise RemoteProtocolError(
-            f"FORWARD_WRITES of {count} writes with a payload of {len(view)} bytes is malformed: expected at least"
-            f" one write and a {_WRITE.size}-byte header for each",
-            0,
+    def encode(self) -> bytes:
+        """Encode the batch as a frame's payload."""
+        table = [_WRITE.pack(offset, len(data)) for offset, data in self.writes]
+        return b"".join(
+            [_BATCH.pack(self.number, self.reservation_version), *table, *[data for _, data in self.writes]]
         )
-    writes = []
-    for number, offset, length in _WRITE.iter_unpack(view[:position]):
-        writes.append(ForwardedWrite(number, offset, view[position : position + length]))
-        position += length
-    if position != len(view):
-        raise RemoteProtocolError(
-            f"FORWARD_WRITES with a payload of {len(view)} bytes is malformed: its write headers imply {position}"
-            " bytes",
-            0,
-        )
-    return writes, int.from_bytes(payload[:_VERSION_BYTES])
+
+    @classmethod
+    def decode(cls, payload: Buffer, count: int) -> "ForwardedBatch":
+        """Decode a FORWARD_WRITES payload with ``count`` writes. Raises RemoteProtocolError."""
+        view, position = memoryview(payload), _BATCH.size + count * _WRITE.size
+        if not 0 < count <= MAX_WRITES_PER_FRAME or position > len(view):
+            raise RemoteProtocolError(
+                f"FORWARD_WRITES of {count} writes with a payload of {len(view)} bytes is malformed: expected 1 to"
+                f" {MAX_WRITES_PER_FRAME} writes and a {_WRITE.size}-byte header for each",
+                0,
+            )
+        writes = []
+        for offset, length in _WRITE.iter_unpack(view[_BATCH.size : position]):
+            writes.append((offset, view[position : position + length]))
+            position += length
+        if position != len(view):
+            raise RemoteProtocolError(
+                f"FORWARD_WRITES with a payload of {len(view)} bytes is malformed: its write headers imply {position}"
+                " bytes",
+                0,
+            )
+        number, version = _BATCH.unpack_from(view)
+        return cls(number, version, writes)
+
+
+class BatchPart(NamedTuple):
+    """The content of FORWARDED: ``write_count`` writes of batch ``number``, starting at index ``first``."""
+
+    number: int
+    first: int
+    write_count: int
+
+    def encode(self) -> bytes:
+        """Encode the reference as a frame's payload."""
+        return _PART.pack(*self)
+
+    @classmethod
+    def decode(cls, payload: Buffer) -> "BatchPart":
+        """Decode a FORWARDED payload. Raises RemoteProtocolError."""
+        if len(payload) != _PART.size:
+            raise RemoteProtocolError(
+                f"FORWARDED with a payload of {len(payload)} bytes is malformed: expected {_PART.size} bytes", 0
+            )
+        return cls(*_PART.unpack(payload))
 
 
 def encode_extents(extents: Sequence[tuple[int, int]]) -> bytes:

@@ -140,8 +140,8 @@ class FrameType(IntEnum):
     UNIT_STATE = 37
     """Notification of the logical unit's parameters at the sender, sent when the replicas connect."""
     FORWARD = 38
-    """A host command forwarded to the P-VOL's array of a stretched pair, with ``heartbeat_ack`` and ``data_in_length``.
-    Payload and answer: ``forward_frames``.
+    """A host command other than WRITE, forwarded to the P-VOL's array of a stretched pair, with ``heartbeat_ack`` and
+    ``data_in_length``. Payload and answer: ``forward_frames``.
     """
     CONFIRM = 39
     """A request from the S-VOL's array to confirm that the data it has just read for a host is current.
@@ -151,12 +151,13 @@ class FrameType(IntEnum):
     """
     FORWARD_WRITES = 41
     """A batch of ``write_count`` host writes forwarded by the S-VOL's array of a stretched pair, with
-    ``heartbeat_ack``. Payload and answer: ``forward_frames``.
+    ``heartbeat_ack`` and optionally :attr:`WriteFlag.FUA`. Payload and answer: ``forward_frames``.
     """
     FORWARDED = 42
     """Instruct the S-VOL's array to apply writes that it had forwarded with FORWARD_WRITES.
 
-    The receiver still holds the data, so the payload lists only the write numbers, 4 bytes each.
+    The P-VOL has them, and the receiver has kept the data. ``flags``: :attr:`WriteFlag.FUA`. Payload:
+    ``forward_frames``.
     """
     HEARTBEAT = 40
     """Array-level heartbeat, sent twice a second. ``epoch`` is its sequence number. It also carries ``heartbeat_ack``
@@ -306,7 +307,7 @@ class Frame:
 
     @property
     def write_count(self) -> int:
-        """WRITES, FORWARD_WRITES, FORWARDED: the number of writes in the payload."""
+        """WRITES, FORWARD_WRITES: the number of writes in the payload."""
         return self.length_bytes
 
     @property
@@ -592,11 +593,6 @@ def decode_writes(frame: Frame) -> list[tuple[int, memoryview]]:
     return writes
 
 
-def forwarded_frame(pair: int, epoch: int, write_numbers: Sequence[Buffer]) -> Frame:
-    """Build a FORWARDED frame from the encoded numbers (4 bytes each) of writes that the receiver forwarded."""
-    return Frame(FrameType.FORWARDED, pair, 0, epoch, 0, len(write_numbers), 0, b"".join(write_numbers))
-
-
 def state_frame(pair: int, epoch: int, pair_state: int, regions_left: int = 0) -> Frame:
     """Build a STATE frame that announces ``pair_state`` within ``epoch``."""
     return Frame(FrameType.STATE, pair, epoch=epoch, offset_bytes=regions_left, length_bytes=pair_state)
@@ -627,12 +623,12 @@ def answers_frame(requests: list[int]) -> Frame:
 
 
 def encode_numbers(numbers: Sequence[int]) -> bytes:
-    """Encode the payload of ANSWERS (request IDs) or FORWARDED (write numbers), 4 bytes per number."""
+    """Encode the payload of ANSWERS, 4 bytes per request ID."""
     return struct.pack(f"!{len(numbers)}I", *numbers)
 
 
 def decode_numbers(frame: Frame) -> tuple[int, ...]:
-    """Decode the 4-byte numbers in an ANSWERS or FORWARDED payload. Raises RemoteProtocolError."""
+    """Decode the 4-byte numbers in an ANSWERS payload. Raises RemoteProtocolError."""
     payload = frame.payload
     if len(payload) % 4:
         raise RemoteProtocolError(

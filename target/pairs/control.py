@@ -2,9 +2,9 @@
 
 import logging
 from asyncio import create_task
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Protocol
+from typing import Any, Protocol
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
@@ -17,7 +17,7 @@ from storage_model.protocol.unit_frames import UnitChange
 from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import InTransition
+from storage_model.volume import Buffer, InTransition
 from target.link.scheduler import Traffic, Transfer
 from target.pairs.forwarded_commands import ForwardingUnit
 from target.pairs.group import PairGroup
@@ -125,9 +125,9 @@ class PairControl:
         replica = self.replica
         return _GOOD if replica.allows_all_access else host_access.access_status(replica, nexus, writes=writes)
 
-    def must_forward(self, *, writes: bool) -> bool:
-        """Return True if reads (or writes, if ``writes`` is set) must execute at the peer."""
-        return self.forwarding.must_forward(writes=writes)
+    def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
+        """Return True if a read, or else a command that ``writes`` or ``flushes``, must execute at the peer."""
+        return self.forwarding.must_forward(writes=writes, flushes=flushes)
 
     @property
     def peer_heartbeat(self) -> int | None:
@@ -161,7 +161,7 @@ class PairControl:
 
     def forwarding_slot(self, length_bytes: int) -> AbstractAsyncContextManager[None]:
         """Return a context manager that waits until the pair may have another forwarded command in flight."""
-        return self.forwarding.outgoing_limit.hold(length_bytes)
+        return self.pair.s_vol.forwarded_writes.limit.hold(length_bytes)
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
         """Execute a host's SCSI command at the P-VOL's array, and return its outcome.
@@ -169,6 +169,12 @@ class PairControl:
         Return None if a read could not be executed there; the caller must then decide again where to execute it.
         """
         return await self.forwarding.forward(command, writes=writes, beat=beat)
+
+    def forward_write(
+        self, offset_bytes: int, data: Buffer, *, fua: bool, beat: int | None
+    ) -> Coroutine[Any, Any, ForwardedOutcome]:
+        """Send a host's write to the P-VOL's array at once, and return a coroutine that waits for its outcome."""
+        return self.forwarding.forward_write(offset_bytes, data, fua=fua, beat=beat)
 
     async def check_ready(self) -> None:
         """Raise the error that TEST UNIT READY reports if the replica cannot serve reads or report its reservations.

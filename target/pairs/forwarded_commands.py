@@ -1,52 +1,40 @@
 """Command forwarding in a stretched pair: the P-VOL's array executes and orders the writes of both sites. [C]
 
 A forwarded command holds neither a range lock nor the write gate at the S-VOL's array. It would otherwise deadlock with
-the replicated write that it causes.
+the replicated write that it causes. WRITE is sent in FORWARD_WRITES (``forwarded_writes``), any other command in
+FORWARD.
 
 Each command carries the last heartbeat received from the P-VOL's array, which rejects the command if that heartbeat is
 too old. A delayed write therefore does not overwrite data that its host has since written through another path.
 """
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial
-from struct import Struct
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.forward_frames import (
-    ForwardedCommand,
-    ForwardedOutcome,
-    ForwardedWrite,
-    decode_forwarded_writes,
-)
-from storage_model.protocol.link_frames import Answer, Frame, FrameType
-from storage_model.standards.scsi_cdb import OperationCode
-from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
+from storage_model.protocol.forward_frames import BatchPart, ForwardedBatch, ForwardedCommand, ForwardedOutcome
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import InTransition
+from storage_model.volume import Buffer, InTransition
 from target.link.inflight_limit import InflightLimit
 from target.link.interface import LinkDown
 from target.remote_copy.host_access import check_read, check_write
-from target.remote_copy.in_doubt_writes import AwaitedWrites
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
-from target.runtime.completion import Completion
+from target.remote_copy.s_vol import SecondaryVolume
+from target.remote_copy.write_batch import KeptData
 from target.scsi.unit.task import OUTCOME_UNKNOWN
-
-log = logging.getLogger("pairvol.pair")
 
 _BUSY_OUTCOME = ForwardedOutcome(ScsiStatus.BUSY)
 """The outcome of a command that was not executed. The host retries it."""
 _UNKNOWN_OUTCOME = ForwardedOutcome(OUTCOME_UNKNOWN)
 
-_WRITE_16: Final = Struct(">BxQI2x")
-_OUTGOING_LIMITS = 128, 8 << 20
-"""Commands and data bytes in flight per pair, so that one slow disk does not block the forwarding of other pairs."""
-_INCOMING_LIMITS = 128, 16 << 20
+_FUA: Final = int(WriteFlag.FUA)  # enum operations are slow in Python 3.11
+_INCOMING_LIMITS = 1024, 64 << 20
 """The limits on the peer's FORWARD_WRITES frames in progress for one pair: number of frames, and payload bytes.
 
 They are twice the amount that the peer keeps in flight on one connection.
@@ -54,19 +42,30 @@ They are twice the amount that the peer keeps in flight on one connection.
 
 
 class ForwardingUnit(Protocol):
-    """The P-VOL's logical unit, which executes forwarded commands."""
+    """The P-VOL's logical unit, which executes forwarded commands. The peer has checked the sender's access rights."""
 
     async def execute(self, command: ForwardedCommand) -> ForwardedOutcome:
-        """Execute a forwarded command. The peer has already checked the sender's access rights."""
+        """Execute a forwarded command."""
         ...
 
-    @property
-    def is_fast_path_eligible(self) -> bool:
-        """True if forwarded writes may bypass the device server."""
+    def submit_writes(
+        self,
+        writes: Sequence[tuple[int, Buffer]],
+        start: Callable[[Callable[[Exception | None], None], bool], bool],
+        done: Callable[[ForwardedOutcome], None],
+        *,
+        fua: bool,
+    ) -> bool:
+        """Admit a batch of writes as one task, and pass its callback and FUA bit to ``start``, which writes the volume.
+
+        Return False, without side effects, if the batch would have to wait or would fail.
+        """
         ...
 
-    def track_write(self, completion: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
-        """Keep a fast-path write in the task set until it completes, so that aborts and resets wait for it."""
+    async def execute_writes(
+        self, writes: Sequence[tuple[int, Buffer]], write: Callable[[int, bool], Awaitable[None]], *, fua: bool
+    ) -> ForwardedOutcome:
+        """Execute a batch of writes as one task, by calling ``write`` with the index and the FUA bit of each."""
         ...
 
     def abort_forwarded(self) -> None:
@@ -77,21 +76,28 @@ class ForwardingUnit(Protocol):
 class CommandForwarder:
     """Both ends of forwarding for one pair: sends commands at the S-VOL and executes them at the P-VOL."""
 
-    def __init__(self, replica: Replica, p_vol: PrimaryVolume, awaited_writes: AwaitedWrites) -> None:
-        self._awaited_writes = awaited_writes
+    def __init__(self, replica: Replica, p_vol: PrimaryVolume, s_vol: SecondaryVolume) -> None:
+        self._awaited_writes = s_vol.awaited_writes
+        self._forwarded_writes = s_vol.forwarded_writes
         self._replica = replica
         self._p_vol = p_vol
         self._unit: ForwardingUnit | None = None
-        self.outgoing_limit = InflightLimit(*_OUTGOING_LIMITS)
+        self._link_losses = 0
         self._incoming_limit = InflightLimit(*_INCOMING_LIMITS)
 
     def attach(self, unit: ForwardingUnit) -> None:
         """Set the logical unit that executes the peer's commands. Call before hosts are served."""
         self._unit = unit
 
-    def must_forward(self, *, writes: bool) -> bool:
-        """Return True at a stretched S-VOL for every write, and for reads unless the pair is in PAIR."""
-        return self._replica.is_stretched_s_vol and (writes or self._replica.state is not PairState.PAIR)
+    def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
+        """Return True at a stretched S-VOL for every write, and for reads unless the pair is in PAIR.
+
+        While the pair is mirroring, the S-VOL's array executes a flush itself, at both replicas in parallel.
+        """
+        replica = self._replica
+        if not replica.is_stretched_s_vol or (flushes and replica.is_mirror_target):
+            return False
+        return writes or replica.state is not PairState.PAIR
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
         """Execute a host's command at the P-VOL's array and return its outcome. Raises CheckCondition or VolumeError.
@@ -101,42 +107,74 @@ class CommandForwarder:
         must not be repeated is held (``in_doubt_writes``).
 
         ``beat`` is the number of the peer's heartbeat that dates the command; None means the latest one. The peer uses
-        it to reject a command that is too old. The caller holds a slot of ``outgoing_limit``.
+        it to reject a command that is too old. The caller holds a slot of ``ForwardedWrites.limit``.
         """
         replica = self._replica
         if replica.peer.pair is None or replica.peer.heartbeat is None:
-            await replica.handle_link_loss("the peer is unreachable")
-            await replica.group.wait_for_tiebreak()
-            if replica.role is PairRole.S_VOL:
-                (check_write if writes else check_read)(replica)
+            await self._wait_for_peer(writes=writes)
             return _BUSY_OUTCOME if writes else None
         beat = replica.peer.heartbeat.last_received if beat is None else beat
+        payload = replace(command, reservation_version=replica.reservation_seq).encode()
+        frame = replica.make_frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
         extent = command.non_idempotent_extent(replica.volume.block_length)
-        if extent is None:
-            outcome = await self._send(command, beat)
-            if outcome is not None and outcome.status is not OUTCOME_UNKNOWN:
-                return outcome
-            if outcome is not None and writes:
-                raise InTransition("the peer did not report the result of a forwarded write; the host must retry")
-            return _BUSY_OUTCOME if writes else None
-        with self._awaited_writes.expect(*extent) as write:
-            outcome = await self._send(command, beat) or _BUSY_OUTCOME
+        if extent is not None:
+            return await self._forward_once(frame, *extent, command.transfer_length(extent[1]))
+        if writes:
+            return await self._finish_write(replica.link.request(frame))
+        outcome = await self._receive_outcome(replica.link.request(frame))
+        return None if outcome is None or outcome.status is OUTCOME_UNKNOWN else outcome
+
+    def forward_write(
+        self, offset_bytes: int, data: Buffer, *, fua: bool, beat: int | None
+    ) -> Coroutine[Any, Any, ForwardedOutcome]:
+        """Send a host's write to the P-VOL's array at once. The returned coroutine ends like :meth:`forward`."""
+        peer = self._replica.peer
+        if peer.pair is None or peer.heartbeat is None:
+            return self._wait_for_peer(writes=True)
+        reply: asyncio.Future[Frame | LinkDown] = asyncio.Future()
+        beat = peer.heartbeat.last_received if beat is None else beat
+        self._forwarded_writes.send([(offset_bytes, data)], partial(_set_reply, reply), fua=fua, beat=beat)
+        return self._finish_write(reply)
+
+    async def _wait_for_peer(self, *, writes: bool) -> ForwardedOutcome:
+        """Wait for the tiebreak, because the peer is unreachable. Return BUSY, or raise this path's error."""
+        replica = self._replica
+        await replica.handle_link_loss("the peer is unreachable")
+        await replica.group.wait_for_tiebreak()
+        if replica.role is PairRole.S_VOL:
+            (check_write if writes else check_read)(replica)
+        return _BUSY_OUTCOME
+
+    async def _finish_write(self, reply: Awaitable[Frame | LinkDown]) -> ForwardedOutcome:
+        """Return the outcome of a write that may be repeated. Raises InTransition if the outcome is unknown."""
+        outcome = await self._receive_outcome(reply) or _BUSY_OUTCOME
+        if outcome.status is OUTCOME_UNKNOWN:
+            raise InTransition("the peer did not report the result of a forwarded write; the host must retry")
+        return outcome
+
+    async def _forward_once(
+        self, frame: Frame, offset_bytes: int, length_bytes: int, transfer_bytes: int
+    ) -> ForwardedOutcome:
+        """Send a command that must not be repeated. It is complete as soon as the S-VOL has its write."""
+        reply: asyncio.Future[Frame | LinkDown] = asyncio.Future()
+        good = ForwardedOutcome(ScsiStatus.GOOD, transfer_length_bytes=transfer_bytes)
+        on_applied = partial(_set_reply, reply, Frame(FrameType.ANSWER, payload=good.encode()))
+        with self._awaited_writes.expect(offset_bytes, length_bytes, on_applied) as write:
+            self._replica.link.send_request(frame, partial(_set_reply, reply))
+            outcome = await self._receive_outcome(reply) or _BUSY_OUTCOME
             if outcome.status is not OUTCOME_UNKNOWN:
                 return outcome
-            if await self._awaited_writes.was_executed(write):
-                return ForwardedOutcome(ScsiStatus.GOOD, transfer_length_bytes=len(command.data_out))
-            return _BUSY_OUTCOME
+            return good if await self._awaited_writes.was_executed(write) else _BUSY_OUTCOME
 
-    async def _send(self, command: ForwardedCommand, beat: int) -> ForwardedOutcome | None:
-        """Send a command to the peer. Return its outcome, which may be unknown, or None if the peer has no P-VOL."""
+    async def _receive_outcome(self, pending_reply: Awaitable[Frame | LinkDown]) -> ForwardedOutcome | None:
+        """Wait for the peer's reply. Return the outcome, which may be unknown, or None if the peer has no P-VOL."""
         replica = self._replica
-        payload = replace(command, reservation_version=replica.reservation_seq).encode()
         try:
-            reply = await replica.link.request(
-                replica.make_frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
-            )
+            reply = await pending_reply
         except LinkDown as error:
-            await replica.handle_link_loss(str(error) or "the replication link went down")
+            reply = error
+        if isinstance(reply, LinkDown):
+            await replica.handle_link_loss(str(reply) or "the replication link went down")
             await asyncio.sleep(0)  # let the link's own handler of the loss run first
             return _UNKNOWN_OUTCOME
         if reply.flags == Answer.DONE:
@@ -156,17 +194,14 @@ class CommandForwarder:
             await self._wait_for_growth()
         if self._unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
-        outcome = await self._execute(self._unit, frame, command, command.reservation_version)
-        return Frame(FrameType.ANSWER, payload=outcome.encode())
+        if not self._is_admission_current(frame, command.reservation_version):
+            return Frame(FrameType.ANSWER, payload=_BUSY_OUTCOME.encode())
+        return self._make_answer(frame.request, await self._unit.execute(command))
 
-    async def _execute(
-        self, unit: ForwardingUnit, frame: Frame, command: ForwardedCommand, reservation_version: int
-    ) -> ForwardedOutcome:
-        """Execute a command of ``frame`` on the general path, or return BUSY if its admission is outdated."""
-        if not self._is_admission_current(frame, reservation_version):
-            return _BUSY_OUTCOME
-        outcome = await unit.execute(command)
-        return _UNKNOWN_OUTCOME if self._replica.is_fenced else outcome  # the tiebreak's winner decides
+    def _make_answer(self, request: int, outcome: ForwardedOutcome) -> Frame:
+        if self._replica.is_fenced:
+            outcome = _UNKNOWN_OUTCOME  # the peer won the tiebreak, so its replica decides
+        return Frame(FrameType.ANSWER, request=request, payload=outcome.encode())
 
     def _is_admission_current(self, frame: Frame, reservation_version: int) -> bool:
         """Return True if the peer admitted the commands of ``frame`` recently, and under the current state.
@@ -190,28 +225,50 @@ class CommandForwarder:
         would make a single write about 7 % slower.
         """
         replica, unit = self._replica, self._unit
-        writes, version = decode_forwarded_writes(frame.payload, frame.write_count)
-        commands = [self._make_write_command(write) for write in writes]
+        number, reservation_version, writes = ForwardedBatch.decode(frame.payload, frame.write_count)
+        self._check_ranges(writes)
         if frame.epoch > replica.record.committed.epoch:
             await self._wait_for_growth()
-        if unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL or replica.is_fenced:
+        if unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
             return
-        is_admissible = self._is_admission_current(frame, version) and unit.is_fast_path_eligible
-        size = self._incoming_limit.try_acquire(len(frame.payload)) if is_admissible else None
+        is_current = self._is_admission_current(frame, reservation_version)
+        size = self._incoming_limit.try_acquire(len(frame.payload)) if is_current else None
         if size is None:
-            replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.REFUSED))
+            replica.link.send(Frame(FrameType.ANSWER, request=frame.request, payload=_BUSY_OUTCOME.encode()))
             return
-        codes = _WriteResults(len(writes), partial(self._send_write_results, frame.request, size))
-        slow = []
-        for index, completion in enumerate(self._p_vol.apply_forwarded(writes)):
-            if completion is None:
-                write = self._execute(unit, frame, commands[index], version)
-                slow.append(asyncio.create_task(codes.wait_for(index, write)))
-            else:
-                unit.track_write(completion, commands[index]).callback = partial(codes.set_outcome, index)
-        for task in slow:
-            await task
+        refer = partial(self._refer_to_kept, self._link_losses, frame.epoch, number)
+        start = partial(self._p_vol.submit_forwarded, writes, partial(refer, 0, len(writes)))
+        done, fua = partial(self._on_writes_done, frame.request, size), frame.flags & _FUA != 0
+        if not unit.submit_writes(writes, start, done, fua=fua):
+            done(await unit.execute_writes(writes, partial(self._write, writes, refer), fua=fua))
+
+    async def _write(
+        self, writes: Sequence[tuple[int, Buffer]], refer: Callable[[int, int], bytes], index: int, fua: bool
+    ) -> None:
+        """Execute write ``index`` of a forwarded batch on the P-VOL's general path."""
+        gate, (offset, data) = self._replica.host_gate, writes[index]
+        kept: KeptData = partial(refer, index, 1)
+        await gate.enter()
+        try:
+            if self._replica.role is not PairRole.P_VOL:
+                raise InTransition("the P-VOL has moved to the peer; the host must retry")
+            await self._p_vol.write(offset, len(data), data, fua=fua, kept=kept)
+        finally:
+            gate.leave()
+
+    def _refer_to_kept(self, link_losses: int, epoch: int, number: int, first: int, count: int) -> bytes:
+        """Return the payload of FORWARDED for a batch that arrived after ``link_losses`` losses and in ``epoch``.
+
+        Return b"" after a further loss or a pair change, because the peer may use the number for another batch by now.
+        """
+        if link_losses != self._link_losses or epoch != self._replica.record.committed.epoch:
+            return b""
+        return BatchPart(number, first, count).encode()
+
+    def _on_writes_done(self, request: int, size: int, outcome: ForwardedOutcome) -> None:
+        self._incoming_limit.release(size)
+        self._replica.link.send(self._make_answer(request, outcome))
 
     async def _wait_for_growth(self) -> None:
         """Wait until a larger size that the peer has committed applies here too, because its hosts may use it."""
@@ -220,72 +277,22 @@ class CommandForwarder:
             async with replica.change_lock:
                 pass
 
-    def _send_write_results(self, request: int, size: int, codes: bytes) -> None:
-        self._incoming_limit.release(size)
-        if self._replica.is_fenced:
-            codes = bytes([Answer.DISK_STALLED]) * len(codes)
-        self._replica.link.send(Frame(FrameType.ANSWER, request=request, payload=codes if any(codes) else b""))
-
-    def _make_write_command(self, write: ForwardedWrite) -> ForwardedCommand:
-        """Build the WRITE (16) for a forwarded write. Raises RemoteProtocolError if its range is invalid."""
-        volume, (_, offset, data) = self._replica.volume, write
-        (lba, misalignment), (count, remainder) = (
-            divmod(offset, volume.block_length),
-            divmod(len(data), volume.block_length),
-        )
-        if misalignment or remainder or not count or offset + len(data) > volume.size_bytes:
-            raise RemoteProtocolError(f"forwarded write has an invalid range: {len(data)} bytes at offset {offset}", 0)
-        return ForwardedCommand(_WRITE_16.pack(OperationCode.WRITE_16, lba, count), data)
+    def _check_ranges(self, writes: Sequence[tuple[int, Buffer]]) -> None:
+        """Raise RemoteProtocolError unless each write consists of whole blocks of the volume."""
+        block_length, size_bytes = self._replica.volume.block_length, self._replica.volume.size_bytes
+        for offset, data in writes:
+            length = len(data)
+            if offset % block_length or length % block_length or not offset < offset + length <= size_bytes:
+                raise RemoteProtocolError(f"forwarded write has an invalid range: {length} bytes at offset {offset}", 0)
 
     def on_link_down(self) -> None:
         """Abort the peer's commands, whose replies can no longer be delivered. Their hosts retry them."""
+        self._link_losses += 1
         self._p_vol.local_writes.on_link_down()
         if self._unit is not None:
             self._unit.abort_forwarded()
 
 
-class _WriteResults:
-    """Collects one result code for each of the ``count`` forwarded writes in a batch.
-
-    When the last write has ended, ``complete`` is called with all codes, to send the reply to the peer.
-    """
-
-    __slots__ = ("_codes", "_on_complete", "_remaining")
-
-    def __init__(self, count: int, complete: Callable[[bytes], None]) -> None:
-        self._codes = bytearray(count)
-        self._remaining = count
-        self._on_complete = complete
-
-    def set_outcome(self, index: int, outcome: ForwardedOutcome | Exception) -> None:
-        self._codes[index] = _result_code(outcome)
-        self._remaining -= 1
-        if not self._remaining:
-            self._on_complete(bytes(self._codes))
-
-    async def wait_for(self, index: int, write: Awaitable[ForwardedOutcome]) -> None:
-        outcome: ForwardedOutcome | Exception
-        try:
-            outcome = await write
-        except Exception as error:
-            outcome = error
-        self.set_outcome(index, outcome)
-
-
-def _result_code(outcome: ForwardedOutcome | Exception) -> int:
-    """Return the one-byte ``Answer`` code that reports a forwarded write's outcome to the peer.
-
-    A SCSI status that has no code of its own is reported as DISK_STALLED, which makes the host retry.
-    """
-    if isinstance(outcome, Exception):
-        log.error("internal error in a write forwarded by the peer; failing the write", exc_info=outcome)
-        return Answer.MEDIUM_FAILURE
-    if outcome.status is ScsiStatus.GOOD:
-        return Answer.DONE
-    if outcome.status is ScsiStatus.CHECK_CONDITION:
-        sense = decode_sense(outcome.sense)
-        if sense.asc_ascq == AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT:
-            return Answer.SPACE_EXHAUSTED
-        if sense.sense_key == SenseKey.MEDIUM_ERROR:
-            return Answer.MEDIUM_FAILURE
-    return Answer.DISK_STALLED
+def _set_reply(future: "asyncio.Future[Frame | LinkDown]", reply: Frame | LinkDown) -> None:
+    if not future.done():  # the command may have been cancelled, or completed by its replicated write
+        future.set_result(reply)

@@ -30,7 +30,7 @@ class Pair:
         self.p_vol = PrimaryVolume(replica)
         self.s_vol = SecondaryVolume(replica)
         self.intent_cleaner = IntentCleaner(replica.dirty, self.p_vol, self.tasks)
-        self.forwarding = CommandForwarder(replica, self.p_vol, self.s_vol.awaited_writes)
+        self.forwarding = CommandForwarder(replica, self.p_vol, self.s_vol)
         self.lu_sync = LuSync(replica, self.tasks, wait_for)
         self.resync = Resync(replica, self.p_vol, self.tasks, lambda value: self.on_copy_done(value))
         self.reserve_holder = (

@@ -1,196 +1,141 @@
-"""The fast path for host writes to the S-VOL of a stretched pair. [C]
+"""Host writes to the S-VOL of a stretched pair, which take one round trip and cross the link once. [C]
 
-The writes are sent to the P-VOL's array in batches (FORWARD_WRITES). That array applies them and sends back only their
-IDs (FORWARDED). This array then applies the data that it has kept and acknowledges the writes, so the data crosses the
-link once.
+1. The S-VOL's array sends a batch of writes to the P-VOL's array (FORWARD_WRITES), and keeps the data.
+2. That array orders the writes, records their write intent and writes the P-VOL. It then replicates them with FORWARDED
+   frames, which refer to the kept data.
+3. The S-VOL's array applies that data. Both replicas now have it, so the hosts get GOOD without a further message.
+
+The answer to FORWARD_WRITES decides only about a batch that did not get this far: because it failed, or because the
+P-VOL's array has executed it without replication.
+
+A batch holds no range lock or write gate at the S-VOL's array, because the replicated writes could deadlock on them.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Final
 
-from storage_model.errors import RemoteProtocolError
-from storage_model.protocol.forward_frames import ForwardedWrite, encode_forwarded_writes
-from storage_model.protocol.link_frames import Answer, Frame, FrameType, decode_numbers
+from storage_model.errors import CheckCondition, RemoteProtocolError
+from storage_model.protocol.forward_frames import BatchPart, ForwardedBatch, ForwardedOutcome
+from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag
+from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
+from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, InTransition, MediumFailure, NotStarted, SpaceExhausted
+from target.link.inflight_limit import InflightLimit
 from target.link.interface import LinkDown
 from target.remote_copy.replica import Replica
-from target.remote_copy.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES
-from target.runtime.completion import Completion
 
-T = TypeVar("T")
-
-_MAX_WRITES_IN_FLIGHT: Final = 512
-_MAX_BYTES_IN_FLIGHT: Final = 8 << 20
-"""The limits on forwarded writes in flight for one pair, by count and by bytes.
-
-Further writes take the general path, so that one pair's slow disk does not delay other pairs.
-"""
-_MAX_FRAMES_IN_FLIGHT: Final = 64
-"""The maximum number of FORWARD_WRITES frames in flight for one pair, to stay below the link's own limit.
-
-Further writes wait, and are then sent together in one frame.
-"""
-_BACKOFF_WRITES: Final = 64
-"""The number of writes that take the general path after the peer has refused a batch.
-
-A refusal can last, for example while a port group of the peer is in standby, and each attempt sends the data over the
-link for no benefit.
-"""
-_WRITE_ID_MODULUS: Final = 1 << 32
-_DONE: Final = int(Answer.DONE)
+_OUTGOING_LIMITS = 128, 8 << 20
+"""Commands or batches, and data bytes, in flight per pair, so that one slow disk does not block other pairs."""
+_BATCH_NUMBER_MODULUS: Final = 1 << 32
+_DONE, _FUA = int(Answer.DONE), int(WriteFlag.FUA)  # enum operations are slow in Python 3.11
+_FORWARD_WRITES: Final = FrameType.FORWARD_WRITES
+_APPLIED: Final = Frame(FrameType.ANSWER)
+"""The reply that stands in for the peer's once both replicas have all writes of a batch."""
 
 
-class _PendingWrite(Generic[T]):
-    """A forwarded write that has not been acknowledged to its host yet."""
-
-    __slots__ = ("completion", "data", "epoch", "heartbeat_seq", "offset_bytes", "reservation_seq", "result")
-
-    def __init__(self, offset_bytes: int, data: Buffer, result: T, replica: Replica) -> None:
-        # The state that admitted the write. The peer rejects the write if that state is outdated.
-        self.heartbeat_seq = 0 if replica.peer.heartbeat is None else replica.peer.heartbeat.last_received
-        self.epoch = replica.record.committed.epoch
-        self.reservation_seq = replica.reservation_seq
-        self.offset_bytes = offset_bytes
-        self.data = data
-        self.result = result
-        self.completion: Completion[T] = Completion()
+@dataclass(slots=True)
+class _KeptBatch:
+    payload: bytes  # not the hosts' buffers, because a write to the S-VOL can outlast its command after a link loss
+    count: int
+    unapplied: int
+    on_reply: Callable[[Frame | LinkDown], None]
 
 
 class ForwardedWrites:
-    """The host writes that the S-VOL of a stretched pair sends in batches to the P-VOL's array for execution."""
+    """The batches of host writes that the S-VOL's array has sent to the P-VOL's array for execution."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._last_id = 0
-        self._in_flight: dict[int, _PendingWrite[Any]] = {}  # by write ID
-        self._bytes_in_flight = 0
-        self._unsent: list[int] = []
-        self._unsent_bytes = 0
-        self._frames_in_flight = 0
-        self._backoff_writes = 0  # the number of further writes that skip this path
+        self._last_number = 0
+        self._kept: dict[int, _KeptBatch] = {}  # by batch number
+        self.limit = InflightLimit(*_OUTGOING_LIMITS)
+        """The limit on everything that this pair forwards. The fast path never waits for it."""
 
-    @property
-    def can_forward(self) -> bool:
-        """True if, as far as this array knows, the P-VOL's array accepts forwarded writes."""
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
+    ) -> bool:
+        """Forward writes that were admitted just now, as one batch (``BatchVolume``)."""
         replica = self._replica
-        return (
-            replica.forwards_writes
-            and replica.peer.pair is not None
-            and replica.peer.heartbeat is not None
-            and not replica.group.is_partitioned
-        )
-
-    def submit_writes(self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None]) -> bool:
-        """Queue host writes to be sent to the P-VOL's array (``BatchVolume``)."""
-        if self._backoff_writes:
-            self._backoff_writes -= 1
+        heartbeat = replica.peer.heartbeat
+        if heartbeat is None or replica.peer.pair is None or replica.group.is_partitioned:
             return False
-        if (
-            len(self._in_flight) + len(writes) > _MAX_WRITES_IN_FLIGHT
-            or self._bytes_in_flight + sum(len(data) for _, data in writes) > _MAX_BYTES_IN_FLIGHT
-            or not self.can_forward
-        ):
+        if len(writes) > MAX_WRITES_PER_FRAME:
             return False
-        results: list[Exception | None] = []
-
-        def on_result(result: Exception | None) -> None:
-            results.append(result)
-            if len(results) == len(writes):
-                done(next(filter(None, results), None))
-
-        for offset, data in writes:
-            self._queue_write(offset, data, None, more=len(writes) > 1).callback = on_result
+        size = self.limit.try_acquire(sum([len(data) for _, data in writes]))
+        if size is None:
+            return False
+        self.send(writes, partial(self._on_submitted_done, size, done), fua=fua, beat=heartbeat.last_received)
         return True
 
-    def _queue_write(self, offset_bytes: int, data: Buffer, result: T, *, more: bool) -> Completion[T]:
-        """Queue a host write to be sent to the P-VOL's array, and return a completion that yields ``result``.
+    def _on_submitted_done(self, size: int, done: Callable[[Exception | None], None], reply: Frame | LinkDown) -> None:
+        self.limit.release(size)
+        done(None if reply is _APPLIED else _decode_error(reply))
 
-        ``more`` means that further writes follow at once.
-        The write holds no local range lock or write gate while it is in flight, because the peer's mirrored writes
-        could deadlock on them.
+    def send(
+        self,
+        writes: Sequence[tuple[int, Buffer]],
+        on_reply: Callable[[Frame | LinkDown], None],
+        *,
+        fua: bool,
+        beat: int,
+    ) -> None:
+        """Send a batch that the current epoch and reservation state admit. The caller holds a slot of :attr:`limit`.
+
+        ``beat`` is the peer's heartbeat that dates the writes. ``on_reply`` is called once, as soon as the result is
+        known.
         """
-        length = len(data)
-        self._last_id = write_id = (self._last_id + 1) % _WRITE_ID_MODULUS
-        self._in_flight[write_id] = write = _PendingWrite(offset_bytes, data, result, self._replica)
-        self._bytes_in_flight += length
-        self._unsent.append(write_id)
-        self._unsent_bytes += length
-        # Send at once if the peer would otherwise be idle, or if the batch is full.
-        if (
-            (len(self._in_flight) == 1 and not more)
-            or len(self._unsent) >= MAX_BATCH_WRITES
-            or self._unsent_bytes >= MAX_BATCH_BYTES
-        ):
-            self._send()
-        elif len(self._unsent) == 1:
-            self._replica.link.call_soon(self._send)
-        return write.completion
+        replica = self._replica
+        self._last_number = number = (self._last_number + 1) % _BATCH_NUMBER_MODULUS
+        payload = ForwardedBatch(number, replica.reservation_seq, writes).encode()
+        self._kept[number] = _KeptBatch(payload, len(writes), len(writes), on_reply)
+        frame = replica.make_frame(_FORWARD_WRITES, beat, len(writes), _FUA if fua else 0, payload)
+        replica.link.send_request(frame, partial(self._on_reply, number))
 
-    def _send(self) -> None:
-        if not self._unsent or self._frames_in_flight >= _MAX_FRAMES_IN_FLIGHT:
-            return
-        write_ids, self._unsent, self._unsent_bytes = self._unsent, [], 0
-        self._frames_in_flight += 1
-        replica, in_flight = self._replica, self._in_flight
-        writes = [
-            ForwardedWrite(write_id, in_flight[write_id].offset_bytes, in_flight[write_id].data)
-            for write_id in write_ids
-        ]
-        oldest = in_flight[write_ids[0]]
-        payload = encode_forwarded_writes(writes, oldest.reservation_seq)
-        frame = replica.make_frame(FrameType.FORWARD_WRITES, oldest.heartbeat_seq, len(writes), payload=payload)
-        frame.epoch = oldest.epoch
-        replica.link.send_request(frame, partial(self._on_reply, write_ids))
+    def lookup_writes(self, frame: Frame) -> Sequence[tuple[int, Buffer]]:
+        """Return the offset and data of the writes that a FORWARDED frame refers to. Raises RemoteProtocolError."""
+        number, first, count = BatchPart.decode(frame.payload)
+        kept = self._kept.get(number)
+        if kept is None or not first < first + count <= kept.count:
+            raise RemoteProtocolError(f"FORWARDED refers to writes of batch {number} that are not in flight", 0)
+        return ForwardedBatch.decode(kept.payload, kept.count).writes[first : first + count]
 
-    def lookup_writes(self, frame: Frame) -> list[tuple[int, Buffer]]:
-        """Return the offset and data of each host write whose ID the peer has sent back in a FORWARDED frame.
+    def on_applied(self, frame: Frame) -> None:
+        """Record that the S-VOL has the writes of a FORWARDED frame. Complete their batch if they were its last."""
+        number, _, count = BatchPart.decode(frame.payload)
+        kept = self._kept.get(number)
+        if kept is not None:
+            kept.unapplied -= count
+            if not kept.unapplied:
+                del self._kept[number]
+                kept.on_reply(_APPLIED)
 
-        The data was kept at this array, to be applied to the S-VOL now. Raises RemoteProtocolError for an unknown ID.
-        """
-        writes = [self._in_flight.get(write_id) for write_id in decode_numbers(frame)]
-        known = [(write.offset_bytes, write.data) for write in writes if write is not None]
-        if len(known) != frame.write_count or len(known) != len(writes):
-            raise RemoteProtocolError("FORWARDED refers to unknown write IDs", 0)
-        return known
-
-    def complete_writes(self, frame: Frame) -> None:
-        """Acknowledge the writes in a FORWARDED frame to their hosts, once both replicas have them."""
-        for write_id in decode_numbers(frame):
-            self._complete(write_id, None)
-
-    def _on_reply(self, write_ids: list[int], reply: Frame | LinkDown) -> None:
-        """Handle the peer's final reply to a batch of forwarded writes, or a link loss.
-
-        Writes that are still pending are completed with their result. They have either failed, or were executed on the
-        peer's general path, which sends no FORWARDED frame.
-        """
-        codes = reply.payload if isinstance(reply, Frame) else b""
-        if isinstance(reply, Frame) and reply.flags == Answer.REFUSED:
-            self._backoff_writes = _BACKOFF_WRITES
-        for at, write_id in enumerate(write_ids):
-            if write_id in self._in_flight:
-                self._complete(write_id, _decode_error(reply, codes[at] if at < len(codes) else _DONE))
-        self._frames_in_flight -= 1
-        if self._frames_in_flight == _MAX_FRAMES_IN_FLIGHT - 1:
-            self._send()
-
-    def _complete(self, write_id: int, error: Exception | None) -> None:
-        write = self._in_flight.pop(write_id, None)
-        if write is not None:
-            self._bytes_in_flight -= len(write.data)
-            write.completion.complete(write.result if error is None else error)
+    def _on_reply(self, number: int, reply: Frame | LinkDown) -> None:
+        kept = self._kept.pop(number, None)
+        if kept is not None:
+            kept.on_reply(reply)
 
 
-def _decode_error(reply: Frame | LinkDown, code: int) -> Exception | None:
+def _decode_error(reply: Frame | LinkDown) -> Exception | None:
+    """Return the ``BatchVolume`` result for the answer to FORWARD_WRITES."""
     if isinstance(reply, LinkDown):
         return InTransition("the link failed during a forwarded write; the host must retry")
     if reply.flags != _DONE:
-        return NotStarted("the peer rejected a batch of forwarded writes")
-    if code == _DONE:
+        return NotStarted("the peer does not have the P-VOL")
+    try:
+        outcome = ForwardedOutcome.decode(reply.payload)
+        sense = decode_sense(outcome.sense) if outcome.status is ScsiStatus.CHECK_CONDITION else None
+    except (RemoteProtocolError, ValueError) as error:
+        return InTransition(str(error))
+    if outcome.status is ScsiStatus.GOOD:
         return None
-    if code == Answer.SPACE_EXHAUSTED:
+    if outcome.was_refused:
+        return NotStarted("the peer rejected a batch of forwarded writes")
+    if sense is None or sense.asc_ascq == AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION:
+        return InTransition("the peer could not complete a forwarded write; the host must retry")
+    if sense.asc_ascq == AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT:
         return SpaceExhausted("the peer has no space for a forwarded write")
-    if code == Answer.MEDIUM_FAILURE:
+    if sense.sense_key == SenseKey.MEDIUM_ERROR:
         return MediumFailure("a forwarded write failed on the peer's disk")
-    return InTransition("the peer aborted a forwarded write; the host must retry")
+    return CheckCondition(sense.sense_key, sense.asc_ascq)

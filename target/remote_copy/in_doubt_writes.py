@@ -7,7 +7,7 @@ until its outcome is known:
 - The P-VOL's array keeps the range locked. If it still has the P-VOL afterwards, it repeats only the write.
 - The S-VOL's array knows whether a forwarded command's write has arrived, because its frame has the flag FORWARDED. The
   P-VOL is written first, so both replicas then have the data. If the write has not arrived and this array takes over,
-  the command was not executed.
+  the command was not executed. If it has arrived, the host gets GOOD at once, which also saves a round trip.
 
 In all other cases, OutcomeUnknown is raised, and the transport drops the host's connection.
 """
@@ -90,6 +90,7 @@ class AwaitedWrite:
 
     offset_bytes: int
     length_bytes: int
+    on_applied: Callable[[], None]
     may_have_arrived: bool = False
     applied: dict[int, int] = field(default_factory=dict)
     """The lengths of the pieces that the S-VOL has, by byte offset."""
@@ -108,9 +109,9 @@ class AwaitedWrites:
         self._writes: list[AwaitedWrite] = []
 
     @contextmanager
-    def expect(self, offset_bytes: int, length_bytes: int) -> Iterator[AwaitedWrite]:
-        """Track the write of one command while it is in flight or in doubt."""
-        write = AwaitedWrite(offset_bytes, length_bytes)
+    def expect(self, offset_bytes: int, length_bytes: int, on_applied: Callable[[], None]) -> Iterator[AwaitedWrite]:
+        """Track the write of one command while it is in flight or in doubt. Call ``on_applied`` once it is complete."""
+        write = AwaitedWrite(offset_bytes, length_bytes, on_applied)
         self._writes.append(write)
         try:
             yield write
@@ -126,6 +127,8 @@ class AwaitedWrites:
         yield
         if len(matches) == 1:
             matches[0].applied[offset_bytes] = length_bytes
+            if matches[0].is_applied:
+                matches[0].on_applied()
 
     def on_resync(self) -> None:
         """Record that a resync may bring any of the writes without the flag."""

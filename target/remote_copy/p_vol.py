@@ -11,7 +11,6 @@ from storage_model.pair.extents import merge_extents
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.pair.zeros import split_at_zeros
-from storage_model.protocol.forward_frames import ForwardedWrite
 from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
     Answer,
@@ -19,7 +18,6 @@ from storage_model.protocol.link_frames import (
     FrameType,
     StateFlag,
     WriteFlag,
-    encode_numbers,
 )
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, DirectVolume, MediumFailure, NotReady, VolumeError
@@ -29,9 +27,8 @@ from target.remote_copy.host_access import check_read, check_unmirrored_write, c
 from target.remote_copy.in_doubt_writes import LocalWrites
 from target.remote_copy.replica import Replica
 from target.remote_copy.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
-from target.remote_copy.write_batch import MAX_BATCH_BYTES, WriteBatch, describe_mirror_failure
+from target.remote_copy.write_batch import MAX_BATCH_BYTES, KeptData, WriteBatch, describe_mirror_failure
 from target.runtime.background_tasks import BackgroundTasks
-from target.runtime.completion import Completion
 
 # Enum operations are slow in Python 3.11.
 _ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
@@ -120,22 +117,17 @@ class PrimaryVolume:
             replica.link.call_soon(self._send_batch)
         return True
 
-    def apply_forwarded(self, writes: Sequence[ForwardedWrite]) -> list[Completion[None] | None]:
-        """Apply writes that the S-VOL's array has forwarded, as one batch that is written locally first.
-
-        Return a completion for each write, or None for a write that must take the general path.
-        """
-        if self._direct is None or not (self._replica.is_failover_ready and self._can_batch):
-            return [None] * len(writes)
-        batch = WriteBatch(self._replica, self._direct, self, forwarded=True)
-        completions: list[Completion[None] | None] = []
-        for number, offset, data in writes:
-            completion: Completion[None] = Completion()
-            is_added = batch.add([(offset, data)], completion.complete, encode_numbers((number,)))
-            completions.append(completion if is_added else None)
-        if any(completions):
-            batch.send()
-        return completions
+    def submit_forwarded(
+        self, writes: Sequence[tuple[int, Buffer]], kept: KeptData, done: Callable[[Exception | None], None], fua: bool
+    ) -> bool:
+        """Start writes that the S-VOL's array has forwarded, as a batch of their own. See :meth:`submit_writes`."""
+        if fua or self._direct is None or not self._can_batch:
+            return False
+        batch = WriteBatch(self._replica, self._direct, self, kept)
+        if not batch.add(writes, done):
+            return False
+        batch.send()
+        return True
 
     @property
     def _can_batch(self) -> bool:
@@ -153,12 +145,19 @@ class PrimaryVolume:
         self._tasks.add(create_task(work))
 
     async def write(
-        self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool, atomic: bool = False
+        self,
+        offset_bytes: int,
+        length_bytes: int,
+        data: Buffer | None,
+        *,
+        fua: bool,
+        atomic: bool = False,
+        kept: KeptData | None = None,
     ) -> None:
         """Write a byte range of the P-VOL and, while mirroring, of the S-VOL. If ``data`` is None, unmap the range.
 
         This is the general path, which may wait. The caller holds the host write gate. With ``atomic``, each replica
-        gets all of the data or none.
+        gets all of the data or none. ``kept`` is set if the S-VOL's array has forwarded the write.
         """
         replica, flags = self._replica, (_FUA if fua else 0) | (_ATOMIC if atomic else 0)
         if replica.is_fetching:
@@ -178,7 +177,7 @@ class PrimaryVolume:
                 )  # the roles were swapped while the write waited, so the host must retry
             check_write(replica)
             if replica.state in MIRRORED_STATES:
-                await self._mirror(offset_bytes, length_bytes, data, flags)
+                await self._mirror(offset_bytes, length_bytes, data, flags, kept)
             else:
                 await self._write_unmirrored(offset_bytes, length_bytes, data, flags)
         except MediumFailure as error:  # of the volume or of the state directory
@@ -279,14 +278,18 @@ class PrimaryVolume:
         await replica.suspend(reason)
         return False
 
-    async def _mirror(self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int) -> None:
+    async def _mirror(
+        self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int, kept: KeptData | None
+    ) -> None:
         replica = self._replica
         regions = replica.dirty.bitmap.regions(offset_bytes, length_bytes)
         if not replica.dirty.try_begin_write(regions):
             await replica.dirty.begin_write(regions)
         # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
         # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
-        await self._write_both(offset_bytes, length_bytes, data, flags, regions, peer_fua=replica.is_fetching)
+        await self._write_both(
+            offset_bytes, length_bytes, data, flags, regions, peer_fua=replica.is_fetching, kept=kept
+        )
 
     async def _write_both(
         self,
@@ -297,6 +300,7 @@ class PrimaryVolume:
         regions: range,
         *,
         peer_fua: bool = False,
+        kept: KeptData | None = None,
     ) -> None:
         """Write a byte range to both replicas. The caller has set the dirty bits of ``regions`` with ``begin_write``.
 
@@ -309,7 +313,8 @@ class PrimaryVolume:
             FrameType.WRITE, offset_bytes, length_bytes, peer_flags, b"" if data is None else data
         )
         # Send in parallel with the local write, unless the peer may rely on the P-VOL having the data.
-        pending_reply = None if replica.identity.uses_leases or once is not None else replica.link.request(frame)
+        is_local_first = replica.identity.uses_leases or once is not None or kept is not None
+        pending_reply = None if is_local_first else replica.link.request(frame)
         try:
             await self._write_local(offset_bytes, length_bytes, data, flags)
         except BaseException as error:
@@ -323,6 +328,8 @@ class PrimaryVolume:
         if once is not None:
             once.may_be_applied = True
             frame.flags |= WriteFlag.FORWARDED if once.is_forwarded else 0
+        if kept is not None and (reference := kept()):
+            frame = replica.make_frame(FrameType.FORWARDED, flags=peer_flags, payload=reference)
         await self._wait_for_ack(replica.link.request(frame) if pending_reply is None else pending_reply, regions)
 
     async def _wait_for_ack(self, pending_reply: Awaitable[Frame], regions: range) -> None:

@@ -162,11 +162,12 @@ class PairedVolume:
     ) -> bool:
         """Start replicated writes: a P-VOL mirrors them to the peer, and a stretched S-VOL forwards them."""
         replica, length = self._replica, sum([len(data) for _, data in writes])
-        if fua or not (replica.is_mirror_source or replica.forwards_writes):
+        if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(length):
             return False
-        if not replica.link.scheduler.try_admit(length):
-            return False
-        if (self._secondary.forwarded_writes if replica.forwards_writes else self._primary).submit_writes(writes, done):
+        if replica.forwards_writes:
+            if self._secondary.forwarded_writes.submit_writes(writes, done, fua=fua):
+                return True
+        elif not fua and self._primary.submit_writes(writes, done):
             return True
         replica.link.scheduler.cancel_admission(length)  # the general path is admitted again
         return False

@@ -175,7 +175,7 @@ class Replica:
         self.is_failover_ready = now.arbiter is not Arbiter.NONE
         self.is_mirror_source = now.write is WriteMode.MIRROR
         self.forwards_writes = now.write is WriteMode.FORWARD and self.is_failover_ready
-        """True for a failover-ready S-VOL, which sends host writes to the peer in batches, not as SCSI commands."""
+        """True for a failover-ready S-VOL, whose hosts may write on the fast path."""
         self.is_stable = self.record.prepared is None and now.read is not ReadMode.FETCH
         """True if no pair change is in doubt and no data must first be copied from the S-VOL.
 

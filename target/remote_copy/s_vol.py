@@ -4,6 +4,7 @@ import logging
 from asyncio import Lock
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, suppress
+from functools import partial
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -88,7 +89,7 @@ class SecondaryVolume:
                         return False
                     direct.write_now(*piece)
             if frame.type is _FORWARDED:
-                self.forwarded_writes.complete_writes(frame)
+                self.forwarded_writes.on_applied(frame)
         except (VolumeError, RemoteProtocolError):
             return False  # the general path repeats the write and reports the error
         finally:
@@ -245,7 +246,7 @@ class SecondaryVolume:
         if frame.type in (_WRITES, _FORWARDED) or (frame.type is FrameType.WRITE and not frame.flags & _ZEROS):
             await gather_all(self._write(offset, data, fua=fua) for offset, data in self._decode_writes(frame))
             if frame.type is _FORWARDED:
-                self.forwarded_writes.complete_writes(frame)
+                self._replica.link.call_soon(partial(self.forwarded_writes.on_applied, frame))  # outside this task
             return
         self._check_range(frame)
         await volume.unmap(frame.offset_bytes, frame.length_bytes)

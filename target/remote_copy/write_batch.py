@@ -6,10 +6,10 @@ reply. A frame per write would cost more than the SCSI command itself.
 
 from asyncio import gather
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, forwarded_frame, writes_frame
+from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, writes_frame
 from storage_model.volume import Buffer, DirectVolume, InTransition, VolumeError
 from target.link.interface import LinkDown
 from target.remote_copy.disk_watchdog import DiskStalled
@@ -21,6 +21,9 @@ MAX_BATCH_WRITES: Final = 16
 MAX_BATCH_BYTES: Final = 64 << 10
 """The size at which a batch is sent. A larger write gets its own frame, so its data is not copied."""
 _DONE = int(Answer.DONE)  # enum operations are slow in Python 3.11
+
+KeptData: TypeAlias = Callable[[], bytes]
+"""For a forwarded write: returns the payload of its FORWARDED frame, or b"" if the peer may have dropped the data."""
 
 
 def describe_mirror_failure(reply: Frame | LinkDown) -> str:
@@ -49,7 +52,7 @@ class BatchOwner(Protocol):
 class WriteBatch:
     """A batch of mirrored writes. It holds the host gate, range locks and write intents until both replicas have them.
 
-    In a ``forwarded`` batch, the S-VOL's array already has the data, so the frame carries only the IDs of the writes.
+    With ``kept``, the S-VOL's array has forwarded all the writes, so the frame only refers to their data.
 
     The local writes run in a callback of their own. A stalled disk then does not block the code that submitted them,
     and the disk watchdog can fail the commands.
@@ -59,25 +62,23 @@ class WriteBatch:
         "_callbacks",
         "_direct",
         "_errors",
-        "_is_forwarded",
         "_is_written",
+        "_kept",
         "_locked_ranges",
         "_owner",
         "_regions",
         "_replica",
         "_reply",
-        "_write_ids",
         "_writes",
         "length_bytes",
     )
 
-    def __init__(self, replica: Replica, direct: DirectVolume, owner: BatchOwner, *, forwarded: bool = False) -> None:
+    def __init__(self, replica: Replica, direct: DirectVolume, owner: BatchOwner, kept: KeptData | None = None) -> None:
         self._replica = replica
         self._direct = direct  # the replica's local volume
-        self._is_forwarded = forwarded
+        self._kept = kept
         self._owner = owner
         self._writes: list[tuple[int, Buffer]] = []
-        self._write_ids: list[Buffer] = []
         self._locked_ranges: list[BlockRange] = []
         self._regions: list[list[int]] = []  # for each call of add
         self._callbacks: list[tuple[Callable[[Exception | None], None], range]] = []  # with the indexes of its writes
@@ -90,13 +91,10 @@ class WriteBatch:
     def is_full(self) -> bool:
         return len(self._writes) >= MAX_BATCH_WRITES or self.length_bytes >= MAX_BATCH_BYTES
 
-    def add(
-        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], write_ids: Buffer = b""
-    ) -> bool:
+    def add(self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None]) -> bool:
         """Add host writes, given as (offset, data). ``done`` is called when they may be acknowledged, or have failed.
 
-        Return False, without side effects, if any of them would have to wait for a range lock or a save. In a forwarded
-        batch, ``write_ids`` are their encoded IDs.
+        Return False, without side effects, if any of them would have to wait for a range lock or a save.
         """
         replica, first = self._replica, len(self._writes)
         if replica.saving.clean.may_be_set or first + len(writes) > MAX_WRITES_PER_FRAME or not self._try_lock(writes):
@@ -105,7 +103,6 @@ class WriteBatch:
             replica.host_gate.enter_nowait()
             replica.saving.clean.begin_write()
         self._writes += writes
-        self._write_ids.append(write_ids)
         self._callbacks.append((done, range(first, len(self._writes))))
         self.length_bytes += sum([len(data) for _, data in writes])
         return True
@@ -148,7 +145,7 @@ class WriteBatch:
     @property
     def _writes_local_first(self) -> bool:
         """True if the P-VOL must be written first, because the peer's hosts can read the data as soon as it arrives."""
-        return self._is_forwarded or self._replica.identity.uses_leases
+        return self._kept is not None or self._replica.identity.uses_leases
 
     def _write_local(self) -> None:
         """Write to the page cache on the event loop, and leave the writes that would block to a background task."""
@@ -200,8 +197,8 @@ class WriteBatch:
             return
         ldev, epoch = replica.peer.pair.ldev, replica.record.committed.epoch
         try:
-            if self._is_forwarded:
-                frame = forwarded_frame(ldev, epoch, self._write_ids)
+            if self._kept is not None and (reference := self._kept()):
+                frame = Frame(FrameType.FORWARDED, ldev, epoch=epoch, payload=reference)
             else:
                 frame = writes_frame(ldev, epoch, self._writes)
             replica.link.send_request(frame, self._on_reply)

@@ -33,13 +33,14 @@ from target.runtime.completion import Completion
 from target.scsi.absent_unit import execute_without_unit
 from target.scsi.admission import Admission
 from target.scsi.check_condition import build_check_condition, end_task, map_volume_error
+from target.scsi.commands.block import synchronize_cache
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.alua_report import announce_change, announce_changes
 from target.scsi.unit.command_context import CommandContext, PairControlAudit, ScsiTransport, unsupported_command
-from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow
+from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow, Handler
 from target.scsi.unit.fault_injection import CallLater, FaultInjector
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
 from target.scsi.unit.lun_identity import LunIdentities
@@ -318,7 +319,8 @@ class DeviceServer:
             io_stats.begin(task, 1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
         if faults is not None and row.touches_medium and not faults_applied:
             return self._inject_faults(context, faults)
-        if pair is not None and row.touches_medium and pair.must_forward(writes=row.writes):
+        flushes = row.handler is synchronize_cache
+        if pair is not None and row.touches_medium and pair.must_forward(writes=row.writes, flushes=flushes):
             return self._forward(context, pair)
         return row.handler(context)
 
@@ -340,19 +342,20 @@ class DeviceServer:
                 return outcome
         return await self._execute_in_order(lu, task)  # the pair has changed; repeat the checks locally
 
-    async def execute_forwarded(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
-        """Execute a medium access command that the peer has admitted and forwarded."""
+    async def execute_forwarded(self, lu: LogicalUnit, task: ScsiTask, handler: Handler | None = None) -> TaskOutcome:
+        """Execute a medium access command that the peer has admitted and forwarded, by default with its own handler."""
         if lu.tasks.is_full:
             return TaskOutcome(ScsiStatus.TASK_SET_FULL)
         lu.tasks.add(task)
-        return await self._finish(lu, task, self._dispatch_forwarded(lu, task))
+        return await self._finish(lu, task, self._dispatch_forwarded(lu, task, handler))
 
-    async def _dispatch_forwarded(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
+    async def _dispatch_forwarded(self, lu: LogicalUnit, task: ScsiTask, handler: Handler | None) -> TaskOutcome:
         row = find_row(task.cdb)
         if row is None or not row.touches_medium:
             raise unsupported_command(ROWS_BY_OPCODE[task.cdb[0]] is not None)
         status = self._admission.check(lu, task.nexus, row, b"", None)
-        outcome = row.handler(CommandContext(self, lu, task, task.cdb, row)) if status is _GOOD else TaskOutcome(status)
+        context = CommandContext(self, lu, task, task.cdb, row)
+        outcome = (handler or row.handler)(context) if status is _GOOD else TaskOutcome(status)
         outcome = outcome if isinstance(outcome, TaskOutcome) else await outcome
         is_partial = task.is_aborted and row.operation_code != OperationCode.COMPARE_AND_WRITE
         return TaskOutcome(OUTCOME_UNKNOWN) if is_partial else outcome

@@ -5,22 +5,23 @@ from the last proof that the host still uses this path. That is the command's ar
 reply to a ping. A full link therefore delays a command but does not expire it.
 """
 
-from collections.abc import Callable, Sequence
-from struct import Struct
+from asyncio import create_task, gather
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from storage_model.protocol.forward_frames import ForwardedCommand
-from storage_model.standards.scsi_cdb import FUA, OperationCode
+from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
+from storage_model.standards.scsi_cdb import FUA
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition
 from target.scsi.commands import block
 from target.scsi.unit.command_context import CommandContext, ScsiTransport
-from target.scsi.unit.logical_unit import PairCoordinator
+from target.scsi.unit.logical_unit import LinkTransfer, PairCoordinator
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
-_WRITE_16: Final = Struct(">BBQI2x")
 _MAX_RETRIES: Final = 3
 """How often a command is sent again after the peer has returned BUSY, which means that it was not executed."""
+_MAX_PIECES_IN_FLIGHT: Final = 32
+"""The number of pieces of one WRITE that are sent before their outcomes are awaited."""
 
 
 async def forward_command(
@@ -31,39 +32,102 @@ async def forward_command(
 ) -> TaskOutcome | None:
     """Execute a command at the peer. Return None if it is a read that must be routed again.
 
-    A WRITE that would occupy a slow link for long is sent as several shorter ones. ``admit_again`` repeats the
-    admission checks before the first of them, because reservations may change while the command waits. Later, a refusal
-    would wrongly promise that nothing was written. Raises CheckCondition or VolumeError.
+    A WRITE that would occupy the link for long is sent in pieces, which do not wait for each other. ``admit_again``
+    repeats the admission checks before the first of them, because reservations may change while the command waits.
+    Later, a refusal would wrongly promise that nothing was written. Raises CheckCondition or VolumeError.
     """
-    task, total = context.task, len(context.task.data_out)
+    task = context.task
     if task.peer_heartbeat is None:
         task.peer_heartbeat = pair.peer_heartbeat
-    is_divisible, start, retries = _is_divisible(context), 0, 0
-    async with pair.forwarding_slot(total + task.data_in_length):
+    command = _OutgoingCommand(context, pair, transports, admit_again)
+    async with pair.forwarding_slot(len(task.data_out) + task.data_in_length):
         with pair.link_transfer(from_peer=False) as transfer:
-            while not task.is_aborted:
-                length = await block.wait_for_link(task, transfer, total - start, is_divisible=is_divisible)
-                await _renew_date(task, pair, transports)
-                if task.is_aborted:
-                    break
-                if not start and isinstance(refusal := admit_again(), TaskOutcome):
+            return await command.run(transfer)
+
+
+class _OutgoingCommand:
+    """The progress of one command that is being forwarded."""
+
+    def __init__(
+        self,
+        context: CommandContext,
+        pair: PairCoordinator,
+        transports: Sequence[ScsiTransport],
+        admit_again: Callable[[], CommandContext | TaskOutcome],
+    ) -> None:
+        self._context, self._task = context, context.task
+        self._pair = pair
+        self._transports = transports
+        self._admit_again = admit_again
+        self._write = _parse_write(context)
+        self._has_written = False  # True once the peer may have executed a piece
+        self._sent_bytes = 0
+        self._epoch, self._date = pair.epoch, self._task.peer_heartbeat  # of the oldest piece in flight
+
+    async def run(self, transfer: LinkTransfer) -> TaskOutcome | None:
+        task, retries = self._task, 0
+        while not task.is_aborted:
+            start = self._sent_bytes
+            pieces = await self._send_pieces(transfer)
+            if isinstance(pieces, TaskOutcome):
+                return pieces
+            outcome = await (pieces[0] if len(pieces) == 1 else self._combine(pieces))
+            if outcome is None:
+                return None
+            if outcome.status is ScsiStatus.BUSY and retries < _MAX_RETRIES and await self._was_overtaken():
+                self._sent_bytes, retries = start, retries + 1
+                continue
+            if self._has_written and outcome.was_refused:
+                raise InTransition("the peer has only part of the write")  # BUSY would mean that it has nothing
+            if self._write is None or outcome.status is not ScsiStatus.GOOD:
+                return TaskOutcome(outcome.status, outcome.data_in, outcome.sense, outcome.transfer_length_bytes)
+            if self._sent_bytes == len(task.data_out):
+                return TaskOutcome(transfer_length_bytes=self._sent_bytes)
+            self._has_written = True
+        return TaskOutcome(ScsiStatus.BUSY)  # an aborted command gets no response
+
+    async def _send_pieces(self, transfer: LinkTransfer) -> list[Awaitable[ForwardedOutcome | None]] | TaskOutcome:
+        """Send the next pieces as the link admits them. Return their outcomes, or the command's if none was sent."""
+        task, pair, data = self._task, self._pair, memoryview(self._task.data_out)
+        pieces: list[Awaitable[ForwardedOutcome | None]] = []
+        while len(pieces) < _MAX_PIECES_IN_FLIGHT:
+            start, is_write = self._sent_bytes, self._write is not None
+            length = min(len(data) - start, block.MAX_VOLUME_WRITE_BYTES) if is_write else len(data)
+            length = await block.wait_for_link(task, transfer, length, is_divisible=is_write)
+            await _renew_date(task, pair, self._transports)
+            if task.is_aborted:
+                return pieces or TaskOutcome(ScsiStatus.BUSY)
+            if not pieces:
+                if not self._has_written and isinstance(refusal := self._admit_again(), TaskOutcome):
                     return refusal
-                command, epoch = _make_piece(context, start, length), pair.epoch
-                outcome = await pair.forward(command, writes=context.row.writes, beat=task.peer_heartbeat)
-                if outcome is None:
-                    return None
-                if outcome.status is ScsiStatus.BUSY and retries < _MAX_RETRIES and pair.must_forward(writes=True):
-                    date, retries = task.peer_heartbeat, retries + 1
-                    await _renew_date(task, pair, transports)
-                    if pair.epoch != epoch or task.peer_heartbeat != date:
-                        continue  # a pair change, such as a new arbiter, overtook the command, or it has expired
-                if start and outcome.status in (ScsiStatus.BUSY, ScsiStatus.TASK_SET_FULL):
-                    raise InTransition("the peer has only part of the write")  # BUSY would mean that it has nothing
-                if start + length == total or outcome.status is not ScsiStatus.GOOD:
-                    transferred = start + outcome.transfer_length_bytes
-                    return TaskOutcome(outcome.status, outcome.data_in, outcome.sense, transferred)
-                start += length
-    return TaskOutcome(ScsiStatus.BUSY)  # an aborted command gets no response
+                self._epoch, self._date = pair.epoch, task.peer_heartbeat
+            if self._write is None:
+                command = ForwardedCommand(self._context.cdb, task.data_out, task.data_in_length)
+                return [pair.forward(command, writes=self._context.row.writes, beat=task.peer_heartbeat)]
+            (offset, fua), self._sent_bytes = self._write, start + length
+            piece = pair.forward_write(offset + start, data[start : start + length], fua=fua, beat=task.peer_heartbeat)
+            if self._sent_bytes == len(data):
+                return [*pieces, piece]
+            pieces.append(create_task(piece))
+        return pieces
+
+    async def _combine(self, pieces: Sequence[Awaitable[ForwardedOutcome | None]]) -> ForwardedOutcome:
+        """Wait until all pieces of a WRITE have ended. Return the first outcome that is not GOOD, if there is one."""
+        outcomes = []
+        for result in await gather(*pieces, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            assert result is not None  # only a read is routed again
+            outcomes.append(result)
+        self._has_written = self._has_written or not all(each.was_refused for each in outcomes)
+        return next((each for each in outcomes if each.status is not ScsiStatus.GOOD), outcomes[0])
+
+    async def _was_overtaken(self) -> bool:
+        """Return True if a pair change, such as a new arbiter, overtook the pieces, or they have a newer date now."""
+        if not self._pair.must_forward(writes=True):
+            return False
+        await _renew_date(self._task, self._pair, self._transports)
+        return (self._epoch, self._date) != (self._pair.epoch, self._task.peer_heartbeat)
 
 
 async def _renew_date(task: ScsiTask, pair: PairCoordinator, transports: Sequence[ScsiTransport]) -> None:
@@ -75,19 +139,11 @@ async def _renew_date(task: ScsiTask, pair: PairCoordinator, transports: Sequenc
                 task.peer_heartbeat = latest
 
 
-def _is_divisible(context: CommandContext) -> bool:
-    """Return True for a WRITE with complete data. Raises CheckCondition if its range is invalid."""
+def _parse_write(context: CommandContext) -> tuple[int, bool] | None:
+    """Return the byte offset and the FUA bit of a WRITE with complete data, else None. Raises CheckCondition."""
     if context.row.handler is not block.write:
-        return False
-    _, _, count = block.parse_transfer(context)
-    return count * context.lu.block_length == len(context.task.data_out)
-
-
-def _make_piece(context: CommandContext, start: int, length: int) -> ForwardedCommand:
-    """Build the command for ``length`` bytes of the Data-Out from offset ``start``: the original one, or a WRITE."""
-    task, block_length = context.task, context.lu.block_length
-    if length == len(task.data_out):
-        return ForwardedCommand(context.cdb, task.data_out, task.data_in_length)
-    flags, lba, _ = block.parse_transfer(context)
-    cdb = _WRITE_16.pack(OperationCode.WRITE_16, flags & FUA, lba + start // block_length, length // block_length)
-    return ForwardedCommand(cdb, memoryview(task.data_out)[start : start + length])
+        return None
+    flags, lba, count = block.parse_transfer(context)
+    if not count or count * context.lu.block_length != len(context.task.data_out):
+        return None
+    return lba * context.lu.block_length, flags & FUA != 0

@@ -1,21 +1,30 @@
 """Execution of the commands, resets and parameter changes that the peer sends for a paired logical unit. [C]"""
 
-from collections.abc import Sequence
-from functools import cached_property
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final
 
-from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
+from storage_model.errors import CheckCondition
+from storage_model.protocol.forward_frames import GOOD_OUTCOME, ForwardedCommand, ForwardedOutcome
 from storage_model.protocol.unit_frames import UnitParameters
+from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_mode import MODE_PAGES, ModePageLayout
-from storage_model.standards.scsi_sense import AscAscq
-from storage_model.standards.scsi_task import ScsiStatus
-from target.runtime.completion import Completion
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.volume import Buffer, MediumFailure, VolumeError
+from target.runtime.background_tasks import gather_all
+from target.scsi.check_condition import end_task
+from target.scsi.commands.block import write_blocks
 from target.scsi.device_server import DeviceServer
-from target.scsi.fast_path_unit import make_batch_callback
+from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import abort
 
-_GOOD_OUTCOME = ForwardedOutcome(ScsiStatus.GOOD)
+log = logging.getLogger("pairvol.pair")
+
+_BATCH_CDB: Final = bytes([OperationCode.WRITE_16]).ljust(16, b"\0")
+"""The CDB of the task that stands for a batch of forwarded writes in the admission check and in the task set."""
 
 
 class PeerCommands:
@@ -55,23 +64,59 @@ class PeerCommands:
 
     async def execute(self, command: ForwardedCommand) -> ForwardedOutcome:
         """Execute a forwarded command on the general path."""
-        return _to_forwarded_outcome(await self._server.execute_forwarded(self._lu, _build_task(self._lu.lun, command)))
+        task = ScsiTask(PEER_NEXUS, self._lu.lun, 0, command.cdb, command.data_out, command.data_in_length)
+        return _to_forwarded_outcome(await self._server.execute_forwarded(self._lu, task))
 
-    @property
-    def is_fast_path_eligible(self) -> bool:
-        """True if a forwarded write may go directly to the replicated volume, bypassing the device server."""
-        unit = self._server.fast_path_unit(PEER_NEXUS, self._lu.lun)
-        return unit is not None and unit.is_writable and not unit.is_write_through
+    def submit_writes(
+        self,
+        writes: Sequence[tuple[int, Buffer]],
+        start: Callable[[Callable[[Exception | None], None], bool], bool],
+        done: Callable[[ForwardedOutcome], None],
+        *,
+        fua: bool,
+    ) -> bool:
+        """Start a batch of forwarded writes on the fast path. It is one task, so that aborts and resets wait for it."""
+        lu = self._lu
+        unit = self._server.fast_path_unit(PEER_NEXUS, lu.lun)
+        if unit is None or not unit.is_writable:
+            return False
 
-    def track_write(self, completion: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
-        """Keep a forwarded write that bypasses the device server in the LU's task set, so that aborts find it.
+        def on_written(error: Exception | None) -> None:
+            lu.range_lock.release(held)
+            if error is None:
+                lu.tasks.remove(task)
+                done(GOOD_OUTCOME)
+                return
+            outcome = end_task(lu, task, _as_command_error(error))
+            assert isinstance(outcome, TaskOutcome)
+            done(_to_forwarded_outcome(outcome))
 
-        ``completion`` is the running volume write. Returns a completion that yields the outcome to send to the peer.
-        """
-        batch = _ForwardedBatch(self._lu.lun, command)
-        self._lu.tasks.add_batch(batch)
-        completion.callback = make_batch_callback(self._lu, batch)
-        return batch.outcome
+        if not start(on_written, fua or lu.is_write_through):
+            return False
+        task, held = ScsiTask(PEER_NEXUS, lu.lun, 0, _BATCH_CDB), lu.lock_span(writes)
+        lu.tasks.add(task)
+        return True
+
+    async def execute_writes(
+        self, writes: Sequence[tuple[int, Buffer]], write: Callable[[int, bool], Awaitable[None]], *, fua: bool
+    ) -> ForwardedOutcome:
+        """Execute a batch of forwarded writes on the general path, as one task. The first error is its outcome."""
+        lu = self._lu
+
+        async def write_all(context: CommandContext) -> TaskOutcome:
+            is_durable = fua or lu.is_write_through
+            each = [
+                _write_locked(context, offset, data, partial(write, index, is_durable), fua=is_durable)
+                for index, (offset, data) in enumerate(writes)
+            ]
+            try:
+                await (each[0] if len(each) == 1 else gather_all(each))
+            except Exception as error:
+                raise _as_command_error(error) from None
+            return TaskOutcome()
+
+        task = ScsiTask(PEER_NEXUS, lu.lun, 0, _BATCH_CDB)
+        return _to_forwarded_outcome(await self._server.execute_forwarded(lu, task, write_all))
 
     def abort_forwarded(self) -> None:
         """Abort all forwarded commands in flight, without waiting for them to end."""
@@ -83,39 +128,34 @@ class PeerCommands:
         await self._server.reset(self._lu, condition)
 
 
-class _ForwardedBatch:
-    """A ``TaskBatch`` with a single forwarded write. ``outcome`` completes with the result for the peer."""
-
-    is_split = False
-
-    def __init__(self, lun: int, command: ForwardedCommand) -> None:
-        self._lun = lun
-        self._command = command
-        self.outcome: Completion[ForwardedOutcome] = Completion()
-
-    def __len__(self) -> int:
-        return 1
-
-    @cached_property
-    def tasks(self) -> Sequence[ScsiTask]:
-        self.is_split = True
-        return (_build_task(self._lun, self._command),)
-
-    def complete_all(self, data_in: object) -> None:
-        self.outcome.complete(_GOOD_OUTCOME)
-
-    def retry_individually(self) -> None:
-        raise AssertionError("a forwarded write is never retried individually at the P-VOL's array")
-
-    def complete_each(self, outcomes: Sequence[TaskOutcome | Exception | None]) -> None:
-        (outcome,) = outcomes
-        self.outcome.complete(
-            _to_forwarded_outcome(outcome) if isinstance(outcome, TaskOutcome) else outcome or _GOOD_OUTCOME
-        )
+async def _write_locked(
+    context: CommandContext, offset_bytes: int, data: Buffer, write: Callable[[], Awaitable[None]], *, fua: bool
+) -> None:
+    """Call ``write`` under the LU's range lock, as ``write_blocks`` would, but without waiting for the link."""
+    lu, ranges, epoch = context.lu, context.lu.range_lock, context.lu.pair_epoch
+    first, end = offset_bytes // lu.block_length, (offset_bytes + len(data)) // lu.block_length
+    if lu.faults is not None:  # only the LU's own volume injects them
+        await write_blocks(lu, context.task, first, data, fua=fua)
+        return
+    if any(held.overlaps(first, end) for held in ranges.exclusive):
+        held = await ranges.acquire_exclusive(first, end)  # in order of arrival, so that it cannot follow its own retry
+    else:
+        held = ranges.acquire_shared_nowait(first, end)
+    try:
+        if lu.pair is not None and not lu.pair.is_write_still_valid(epoch):
+            raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+        if not context.task.is_aborted:
+            await write()
+    finally:
+        ranges.release(held)
 
 
-def _build_task(lun: int, command: ForwardedCommand) -> ScsiTask:
-    return ScsiTask(PEER_NEXUS, lun, 0, command.cdb, command.data_out, command.data_in_length)
+def _as_command_error(error: Exception) -> Exception:
+    """Return ``error`` if it has a SCSI status. Otherwise it is a bug: log it, and return a medium error."""
+    if isinstance(error, CheckCondition | VolumeError):
+        return error
+    log.error("internal error in a write forwarded by the peer; failing the write", exc_info=error)
+    return MediumFailure("internal error")
 
 
 def _to_forwarded_outcome(outcome: TaskOutcome) -> ForwardedOutcome:

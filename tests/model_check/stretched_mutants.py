@@ -12,7 +12,7 @@ from storage_model.pair import tiebreak as agreed
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
-from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
+from storage_model.protocol.forward_frames import ForwardedOutcome
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
 from storage_model.reservations.request import PrOutRequest
@@ -143,16 +143,16 @@ def _written_but_refused() -> Patches:
 
 
 def _gate_held_while_forwarding() -> Patches:
-    original = CommandForwarder.forward
+    original = CommandForwarder.forward_write
 
-    async def forward(self: CommandForwarder, command: ForwardedCommand, **how: Any) -> ForwardedOutcome | None:
+    async def forward_write(self: CommandForwarder, *write: Any, **how: Any) -> ForwardedOutcome:
         await self._replica.host_gate.enter()
         try:
-            return await original(self, command, **how)
+            return await original(self, *write, **how)
         finally:
             self._replica.host_gate.leave()
 
-    return [(CommandForwarder, "forward", forward)]
+    return [(CommandForwarder, "forward_write", forward_write)]
 
 
 def _marks_are_not_merged() -> Patches:

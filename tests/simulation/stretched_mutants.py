@@ -47,10 +47,18 @@ def _one_register_for_ever(original: Method) -> Method:
 
 
 def _told_when_sent(original: Method) -> Method:
-    def heard(self: Any, numbers: list[int], reply: Any) -> None:
-        original(self, numbers, Frame(FrameType.ANSWER, flags=Answer.DONE))
+    def heard(self: Any, number: int, reply: Any) -> None:
+        original(self, number, Frame(FrameType.ANSWER, flags=Answer.DONE))
 
     return heard
+
+
+def _fua_write_not_applied(original: Method) -> Method:
+    def lookup_writes(self: Any, frame: Frame) -> Any:
+        writes = original(self, frame)
+        return writes[:0] if frame.flags else writes
+
+    return lookup_writes
 
 
 def _does_nothing(original: Method) -> Method:
@@ -112,6 +120,7 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "no-handover-at-stop": ((PairGroup, "hand_over", _returns_at_once),),
     "quorum-owner-survives-reset": ((ReserveHolder, "on_reset", _returns_at_once),),
     "protected-without-witness": ((target.pairs.control, "build_pair_status", _protected_if_arbiter_is_witness),),
+    "kept-fua-write-not-applied": ((ForwardedWrites, "lookup_writes", _fua_write_not_applied),),
     "fast-path-ignores-reservation": ((Admission, "admits", _reservation_not_checked),),
 }
 """Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""

@@ -35,7 +35,7 @@ class FakePair:
     async def write_once(self, task: Any, offset_bytes: int, write: Any) -> None:
         await write()
 
-    def must_forward(self, *, writes: bool) -> bool:
+    def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
         return False
 
     def is_releasing_reserve(self) -> bool:

@@ -3,10 +3,13 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any
+from typing import Any, TypeAlias
 
 from storage_model.standards.scsi_cdb import BlockDecoder, block_decoder, cdb_length
 from target.scsi.unit.task import TaskOutcome
+
+Handler: TypeAlias = Callable[[Any], Awaitable[TaskOutcome] | TaskOutcome]
+"""A function that executes a command, given its ``CommandContext``."""
 
 
 class DataDirection(Enum):
@@ -65,7 +68,7 @@ class CommandRow:
     operation_code: int
     service_action: int | None
     name: str
-    handler: Callable[[Any], Awaitable[TaskOutcome] | TaskOutcome]
+    handler: Handler
     """The function that executes the command. It takes a ``CommandContext``.
 
     That type cannot be named here without a circular import, so ``row_builders`` checks it.

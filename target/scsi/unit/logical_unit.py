@@ -1,10 +1,10 @@
 """A SCSI logical unit (LU): its volume, its identity and its per-LU state (SAM-5 4.7.4). [C]"""
 
 from asyncio import Lock
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from storage_model.fault import Fault
 from storage_model.nexus import ITNexus
@@ -28,7 +28,7 @@ from target.scsi.unit.background_operation import (
     ThrottleFunction,
     no_throttle,
 )
-from target.scsi.unit.block_range_lock import BlockRangeLock
+from target.scsi.unit.block_range_lock import BlockRange, BlockRangeLock
 from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.copy_operations import CopyOperations
 from target.scsi.unit.diagnostic_buffers import DiagnosticBuffers
@@ -161,8 +161,8 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Raise a path failure unless the local state is current enough for RESERVATION CONFLICT or DATA PROTECT."""
         ...
 
-    def must_forward(self, *, writes: bool) -> bool:
-        """Return True if reads (or writes, if ``writes`` is set) must be forwarded to the peer for execution."""
+    def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
+        """Return True if a read, or else a command that ``writes`` or ``flushes``, must be forwarded to the peer."""
         ...
 
     @property
@@ -200,6 +200,12 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ``beat`` is the peer heartbeat that dates the command; the peer uses it to reject commands that are too
         old. Raises ``CheckCondition`` or ``VolumeError``.
         """
+        ...
+
+    def forward_write(
+        self, offset_bytes: int, data: Buffer, *, fua: bool, beat: int | None
+    ) -> Coroutine[Any, Any, ForwardedOutcome]:
+        """Send a write to the peer array at once. The returned coroutine ends like :meth:`forward`."""
         ...
 
     @property
@@ -386,9 +392,13 @@ class LogicalUnit:
 
         if not self.batch_volume.submit_writes(writes, on_written, fua=fua):
             return False
-        first, end = min([offset for offset, _ in writes]), max([offset + len(data) for offset, data in writes])
-        held = self.range_lock.acquire_shared_nowait(first // self.block_length, end // self.block_length)
+        held = self.lock_span(writes)
         return True
+
+    def lock_span(self, writes: Sequence[tuple[int, Buffer]]) -> BlockRange:
+        """Take one shared range lock that spans all ``writes``. The LU must have no exclusive range lock."""
+        first, end = min([offset for offset, _ in writes]), max([offset + len(data) for offset, data in writes])
+        return self.range_lock.acquire_shared_nowait(first // self.block_length, end // self.block_length)
 
     def end_task(self, task: ScsiTask) -> None:
         """Remove a completed task from the task set and count it in the I/O statistics."""

@@ -77,7 +77,7 @@ async def test_long_queued_write_is_forwarded_only_if_its_host_replies_to_a_ping
     assert await pair.a.medium(0) == data
 
 
-@pytest.mark.parametrize(("name", "kind"), [("a", FrameType.WRITE), ("b", FrameType.FORWARD)])
+@pytest.mark.parametrize(("name", "kind"), [("a", FrameType.WRITE), ("b", FrameType.FORWARD_WRITES)])
 async def test_long_write_crosses_a_slow_link_in_pieces(pair: Stretched, name: str, kind: FrameType) -> None:
     site, window = getattr(pair, name), SendWindow()
     window.piece_bytes = MIN_WINDOW_BYTES
@@ -98,7 +98,7 @@ async def test_forwarded_write_that_an_arbiter_change_overtakes_does_not_fail(
     receive = pair.a.receive
 
     async def receive_after_arbiter_change(frame: Frame) -> None:
-        if frame.type is FrameType.FORWARD:
+        if frame.type is FrameType.FORWARD_WRITES:
             monkeypatch.undo()
             await pair.lose_witness()
         await receive(frame)
@@ -120,7 +120,7 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
     await execute(pair.b, WRITE_BLOCK_0, block("old"))
 
     async def receive_and_raise_attention(frame: Frame) -> None:
-        if frame.type is FrameType.FORWARD:
+        if frame.type is FrameType.FORWARD_WRITES:
             pair.b.lu.unit_attentions.establish(AscAscq.MODE_PARAMETERS_CHANGED)
         await receive(frame)
 
@@ -140,7 +140,7 @@ async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_
 
     async def receive_late(frame: Frame) -> None:
         assert at_a is not None and at_b is not None
-        if frame.type is FrameType.FORWARD:
+        if frame.type is FrameType.FORWARD_WRITES:
             monkeypatch.undo()
             at_a.on_disconnected()  # expires all earlier heartbeats
             at_b.last_received = at_a.next_sequence()

@@ -119,6 +119,6 @@ async def test_compare_and_write_with_the_data_of_another_one_is_not_mistaken_fo
 
 async def test_forwarded_write_that_may_have_been_executed_does_not_get_busy() -> None:
     async with stretched_pair() as pair:
-        pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
+        pair.wire.cut_at(is_type(FrameType.FORWARDED), delivered=False)
         assert await host(pair.b, "client", 1).answer(WRITE, block("a")) == (2, 0x040A)
         assert await pair.a.medium(0) == "a"

@@ -1,18 +1,18 @@
-"""Fast-path writes at the S-VOL of a stretched pair: applied at the P-VOL first, with one transfer of the data."""
+"""Writes at the S-VOL of a stretched pair: applied at the P-VOL first, with one transfer of the data."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 
 import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.states import PairState
-from storage_model.protocol.forward_frames import ForwardedWrite, decode_forwarded_writes, encode_forwarded_writes
+from storage_model.protocol.forward_frames import BatchPart, ForwardedBatch
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.volume import InTransition, MediumFailure, NotStarted, SpaceExhausted
-from target.remote_copy.write_batch import MAX_BATCH_WRITES
+from target.link.inflight_limit import InflightLimit
 from target.runtime.completion import Completion
 from target.scsi.unit.task import ScsiTask
 from tests.support.fake_volumes import PlainVolume
@@ -46,18 +46,11 @@ def frames(pair: Stretched) -> list[Frame]:
     return seen
 
 
-def write(pair: Stretched, lba: int, text: str) -> "Completion[int]":
-    """Submit a write at the S-VOL, and return a completion that yields its LBA."""
+def write(pair: Stretched, lba: int, text: str, *more_lbas: int) -> "Completion[int]":
+    """Submit a batch of one-block writes at the S-VOL. The completion yields ``lba``."""
     completion: Completion[int] = Completion()
-    assert pair.b.volume.submit_writes([(lba * BLOCK, block(text))], lambda error: completion.complete(error or lba))
-    return completion
-
-
-def write_together(pair: Stretched, lbas: Iterable[int], text: str = "") -> "Completion[int]":
-    """Submit writes at the S-VOL as one batch, and return a completion that yields their number."""
-    completion: Completion[int] = Completion()
-    writes = [(lba * BLOCK, block(text or f"{lba}")) for lba in lbas]
-    assert pair.b.volume.submit_writes(writes, lambda error: completion.complete(error or len(writes)))
+    writes = [(each * BLOCK, block(text)) for each in (lba, *more_lbas)]
+    assert pair.b.volume.submit_writes(writes, lambda error: completion.complete(error or lba))
     return completion
 
 
@@ -84,10 +77,10 @@ def backing_store(site: Site) -> PlainVolume:
 
 
 async def test_forwarded_data_crosses_link_once(pair: Stretched, frames: list[Frame]) -> None:
-    assert await outcomes(write_together(pair, range(1, 9, 2))) == [4]
-    assert all(texts(pair, lba) == {f"{lba}"} for lba in range(1, 9, 2))
-    sizes = {frame.type: len(frame.payload) for frame in frames if frame.payload}
-    assert sizes == {FrameType.FORWARD_WRITES: 8 + 4 * (BLOCK + 16), FrameType.FORWARDED: 4 * 4}
+    assert await outcomes(write(pair, 1, "new", 3, 5, 7)) == [1]
+    assert all(texts(pair, lba) == {"new"} for lba in range(1, 9, 2))
+    sizes = [(frame.type, len(frame.payload)) for frame in frames if frame.payload]
+    assert sizes == [(FrameType.FORWARD_WRITES, 12 + 4 * (12 + BLOCK)), (FrameType.FORWARDED, 12)]
     await pair.quiet()
     assert (
         not pair.a.replica.host_gate.in_flight
@@ -102,11 +95,6 @@ async def test_both_replicas_have_data_when_write_completes(pair: Stretched) -> 
     completion.callback = lambda result: seen.append(texts(pair, 1))
     await wait_until(lambda: seen, what="the answer")
     assert seen == [{"new"}]
-
-
-async def test_full_batch_is_sent_as_its_own_frame(pair: Stretched, frames: list[Frame]) -> None:
-    await outcomes(write_together(pair, range(0, 2 * MAX_BATCH_WRITES + 1, 2)))
-    assert [frame.length_bytes for frame in frames if frame.type is FrameType.FORWARD_WRITES] == [MAX_BATCH_WRITES, 1]
 
 
 async def test_writes_to_one_block_are_applied_in_order(pair: Stretched) -> None:
@@ -125,33 +113,33 @@ async def test_forwarded_write_waits_for_overlapping_write_at_p_vol(pair: Stretc
     assert texts(pair, 1) == {"b"}
 
 
-async def test_at_most_64_frames_are_in_flight_while_p_vol_is_stalled(pair: Stretched, frames: list[Frame]) -> None:
-    held = await pair.a.replica.range_lock.acquire_exclusive(0, 200 * BLOCK)
-    written = []
-    for lba in range(1, 101):
-        written.append(write(pair, lba, f"{lba}"))
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
+async def test_batch_completes_only_when_both_replicas_have_all_its_writes(pair: Stretched) -> None:
+    held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
+    written = write(pair, 1, "b", 5)
     await pair.quiet()
-    assert sum(frame.type is FrameType.FORWARD_WRITES for frame in frames) == 64
+    assert texts(pair, 5) == {"b"} and written.result is None
     pair.a.replica.range_lock.release(held)
-    assert await outcomes(*written) == [*range(1, 101)]
-    assert all(texts(pair, lba) == {f"{lba}"} for lba in range(1, 101))
+    assert await outcomes(written) == [1]
+    assert texts(pair, 1) == {"b"}
+
+
+async def test_at_most_128_batches_are_in_flight_while_p_vol_is_stalled(pair: Stretched) -> None:
+    held = await pair.a.replica.range_lock.acquire_exclusive(0, 200 * BLOCK)
+    written = [write(pair, lba, f"{lba}") for lba in range(1, 129)]
+    assert submit_write(pair.b.volume, 0, block("too many")) is None
+    pair.a.replica.range_lock.release(held)
+    assert await outcomes(*written) == [*range(1, 129)]
+    assert await outcomes(write(pair, 1, "later")) == [1]
 
 
 async def test_frames_beyond_receiver_limit_are_rejected_until_backlog_drains(pair: Stretched) -> None:
-    replica, answers = pair.b.replica, list[object]()
-    assert replica.peer.heartbeat is not None
-    held = await pair.a.replica.range_lock.acquire_exclusive(0, 2 * BLOCK)
-    payload = encode_forwarded_writes([ForwardedWrite(1, BLOCK, block("many"))], 0)
-    for _ in range(130):
-        frame = replica.make_frame(FrameType.FORWARD_WRITES, replica.peer.heartbeat.last_received, 1, payload=payload)
-        replica.link.send_request(
-            frame, lambda reply: answers.append(reply.flags if isinstance(reply, Frame) else reply)
-        )
-    await wait_until(lambda: answers == [Answer.REFUSED] * 2, what="the refusals")
+    pair.a.control.forwarding._incoming_limit = InflightLimit(2, 1 << 20)
+    held = await pair.a.replica.range_lock.acquire_exclusive(0, 4 * BLOCK)
+    *accepted, rejected = [write(pair, lba, "many") for lba in (1, 2, 3)]
+    assert [type(outcome) for outcome in await outcomes(rejected)] == [NotStarted]
     pair.a.replica.range_lock.release(held)
-    await wait_until(lambda: answers[2:] == [Answer.DONE] * 128, what="the other answers")
+    assert await outcomes(*accepted) == [1, 2]
+    await pair.quiet()
     assert await outcomes(write(pair, 1, "later")) == [1]
 
 
@@ -182,22 +170,29 @@ async def test_link_loss_at_any_frame_loses_no_acknowledged_write(
     assert outcome != 1 or texts(pair, 1) == {"new"}
 
 
-async def test_batch_is_not_started_while_lu_range_lock_is_held(pair: Stretched) -> None:
-    """While a command holds the LU's range lock, each write must take the general path."""
-    held = await pair.a.lu.range_lock.acquire_exclusive(0, 1)
-    assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
-    pair.a.lu.range_lock.release(held)
+async def test_forwarded_write_waits_for_an_overlapping_lu_range_lock_only(pair: Stretched) -> None:
+    held = await pair.a.lu.range_lock.acquire_exclusive(1, 2)
+    waiting = write(pair, 1, "new")
+    assert await outcomes(write(pair, 2, "new")) == [2]
     assert texts(pair, 1) == {""}
-
-
-async def test_rejected_batch_disables_fast_path_for_64_writes(pair: Stretched) -> None:
-    held = await pair.a.lu.range_lock.acquire_exclusive(0, 1)
-    assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
     pair.a.lu.range_lock.release(held)
-    tried = 0
-    while submit_write(pair.b.volume, BLOCK, block("new")) is None:
-        tried += 1
-    assert tried == 64
+    assert await outcomes(waiting) == [1]
+
+
+async def test_write_that_outlives_its_connection_is_replicated_with_its_data(pair: Stretched) -> None:
+    """The S-VOL's array has dropped the batch. After a restart, it could have another one with that number."""
+    held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
+    written = write(pair, 1, "late")
+    await pair.quiet()
+    pair.registers.reach()
+    pair.wire.cut()
+    assert [type(outcome) for outcome in await outcomes(written)] == [InTransition]
+    await pair.connect()
+    pair.wire.carried.clear()
+    pair.a.replica.range_lock.release(held)
+    await pair.until(PairState.PAIR)
+    assert texts(pair, 1) == {"late"}
+    assert FrameType.FORWARDED not in [frame.type for frame in pair.wire.carried]
 
 
 async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: Stretched) -> None:
@@ -221,21 +216,6 @@ async def test_stale_forwarded_write_is_not_started(pair: Stretched) -> None:
     pair.b.replica.peer.heartbeat.last_received = 0
     assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
     assert texts(pair, 1) == {""}
-
-
-async def test_write_queued_at_s_vol_becomes_stale(pair: Stretched) -> None:
-    """Stalled writes exhaust the in-flight limit. A queued write is sent long after its host has aborted it."""
-    held = await pair.a.replica.range_lock.acquire_exclusive(0, 200 * BLOCK)
-    before = []
-    for lba in range(1, 65):
-        before.append(write(pair, lba, "before"))
-        await pair.quiet()
-    late = write(pair, 100, "late")
-    expire_heartbeats(pair)
-    pair.a.replica.range_lock.release(held)
-    assert await outcomes(*before) == [*range(1, 65)]
-    assert [type(outcome) for outcome in await outcomes(late)] == [NotStarted]
-    assert texts(pair, 100) == {""}
 
 
 async def test_stale_write_stays_stale_on_general_path(pair: Stretched) -> None:
@@ -306,13 +286,17 @@ async def test_write_is_retryable_while_peer_takes_over_from_failed_disk(pair: S
 
 
 def test_malformed_forwarded_writes_payload_is_rejected() -> None:
-    good = encode_forwarded_writes([ForwardedWrite(1, 0, b"ab"), ForwardedWrite(2, 8, b"c")], 0)
-    assert [bytes(write.data) for write in decode_forwarded_writes(good, 2)[0]] == [b"ab", b"c"]
+    good = ForwardedBatch(1, 0, [(0, b"ab"), (8, b"c")]).encode()
+    assert [bytes(data) for _, data in ForwardedBatch.decode(good, 2).writes] == [b"ab", b"c"]
     for payload, count in ((good[:-1], 2), (good + b"x", 2), (good, 0), (good, 3), (b"", 1), (good, 1 << 31)):
         with pytest.raises(RemoteProtocolError):
-            decode_forwarded_writes(payload, count)
+            ForwardedBatch.decode(payload, count)
 
 
-async def test_forwarded_frame_with_unknown_write_number_is_rejected(pair: Stretched) -> None:
-    frame = pair.a.replica.make_frame(FrameType.FORWARDED, length_bytes=1, payload=bytes((0, 0, 0, 9)))
-    assert (await pair.b.control.pair.s_vol.receive(frame)).flags == Answer.MEDIUM_FAILURE
+@pytest.mark.parametrize("payload", [b"", *(BatchPart(*each).encode() for each in ((9, 0, 1), (2, 1, 1), (2, 0, 0)))])
+async def test_forwarded_frame_that_refers_to_no_kept_write_is_rejected(pair: Stretched, payload: bytes) -> None:
+    with pair.wire.slow_from(pair.b):
+        written = write(pair, 1, "second batch")
+        frame = pair.a.replica.make_frame(FrameType.FORWARDED, payload=payload)
+        assert (await pair.b.control.pair.s_vol.receive(frame)).flags == Answer.MEDIUM_FAILURE
+    assert await outcomes(written) == [1]
