@@ -18,7 +18,8 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from queue import SimpleQueue
 from selectors import BaseSelector
 from typing import Any, Final, TypeAlias
@@ -132,6 +133,21 @@ class Handoff:
             self._monitor_thread = threading.Thread(target=self._run_monitor, name="disk-watch", daemon=True)
             self._monitor_thread.start()
         self._monitor_wakeup.set()
+
+    @contextmanager
+    def watch_call(self, owner: object) -> Iterator[None]:
+        """Register the ``with`` block as a blocking call. The block must not use any state of the event loop."""
+        call = owner, time.monotonic()
+        self.blocking_calls.append(call)
+        if self.is_monitor_idle:
+            self.wake_monitor()
+        try:
+            yield
+        finally:
+            try:
+                self.blocking_calls.remove(call)
+            except ValueError:
+                self.reacquire_loop(call)
 
     def _run_monitor(self) -> None:
         idle_polls = _MAX_IDLE_POLLS

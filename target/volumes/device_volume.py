@@ -24,6 +24,9 @@ class DeviceVolume:
         self.write_now = backing.write_now
         self.readv_now = backing.readv_now
         self.writev_now = backing.writev_now
+        self.submit_reads = backing.submit_reads
+        self.submit_writes = backing.submit_writes
+        self.submit_flush = backing.submit_flush
 
     @property
     def size_bytes(self) -> int:

@@ -38,6 +38,7 @@ from target.volumes.file_extents import FileExtents
 from target.volumes.file_opening import lock_and_size, open_descriptor, preallocate
 from target.volumes.file_system import PageCache, is_on_memory_fs
 from target.volumes.flagged_io import read_cached, write_durably
+from target.volumes.uncached_reads import UncachedReads
 from target.volumes.unflushed_writes import MAX_EXACT_RANGES, UnflushedWrites
 from target.volumes.volume_identity import ensure_volume_id
 from target.volumes.worker_threads import WorkerThreads
@@ -195,6 +196,12 @@ class FileVolume:
     def _handoff(self) -> Handoff | None:
         return current_handoff()
 
+    @cached_property
+    def _uncached_reads(self) -> UncachedReads | None:
+        if self._handoff is None:
+            return None
+        return UncachedReads(self._descriptor, self._handoff, self._workers, self.read_now, self._read_bytes)
+
     @property
     def has_lost_writes(self) -> bool:
         """True if a writeback has failed and the affected ranges have not been rewritten (``CachedVolume``)."""
@@ -237,8 +244,9 @@ class FileVolume:
         try:
             if read_cached(self._descriptor, (buffer,), offset_bytes) == length_bytes:
                 return buffer
-        except OSError:
-            pass  # the caller falls back to read(), which reports any real error
+        except OSError as error:  # the caller falls back to a blocking read, which reports any real error
+            if error.errno == errno.EOPNOTSUPP:
+                self._supports_nowait = False
         return None
 
     def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
@@ -248,6 +256,22 @@ class FileVolume:
         except OSError:
             return False
         return done == (len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers)))
+
+    def submit_reads(
+        self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
+    ) -> bool:
+        """Start small reads that are probably not cached (``BatchVolume``)."""
+        if not self._supports_nowait or max(length for _, length in extents) > _MAX_INLINE_BYTES:
+            return False
+        return self._uncached_reads is not None and self._uncached_reads.submit(extents, done)
+
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
+    ) -> bool:
+        return False
+
+    def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
+        return False
 
     def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
         """Try to write ``parts`` to the page cache on the event loop; return True on success (``VectoredVolume``).

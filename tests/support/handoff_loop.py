@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
-from time import monotonic
 from typing import Any, TypeVar
 
 from target.runtime.loop_handoff import HandoffLoop
@@ -13,17 +12,8 @@ T = TypeVar("T")
 
 def call_blocking(loop: HandoffLoop, work: Callable[..., T], *arguments: Any) -> T:
     """Call ``work`` as a monitored blocking call, as a volume does, so that the loop can be handed off."""
-    handoff, call = loop.handoff, (object(), monotonic())
-    handoff.blocking_calls.append(call)
-    if handoff.is_monitor_idle:
-        handoff.wake_monitor()
-    try:
+    with loop.handoff.watch_call(object()):
         return work(*arguments)
-    finally:
-        try:
-            handoff.blocking_calls.remove(call)
-        except ValueError:
-            handoff.reacquire_loop(call)
 
 
 def run(main: Callable[[HandoffLoop], Coroutine[Any, Any, T]]) -> T:

@@ -1,11 +1,11 @@
 """Fixtures for the unit tests of several packages."""
 
 import os
-from types import SimpleNamespace
+from typing import cast
 
 import pytest
 
-from target.runtime.loop_handoff import current_handoff
+from target.runtime.loop_handoff import Handoff, HandoffLoop, current_handoff
 from target.volumes import file_volume
 
 
@@ -15,7 +15,8 @@ def writes_on_loop(monkeypatch: pytest.MonkeyPatch) -> None:
 
     No thread ever takes that loop over, so the order of events does not depend on the load of the machine.
     """
-    unwatched = SimpleNamespace(blocking_calls=[], is_monitor_idle=False)
+    unwatched = Handoff(cast(HandoffLoop, None))
+    unwatched.is_monitor_idle = False
     monkeypatch.setattr(file_volume, "current_handoff", lambda: current_handoff() or unwatched)
 
 
