@@ -7,22 +7,20 @@ A read returns only data that both replicas have. The P-VOL is read under the ra
 of the S-VOL only after overlapping writes have completed.
 """
 
-from asyncio import Future, create_task
+from asyncio import Future
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from storage_model.errors import CheckCondition
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS, decode_extents, encode_extents
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, confirm_refusal_frame
-from storage_model.volume import Buffer, DirectVolume, MediumFailure, VolumeError
+from storage_model.volume import MediumFailure
 from target.link.interface import LinkDown
 from target.remote_copy.replica import Replica
-from target.runtime.background_tasks import BackgroundTasks
 
 _MAX_CONFIRM_ATTEMPTS = 4
 """How often :func:`check_up_to_date` queries the peer before it fails. It retries if the pair changes meanwhile."""
@@ -43,14 +41,11 @@ class _Batch:
 class ConfirmedReads:
     """Host reads of an active/active replica, which return data only once it is known not to be stale.
 
-    Normally the peer must confirm, after the local read, that it has not taken over. If a fast-path read gets no such
-    confirmation, it is repeated with the ``read`` callback, which is the general read path.
+    Normally the peer must confirm, after the local read, that it has not taken over.
     """
 
-    def __init__(self, replica: Replica, read: Callable[[int, int], Awaitable[Buffer]]) -> None:
+    def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._read = read
-        self._tasks = BackgroundTasks(replica.identity.name)
         self._unsent: deque[_Batch] = deque()  # batches whose CONFIRM has not been sent yet
         self._in_flight = 0
 
@@ -90,49 +85,10 @@ class ConfirmedReads:
             await replica.handle_link_loss("the peer is no longer mirroring the pair")
         return None
 
-    def submit_reads(
-        self,
-        direct: DirectVolume,
-        extents: Sequence[tuple[int, int]],
-        done: Callable[[Sequence[Buffer] | Exception], None],
-    ) -> bool:
-        """Read the local replica without blocking, and ask the peer to confirm that it has not taken over.
-
-        If the peer does not confirm, the reads are repeated on the general path. Return False if they cannot start now,
-        for example because one would block.
-        """
-        replica = self._replica
-        p_vol, epoch = replica.role is PairRole.P_VOL, replica.record.committed.epoch
-        if replica.group.is_partitioned or len(extents) > MAX_CONFIRM_EXTENTS:
-            return False
-        results: list[Buffer] = []
-        for offset, length in extents:
-            if p_vol and not replica.range_lock.is_free(offset, offset + length):
-                return False
-            if (data := direct.read_now(offset, length)) is None:
-                return False
-            results.append(data)
-        if replica.has_lost_writes:
-            return False
-
-        def on_reply(reply: Frame | LinkDown) -> None:
-            if isinstance(reply, Frame) and self._is_confirmed(reply, epoch):
-                done(results)
-            else:
-                self._tasks.add(create_task(self._retry_reads(extents, done)))
-
-        self._queue_confirm(extents, on_reply)
-        return True
-
-    async def _retry_reads(
-        self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
-    ) -> None:
-        result: Sequence[Buffer] | Exception
-        try:
-            result = [await self._read(*extent) for extent in extents]
-        except (CheckCondition, VolumeError) as error:
-            result = error
-        self._replica.link.call_soon(partial(done, result))
+    def confirm(self, extents: Sequence[tuple[int, int]], done: Callable[[bool], None]) -> None:
+        """Have the peer confirm data that has just been read. ``done`` receives False if the data may be stale."""
+        epoch = self._replica.record.committed.epoch
+        self._queue_confirm(extents, lambda reply: done(isinstance(reply, Frame) and self._is_confirmed(reply, epoch)))
 
     def _is_confirmed(self, reply: Frame, epoch: int) -> bool:
         """Return True if data that was read in ``epoch`` is still current, given the peer's ``reply`` to CONFIRM."""
@@ -238,9 +194,10 @@ async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
             replica.change_lock
         ):  # wait until the peer's newer epoch is saved here, or the peer would retry at once
             pass
+    lock = replica.range_lock
     for offset, length in decode_extents(frame.payload):
-        held = await replica.range_lock.acquire_exclusive(offset, offset + length)
-        replica.range_lock.release(held)
+        if lock.exclusive and not lock.is_free(offset, offset + length):
+            lock.release(await lock.acquire_exclusive(offset, offset + length))
     # Check the state last, because it may have changed during the waits.
     if frame.epoch != replica.record.committed.epoch:
         return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)

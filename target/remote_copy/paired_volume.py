@@ -13,6 +13,7 @@ from storage_model.volume import AtomicVolume, Buffer, DirectVolume, Extent, Fil
 from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.host_access import check_read, check_write
 from target.remote_copy.p_vol import PrimaryVolume
+from target.remote_copy.read_batch import ReadBatches
 from target.remote_copy.replica import Replica
 from target.remote_copy.s_vol import SecondaryVolume
 
@@ -38,7 +39,8 @@ class PairedVolume:
         self._atomic_writes = secondary.atomic_writes
         self._primary = primary
         self._secondary = secondary
-        self._confirmed_reads = ConfirmedReads(replica, self._read_again)
+        self._confirmed_reads = ConfirmedReads(replica)
+        self._read_batches = ReadBatches(replica, self._confirmed_reads, self._atomic_writes, self._read_again)
         self.block_length = replica.volume.block_length
 
     @property
@@ -150,12 +152,8 @@ class PairedVolume:
     def submit_reads(
         self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
     ) -> bool:
-        """Start reads of an active/active pair: read locally, then check that the peer has not taken over."""
-        if self._direct is None or not self._replica.is_active_active or self._replica.current.wins_by_default:
-            return False
-        if self._atomic_writes.is_in_use:
-            return False
-        return self._confirmed_reads.submit_reads(self._direct, extents, done)
+        """Start reads that must wait for the local disk or for the peer's confirmation."""
+        return self._read_batches.submit(extents, done)
 
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False

@@ -351,7 +351,7 @@ class StretchedArray(ArrayMachine):
             here=self.is_usable,
             news=self.told != (self.is_usable, self.mark) and self.link.is_up,
             looks=self.looks,
-            leased=ConfirmedReads(replica, replica.volume.read).is_covered_by_lease(0, BLOCK),
+            leased=ConfirmedReads(replica).is_covered_by_lease(0, BLOCK),
             promises=self.kind.leased and self.beats.has_granted_lease,
         )
         return super().view()._replace(stretched=stretched_view)

@@ -143,5 +143,5 @@ async def test_range_above_4_gib_is_confirmed(pair: Stretched) -> None:
     async def block_status(offset_bytes: int, length_bytes: int) -> str:
         return "holes"
 
-    reads = ConfirmedReads(pair.b.replica, pair.b.replica.volume.read)
+    reads = ConfirmedReads(pair.b.replica)
     assert await asyncio.wait_for(reads.read(block_status, 0, 100 << 30), 10) == "holes"

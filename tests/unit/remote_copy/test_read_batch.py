@@ -1,0 +1,119 @@
+"""Batches of reads on a stretched pair whose data must first come from the disk."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Any
+
+import pytest
+
+from storage_model.pair.states import PairState
+from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
+from storage_model.protocol.link_frames import FrameType
+from storage_model.volume import Buffer, InTransition, MediumFailure, NotStarted
+from tests.support.fake_volumes import PlainVolume
+from tests.support.pair_in_memory import BLOCK, Site, block
+from tests.support.stretched_in_memory import Registers, Stretched, write
+
+
+class ColdVolume(PlainVolume):
+    """A volume whose odd blocks are not cached. The test completes their reads."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.pending: list[tuple[Sequence[tuple[int, int]], Callable[[Any], None]]] = []
+
+    def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        return None if offset_bytes // BLOCK % 2 else super().read_now(offset_bytes, length_bytes)
+
+    def submit_reads(self, extents: Sequence[tuple[int, int]], done: Callable[[Any], None]) -> bool:
+        self.pending.append((extents, done))
+        return True
+
+    def submit_writes(self, writes: object, done: object, *, fua: bool = False) -> bool:
+        return False
+
+    def submit_flush(self, done: object) -> bool:
+        return False
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Stretched]:
+    pair = Stretched(Registers())
+    for site in (pair.a, pair.b):
+        site.disk.volume = ColdVolume()
+    await pair.start()
+    await pair.mirror()
+    for lba, text in enumerate(("zero", "one", "two", "three")):
+        assert await write(pair.a, lba, text)
+    yield pair
+    await pair.stop()
+
+
+def submit(site: Site, *lbas: int) -> "asyncio.Future[Any]":
+    result = asyncio.get_running_loop().create_future()
+    assert site.volume.submit_reads([(lba * BLOCK, BLOCK) for lba in lbas], result.set_result)
+    return result
+
+
+def complete_disk_read(site: Site, result: Sequence[bytes] | Exception | None = None) -> None:
+    volume = site.disk.volume
+    assert isinstance(volume, ColdVolume)
+    ((extents, done),) = volume.pending
+    done(result or [volume.contents[offset : offset + length] for offset, length in extents])
+
+
+def count_confirms(pair: Stretched) -> int:
+    return sum(frame.type is FrameType.CONFIRM for frame in pair.wire.carried)
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+async def test_batch_is_confirmed_once_after_the_disk_has_read_it(pair: Stretched, name: str) -> None:
+    site, before = getattr(pair, name), count_confirms(pair)
+    reading = submit(site, 3, 0, 1, 1)
+    await pair.quiet()
+    assert count_confirms(pair) == before
+    complete_disk_read(site)
+    assert await reading == [block("three"), block("zero"), block("one"), block("one")]
+    assert count_confirms(pair) == before + 1
+
+
+async def test_write_to_p_vol_waits_for_an_overlapping_disk_read(pair: Stretched) -> None:
+    reading = submit(pair.a, 0, 1)
+    writing = asyncio.create_task(write(pair.a, 1, "new"))
+    assert await write(pair.a, 0, "new")
+    await pair.quiet()
+    assert not writing.done()
+    complete_disk_read(pair.a)
+    assert await reading == [block("zero"), block("one")] and await writing
+
+
+async def test_data_from_before_a_takeover_is_read_again(pair: Stretched) -> None:
+    reading = submit(pair.b, 0, 1)
+    pair.registers.reach(pair.b)
+    pair.wire.cut()
+    assert await write(pair.b, 1, "new") and pair.b.replica.state is PairState.PSUE
+    complete_disk_read(pair.b, [block("one")])
+    assert await reading == [block("zero"), block("new")]
+
+
+async def test_batch_with_a_medium_error_is_read_again(pair: Stretched) -> None:
+    reading = submit(pair.a, 0, 1)
+    complete_disk_read(pair.a, MediumFailure("bad sector"))
+    assert await reading == [block("zero"), block("one")]
+
+
+async def test_batch_that_the_disk_gives_up_is_returned_for_individual_retries(pair: Stretched) -> None:
+    reading = submit(pair.a, 1, 3)
+    complete_disk_read(pair.a, NotStarted())
+    assert isinstance(await reading, NotStarted)
+    assert pair.a.replica.range_lock.is_free(0, 4 * BLOCK)
+
+
+async def test_disk_watchdog_ends_a_stalled_read(pair: Stretched) -> None:
+    reading, watchdog = submit(pair.a, 1), pair.a.replica.watched_disk
+    for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
+        watchdog.tick()
+    result = await asyncio.wait_for(reading, 10)
+    assert watchdog.is_stalled and (isinstance(result, InTransition) or result == [block("one")])
+    complete_disk_read(pair.a)
+    assert not watchdog.is_stalled and pair.a.replica.range_lock.is_free(BLOCK, 2 * BLOCK)
