@@ -9,10 +9,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.volume import Extent, MediumFailure, SpaceExhausted, VolumeError
+from storage_model.volume import Extent, MediumFailure, NotStarted, SpaceExhausted, VolumeError
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.journal import Journal
 
@@ -177,8 +177,35 @@ class SimulatedVolume:
         self.write_now(offset_bytes, data)
         return True
 
-    def read_now(self, offset_bytes: int, length_bytes: int) -> None:
-        """Return None, so that reads take the asynchronous path."""
+    def read_now(self, offset_bytes: int, length_bytes: int) -> bytes | None:
+        """Return the data as if it were cached, in two of three calls."""
+        if self._device.read_error_rate or self._device.is_stalled or self._disk.random.random() < 1 / 3:
+            return None
+        return bytes(memoryview(self.live)[offset_bytes : offset_bytes + length_bytes])
+
+    def submit_reads(
+        self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[bytes] | Exception], None]
+    ) -> bool:
+        """Read the extents one after another. As in ``FileVolume``, several reads give up on a stalled disk."""
+
+        async def read_each() -> Sequence[bytes]:
+            if len(extents) > 1 and self._device.is_stalled:
+                raise NotStarted("simulated")
+            await self._device.wait(0.0003)
+            return [await self.read(*extent) for extent in extents]
+
+        def on_read(task: asyncio.Task[Sequence[bytes]]) -> None:
+            if not task.cancelled():
+                done(cast(Exception | None, task.exception()) or task.result())
+
+        asyncio.create_task(read_each()).add_done_callback(on_read)
+        return True
+
+    def submit_writes(self, writes: object, done: object, *, fua: bool = False) -> bool:
+        return False
+
+    def submit_flush(self, done: object) -> bool:
+        return False
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> None:
         """Return None, because there is no backing file."""

@@ -148,8 +148,10 @@ class MultipathHost(HostMachine):
             if not self.working:
                 return
             pair, path = random.choice(pairs), self._choose_path()
-            if random.random() < 0.03:
+            if (chance := random.random()) < 0.03:
                 await self._flush(pair, path)
+            elif chance < 0.1:
+                await self._read_during_write(pair, path)
             else:
                 (kind,) = random.choices((Kind.READ, Kind.WRITE, Kind.SWAP), weights=(4, 4, 2))
                 await self._run(_Command(pair, random.randrange(BLOCKS), kind), path)
@@ -159,6 +161,17 @@ class MultipathHost(HostMachine):
         paths = list(self.paths.values())
         working = [path for path in paths if path.failed_until <= self._journal.clock()]
         return self._random.choice(working) if working else min(paths, key=lambda path: path.failed_until)
+
+    async def _read_during_write(self, pair: str, path: HostPath) -> None:
+        """Write a block, and meanwhile read it in a batch with another block, and then again on any path."""
+        lba, other = self._random.sample(range(BLOCKS), 2)
+
+        async def read() -> None:
+            await asyncio.sleep(0.001 * self._random.random())
+            await asyncio.gather(*(self._run(_Command(pair, each, Kind.READ), path) for each in (lba, other)))
+            await self._run(_Command(pair, lba, Kind.READ), self._choose_path())
+
+        await asyncio.gather(self._run(_Command(pair, lba, Kind.WRITE), self._choose_path()), read())
 
     async def _flush(self, pair: str, path: HostPath) -> None:
         try:

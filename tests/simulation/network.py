@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 _SYN_SECONDS = (1.0, 2.0, 4.0, 8.0)
 _SEGMENT_SPLIT = 0.03
+_SEGMENT_COALESCE = 0.7
+_MAX_COALESCED_SECONDS = 20e-6
+"""Data that takes longer to transmit is not appended to an earlier segment, because it would arrive too early."""
 _SEGMENT_SECONDS = 0.1
 """Data that takes longer to transmit arrives in several segments."""
 _FIN, _RESET = b"FIN", b"RST"  # distinguished from data by identity
@@ -95,6 +98,7 @@ class _Pipe:
         self.busy_until = 0.0
         """The time at which all data that was sent so far has been transmitted."""
         self.last_due = 0.0
+        self.sent_at = -inf
 
 
 class Endpoint(asyncio.Transport):
@@ -288,7 +292,9 @@ class Network:
             if receiver.process.machine.up:
                 self.reset(sender, receiver.outgoing)
             return
-        path, pieces = pipe.path, [data]
+        if self._try_coalesce(pipe, data):
+            return
+        path, pieces, pipe.sent_at = pipe.path, [data], self.loop.now()
         if len(data) > (size := int(_SEGMENT_SECONDS * path.bytes_per_second)):
             pieces = [data[at : at + size] for at in range(0, len(data), size)]
         elif data is not _FIN and len(data) > 1 and self.random.random() < _SEGMENT_SPLIT:
@@ -299,6 +305,19 @@ class Network:
             pipe.last_due = max(pipe.last_due, pipe.busy_until + self._delay(path))
             pipe.queue.append(piece)
             self.loop.happen_at(pipe.last_due, receiver.arrive, context=receiver.process.context)
+
+    def _try_coalesce(self, pipe: _Pipe, data: bytes) -> bool:
+        """Sometimes append ``data`` to a segment that was just sent, so that one receive contains several commands."""
+        if pipe.sent_at != self.loop.now() or len(pipe.queue) <= pipe.arrived or pipe.path.max_segment_bytes < inf:
+            return False
+        if any(each is _FIN or each is _RESET for each in (data, pipe.queue[-1])):
+            return False
+        seconds = len(data) / pipe.path.bytes_per_second
+        if seconds > _MAX_COALESCED_SECONDS or self.random.random() >= _SEGMENT_COALESCE:
+            return False
+        pipe.busy_until += seconds
+        pipe.queue[-1] += data
+        return True
 
     def reset(self, receiver: Endpoint, pipe: _Pipe) -> None:
         """Discard the data in flight and send a reset to the receiver."""
