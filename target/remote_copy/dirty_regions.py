@@ -23,7 +23,7 @@ MIN_CHECKPOINT_REGIONS = 4096
 """The number of unflushed regions (256 MiB) up to which a busy pair needs no checkpoint."""
 MIN_CHECKPOINT_WRITES = 8192
 """The initial and lowest number of writes between checkpoints. A write counts once for each region that it touches."""
-MAX_CHECKPOINT_WRITES = 131_072
+MAX_CHECKPOINT_WRITES = 65_536
 """The highest number of writes between checkpoints."""
 TARGET_FLUSH_SECONDS = 2.0
 """The duration of a checkpoint at which the number of writes between checkpoints is aimed.
@@ -223,11 +223,12 @@ class DirtyRegions:
 
     def begin_checkpoint(self) -> None:
         """Set aside the unflushed regions that have no write in flight. Call before flushing both disks."""
+        # Only a checkpoint under load shows the disks' speed. The kernel has written an idle pair's data already.
+        self._flushing_writes, self._writes = self._writes if self.needs_checkpoint else 0, 0
         self._flushing.union(self._unflushed)
         self._unflushed.clear_all()
         for regions in self._in_flight:
             self._unflushed.set_each(regions)
-        self._flushing_writes, self._writes = self._writes, 0
         self._checkpoint_ended = Event()
 
     def end_checkpoint(self, *, is_flushed: bool = True, seconds: float = 0.0) -> None:
@@ -239,7 +240,7 @@ class DirtyRegions:
             return
         self._unsaved_pages.update(self._flushing.used_pages)  # saved lazily, with the next save
         self._flushing.clear_all()
-        if seconds and self._flushing_writes >= MIN_CHECKPOINT_WRITES:  # a smaller sample shows latency, not speed
+        if seconds and self._flushing_writes:
             writes = int(self._flushing_writes * TARGET_FLUSH_SECONDS / seconds)
             self._checkpoint_writes = max(MIN_CHECKPOINT_WRITES, min(writes, MAX_CHECKPOINT_WRITES))
 

@@ -341,7 +341,7 @@ async def test_writes_wait_for_a_checkpoint_only_once_the_next_is_due(dirty: Dir
     await waiting
 
 
-@pytest.mark.parametrize(("seconds", "writes"), [(60, 10_000), (1, 25_000), (0.01, 135_000)])
+@pytest.mark.parametrize(("seconds", "writes"), [(60, 10_000), (1, 25_000), (0.01, 70_000)])
 async def test_checkpoint_interval_follows_the_speed_of_the_last_flush(
     store: BitmapStore, monkeypatch: pytest.MonkeyPatch, seconds: float, writes: int
 ) -> None:
@@ -351,6 +351,9 @@ async def test_checkpoint_interval_follows_the_speed_of_the_last_flush(
         await write(dirty, range(5000))
     dirty.begin_checkpoint()
     dirty.end_checkpoint(seconds=seconds)
+    await write(dirty, range(5000))
+    dirty.begin_checkpoint()  # not due, so its duration is ignored
+    dirty.end_checkpoint(seconds=0.1)
     for _ in range(writes // 5000):
         assert not dirty.needs_checkpoint
         await write(dirty, range(5000))
