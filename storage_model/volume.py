@@ -205,6 +205,21 @@ class BatchVolume(Protocol):
 
 
 @runtime_checkable
+class ScannableVolume(Protocol):
+    """A volume behind the page cache that reads many scattered blocks in one operation."""
+
+    async def read_allocated(
+        self, extents: Sequence[tuple[int, int]], *, is_uncached: bool
+    ) -> Sequence[tuple[int, Buffer]]:
+        """Return the offset and data of the allocated parts of the ascending ``extents`` (start, end), in whole pages.
+
+        With ``is_uncached``, first drop the clean cached pages. After a failed writeback, they have data that the disk
+        lacks and that no flush would write.
+        """
+        ...
+
+
+@runtime_checkable
 class AtomicVolume(Protocol):
     """A volume that supports all-or-nothing writes, even across a crash (SBC-4 4.29)."""
 

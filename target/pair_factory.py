@@ -227,6 +227,7 @@ class PairFactory:
             on_access_changed=lambda: announce_changes(self._server, unit),
             on_wwid_changed=lambda: self._announce_wwid(unit, replica),
             on_resized=unit.on_capacity_changed,
+            run_in_thread=asyncio.to_thread,
         )
         replica: Replica = Replica(
             identity,

@@ -253,6 +253,11 @@ class PairRecord:
 
     They are not dirty, because either replica may be the correct one. Only an operator's resync copies them.
     """
+    needs_rewrite: bool = False
+    """True if ``disk_failed`` listed an array in an earlier epoch, and no copy has reached PAIR since.
+
+    The lost data may be readable from a cache, so a resync must write even the regions that compare equal.
+    """
 
     @property
     def is_blank(self) -> bool:
@@ -301,6 +306,7 @@ class PairRecord:
             "is_clean": self.is_clean,
             "is_peer_ahead_assumed": self.is_peer_ahead_assumed,
             "mismatches": self.mismatches,
+            "needs_rewrite": self.needs_rewrite,
         }
         return json.dumps({name: value for name, value in fields.items() if value})
 
@@ -395,6 +401,7 @@ _RECORD_FIELDS: dict[str, Callable[[Any], Any]] = {
     "mismatches": decode_extents,
     "is_clean": bool,
     "is_peer_ahead_assumed": bool,
+    "needs_rewrite": bool,
 }
 """The function that decodes each field of ``PairRecord`` from the stored JSON object."""
 
@@ -407,12 +414,12 @@ def transition_in_epoch(record: PairRecord, epoch: int, states: tuple[PairState,
     """Return ``record`` with its pair state changed to ``to``, as a compare-and-set that starts no new epoch.
 
     The record is returned unchanged unless its epoch number is ``epoch`` and its state is one of ``states``. A change
-    to PAIR also sets ``was_in_sync`` and clears ``disk_failed``.
+    to PAIR also sets ``was_in_sync`` and clears ``disk_failed`` and ``needs_rewrite``.
     """
     if record.committed.epoch != epoch or record.state not in states:
         return record
     if to is PairState.PAIR:
-        return replace(record, state=to, was_in_sync=True, disk_failed=())
+        return replace(record, state=to, was_in_sync=True, disk_failed=(), needs_rewrite=False)
     return replace(record, state=to)
 
 
@@ -478,12 +485,14 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     is_psue = value.state is PairState.PSUE
     stays_suspended = is_psue or value.state is record.state is PairState.PSUS
     ahead = (each for each in record.ahead if stays_suspended and value.superseded in ("", each))
+    has_lost_writes = record.needs_rewrite or bool(record.disk_failed)
     return PairRecord(
         value,
         value.state,
         was_in_sync=_starts_in_sync(record, value),
         rolled_back=rolled_back,
         disk_failed=_remaining_disk_failures(record, value),
+        needs_rewrite=has_lost_writes and value.state not in (PairState.SMPL, PairState.PAIR),
         # A handover requires that the new P-VOL has every acknowledged write, so neither replica is stale.
         ahead=() if is_handover(record.committed, value) else tuple(ahead),
         suspended_at=record.suspended_at if is_psue else 0,

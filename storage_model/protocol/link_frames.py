@@ -97,7 +97,7 @@ class FrameType(IntEnum):
     The check precedes the two-phase commit that creates the pair, because a vote cannot be taken back.
     """
     DIGEST = 24
-    """Request the BLAKE2b digests of a byte range, 16 bytes per region."""
+    """Request the digests of regions or of their blocks. Flags and payload: ``digest_frames``."""
     COPY_REPORT = 25
     """Notification of the copy progress, unreadable blocks and verify mismatches. Payload: ``copy_report``."""
     DISK_PROBE = 26
@@ -250,7 +250,7 @@ class Answer(IntEnum):
 
     REQUEST and READY: the payload names the ``Refusal``. The answer to REQUEST also reports
     :attr:`PeerStatusFlag.NOTHING_PREPARED`. PROPOSE: the peer did not vote for the proposal. RESERVE_OUT and
-    RESERVATION: the payload is the reason in JSON.
+    RESERVATION: the payload is the reason in JSON. DIGEST: the resync must not skip equal data.
     """
     NO_SUCH_PAIR = 5
     DISK_STALLED = 6

@@ -10,24 +10,40 @@ Both disks must be flushed, or a power loss could remove data from the P-VOL tha
 Long holes that both replicas have are skipped first, without any write. Other holes, and regions that read as zeros,
 are sent without their data and deallocated at the target.
 
+After a crash, most out-of-sync regions are equal, so they are compared by checksum (``comparison``) in two stages: a
+digest for each region, and then for each block of the regions that differ. Only the differing blocks are copied. Each
+stage holds the range lock from its first read until it has counted the regions as in sync (I8).
+
 Blocks that the source cannot read are skipped (``unreadable``). Further passes retry them until none is left.
 """
 
+import logging
 from asyncio import Event, TaskGroup, wait
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
 
+from storage_model.pair.digests import BLOCK_BYTES, DIGEST_BYTES, SPAN_REGIONS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import UNREADABLE_MAX_BACKOFF_SECONDS, UNREADABLE_POLL_SECONDS
+from storage_model.protocol.digest_frames import DigestFlag
 from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.volume import DirectVolume, MediumFailure, VolumeError
 from target.link.interface import LinkDown
 from target.link.scheduler import Traffic
+from target.remote_copy.comparison import copy_differences, find_differences, is_comparing, mark_in_sync, should_compare
 from target.remote_copy.copy_report import send_report
 from target.remote_copy.holes import find_common_holes, find_holes, is_hole, request_done, send_sparse
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
 from target.remote_copy.throttle import CopyWindow
 from target.remote_copy.unreadable import SourceUnreadable, complete_regions
+
+log = logging.getLogger("pairvol.pair")
+
+T = TypeVar("T")
 
 CHUNK_REGIONS = 16
 """The maximum number of adjacent regions in a chunk (1 MiB). A host write waits for at most one such chunk."""
@@ -55,6 +71,10 @@ CHUNK_SECONDS = 0.1
 
 Chunks are kept this small so that host writes do not queue for long behind them on a slow link.
 """
+MAX_COMPARISONS_IN_FLIGHT = 8
+"""The maximum number of spans that are compared concurrently, which hides the link's latency."""
+COMPARISON_SECONDS = 0.25
+"""The time that the comparisons in flight should take. On a slow disk they get smaller, because host writes wait."""
 
 
 class CopyTask:
@@ -73,12 +93,16 @@ class CopyTask:
         self._is_done = False
         self._has_skipped = False
         self._window = CopyWindow(MAX_CHUNKS_IN_FLIGHT, CHUNK_REGIONS)
+        self._comparison_window = CopyWindow(MAX_COMPARISONS_IN_FLIGHT, SPAN_REGIONS, COMPARISON_SECONDS)
+        self._differing_per_chunk = 1  # the number of differing regions whose blocks are expected to fit in a chunk
         self.progress = replica.copy.begin_copy(len(replica.dirty))
         self._checkpoint_at = self.progress.started_at + CHECKPOINT_SECONDS
 
     async def run(self) -> bool:
         """Copy all out-of-sync regions. Return True if none is left and the pair is still in COPY."""
         replica, delay = self._replica, UNREADABLE_POLL_SECONDS
+        if should_compare(replica):
+            await self._begin_comparison()
         try:
             await self._skip_common_holes()
         except (LinkDown, VolumeError) as error:
@@ -90,6 +114,18 @@ class CopyTask:
             delay = min(2 * delay, UNREADABLE_MAX_BACKOFF_SECONDS)
             await self._run_pass()
         return replica.state is PairState.COPY and not len(replica.dirty)
+
+    async def _begin_comparison(self) -> None:
+        """Flush the target, whose cache may hold untracked writes of a killed process, and then allow comparing."""
+        replica = self._replica
+        log.info(
+            "pair %s: comparing %d dirty regions by checksum; only differing blocks are copied",
+            replica.identity.name,
+            len(replica.dirty),
+        )
+        epoch = replica.record.committed.epoch
+        await self._flush()
+        replica.copy.set_comparison_epoch(epoch)
 
     @property
     def _is_unfinished(self) -> bool:
@@ -146,9 +182,10 @@ class CopyTask:
         self._next_region = 0
         self._is_done = self._has_skipped = False
         async with TaskGroup() as group:
-            workers = [group.create_task(self._copy_loop()) for _ in range(MAX_CHUNKS_IN_FLIGHT)]
             flushes = group.create_task(self._flush_loop())
-            await wait(workers)
+            if is_comparing(self._replica):
+                await wait([group.create_task(self._compare_loop()) for _ in range(MAX_COMPARISONS_IN_FLIGHT)])
+            await wait([group.create_task(self._copy_loop()) for _ in range(MAX_CHUNKS_IN_FLIGHT)])
             self._is_done = True
             self._flush_due.set()
             await flushes
@@ -161,6 +198,114 @@ class CopyTask:
                 return
             for piece, hole in [(run, False)] if replica.is_fetching else await self._split_at_holes(run):
                 await self._copy_range(piece, hole=hole)
+
+    async def _compare_loop(self) -> None:
+        replica = self._replica
+        while is_comparing(replica):
+            await self._comparison_window.acquire()
+            try:
+                regions = self._take_dirty_regions()
+                if not regions:
+                    return
+                await replica.copy.wait_for_throttle(len(regions) * DIGEST_BYTES)
+                await self._run_locked(regions, self._skip_equal)
+            finally:
+                self._comparison_window.release()
+            while replica.state is PairState.COPY and (regions := list(filter(replica.dirty.is_out_of_sync, regions))):
+                regions = await self._copy_differing(regions)
+
+    def _take_dirty_regions(self) -> list[int]:
+        """Return the next out-of-sync regions to compare. They are in one span, but need not be adjacent."""
+        dirty = self._replica.dirty
+        first = dirty.next_out_of_sync(self._next_region)
+        if first is None:
+            self._next_region = dirty.bitmap.region_count
+            return []
+        rest_of_span = range(first, first - first % SPAN_REGIONS + SPAN_REGIONS)
+        regions = list(filter(dirty.is_out_of_sync, rest_of_span))[: self._comparison_window.chunk_regions]
+        self._next_region = regions[-1] + 1
+        return regions
+
+    async def _run_locked(self, regions: list[int], step: Callable[[list[int]], Awaitable[T]]) -> T | None:
+        """Lock ``regions``, and run ``step`` on those that are still out of sync. Suspend the pair on an error.
+
+        Return the result of ``step``, or None if it has failed or was not needed.
+        """
+        replica = self._replica
+        await self._enter_gate()
+        try:
+            held = await replica.range_lock.acquire_exclusive(
+                regions[0] * REGION_BYTES, (regions[-1] + 1) * REGION_BYTES
+            )
+            try:
+                regions = list(filter(replica.dirty.is_out_of_sync, regions))  # a host may have fetched some
+                return await step(regions) if regions and replica.state is PairState.COPY else None
+            finally:
+                replica.range_lock.release(held)
+        except (LinkDown, VolumeError) as error:
+            await replica.suspend(f"the copy failed: {error}")
+            return None
+        finally:
+            self._leave_gate()
+            if replica.copy.throttle.clock() >= self._checkpoint_at:
+                self._flush_due.set()
+
+    async def _skip_equal(self, regions: list[int]) -> None:
+        """Count those of the locked ``regions`` as in sync whose digests are equal."""
+        replica, window, clock = self._replica, self._comparison_window, self._replica.copy.throttle.clock
+        in_flight, started_at = window.on_sent(len(regions)), clock()
+        try:
+            differing = set(await find_differences(replica, regions, DigestFlag.RESYNC | DigestFlag.UNCACHED))
+        finally:
+            window.on_acked(len(regions), in_flight, clock() - started_at)
+        equal = [region for region in regions if region * REGION_BYTES not in differing]
+        mark_in_sync(replica, equal)
+        self.progress.speed.add(len(equal) * REGION_BYTES, clock())
+
+    async def _copy_differing(self, regions: list[int]) -> list[int]:
+        """Copy one chunk of the differing blocks of the first ``regions``. Return the regions that are left."""
+        replica = self._replica
+        await self._window.acquire()
+        try:
+            if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
+                await self._below_flush_limit.wait()
+            batch = regions[: self._differing_per_chunk]
+            with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
+                limit = len(self._next_chunk(range(len(batch)))) * REGION_BYTES
+                if not replica.is_fetching:
+                    limit = await transfer.admit(limit, is_divisible=True)
+                result = await self._run_locked(batch, partial(self._transfer_blocks, limit))
+            last, link_bytes = result or (batch[-1], 0)
+            await replica.copy.wait_for_throttle(link_bytes)  # afterwards, because the amount was unknown
+            return regions[regions.index(last) + 1 :]
+        finally:
+            self._window.release()
+
+    async def _transfer_blocks(self, limit_bytes: int, regions: list[int]) -> tuple[int, int]:
+        """Compare the locked ``regions`` by blocks, and copy the differences of as many as fit in ``limit_bytes``.
+
+        Return the last of those regions, and the number of bytes of digests and data.
+        """
+        replica, clock = self._replica, self._replica.copy.throttle.clock
+        blocks = await find_differences(replica, regions, DigestFlag.RESYNC | DigestFlag.BLOCKS)
+        digest_bytes, max_blocks = len(regions) * REGION_BYTES // BLOCK_BYTES * DIGEST_BYTES, limit_bytes // BLOCK_BYTES
+        if len(blocks) > max_blocks:
+            stop = blocks[max_blocks] // REGION_BYTES
+            regions, blocks = regions[: regions.index(stop)], blocks[: bisect_left(blocks, stop * REGION_BYTES)]
+            self._differing_per_chunk = len(regions)
+        elif len(regions) >= self._differing_per_chunk:
+            self._differing_per_chunk = min(2 * len(regions), SPAN_REGIONS)
+        data = -(-len(blocks) * BLOCK_BYTES // REGION_BYTES)
+        in_flight, started_at = self._window.on_sent(data), clock()
+        try:
+            copy = self._primary.fetch_bytes if replica.is_fetching else self._send
+            if await copy_differences(replica, regions, blocks, copy):
+                self._has_skipped = True
+        finally:
+            self._window.on_acked(data, in_flight, clock() - started_at)
+        self._count_unflushed(data)
+        self.progress.speed.add(len(regions) * REGION_BYTES, clock())
+        return regions[-1], digest_bytes + len(blocks) * BLOCK_BYTES
 
     async def _flush_loop(self) -> None:
         """Flush the copy's target disk whenever enough data or time has accumulated, in parallel with the copy."""

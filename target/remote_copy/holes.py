@@ -81,7 +81,11 @@ async def request_done(replica: Replica, frame: Frame) -> Frame:
     """Send a request to the peer's replica and return the answer. Raises LinkDown unless the request succeeded."""
     if replica.peer.pair is None:
         raise LinkDown("the peer no longer serves the pair")
-    reply = await replica.link.request(frame)
+    return check_done(await replica.link.request(frame))
+
+
+def check_done(reply: Frame) -> Frame:
+    """Return the answer ``reply``. Raises LinkDown unless its request succeeded."""
     if reply.flags != Answer.DONE:
         kind = LinkDown if reply.flags in (Answer.STALE_EPOCH, Answer.NO_SUCH_PAIR) else PeerDiskError
         raise kind(f"the peer failed the request ({reply.answer_name})")

@@ -3,14 +3,17 @@
 from asyncio import Lock, create_task
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from itertools import groupby
 from typing import Any
 
 from storage_model.errors import CheckCondition
+from storage_model.pair.digests import SPAN_REGIONS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import merge_extents
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.pair.zeros import split_at_zeros
+from storage_model.protocol.digest_frames import DigestFlag
 from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
     Answer,
@@ -22,6 +25,7 @@ from storage_model.protocol.link_frames import (
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, DirectVolume, MediumFailure, NotReady, VolumeError
 from target.link.interface import LinkDown
+from target.remote_copy.comparison import copy_differences, find_differences, is_comparing
 from target.remote_copy.disk_watchdog import DiskStalled
 from target.remote_copy.host_access import check_read, check_unmirrored_write, check_write
 from target.remote_copy.in_doubt_writes import LocalWrites
@@ -34,6 +38,7 @@ from target.runtime.background_tasks import BackgroundTasks
 _ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
 _ATOMIC = int(WriteFlag.ATOMIC)
 
+_FETCH_DIGESTS = DigestFlag.RESYNC | DigestFlag.BLOCKS | DigestFlag.UNCACHED
 _PEER_CANNOT_READ = "the block is only on the S-VOL, which has a medium error there"
 
 
@@ -425,12 +430,14 @@ class PrimaryVolume:
         held = await replica.range_lock.acquire_exclusive(run.start * REGION_BYTES, run.stop * REGION_BYTES)
         try:
             missing = [region for region in run if dirty.is_out_of_sync(region)]
+            if is_comparing(replica):
+                return await self._fetch_differences(missing)
             skipped: list[int] = []
             # A region in between is in sync and may be newer here.
             for start, end in merge_extents((each * REGION_BYTES, (each + 1) * REGION_BYTES) for each in missing):
                 for at in range(start, end, MAX_READ_LENGTH):
                     length = min(at + MAX_READ_LENGTH, end, replica.size_bytes) - at
-                    skipped += await replica.copy.unreadable.copy_readable(at, length, self._fetch_bytes)
+                    skipped += await replica.copy.unreadable.copy_readable(at, length, self.fetch_bytes)
             for region in complete_regions(missing, skipped):
                 dirty.on_copied(range(region, region + 1))
                 replica.copy.count_fetched(regions=1)
@@ -438,7 +445,21 @@ class PrimaryVolume:
         finally:
             replica.range_lock.release(held)
 
-    async def _fetch_bytes(self, start: int, length: int) -> None:
+    async def _fetch_differences(self, regions: Sequence[int]) -> list[int]:
+        """Compare the locked ``regions``, and fetch the blocks that differ. Return the offsets of unreadable blocks."""
+        replica, skipped = self._replica, list[int]()
+        for _, group in groupby(regions, lambda region: region // SPAN_REGIONS):
+            span = list(group)
+            try:
+                blocks = await find_differences(replica, span, _FETCH_DIGESTS)
+            except LinkDown as error:
+                await replica.suspend(str(error))
+                raise NotReady(f"the region is only on the S-VOL, which is unreachable: {error}") from None
+            skipped += await copy_differences(replica, span, blocks, self.fetch_bytes)
+        return skipped
+
+    async def fetch_bytes(self, start: int, length: int) -> None:
+        """Copy a byte range from the S-VOL. The caller holds the range lock. Raises SourceUnreadable or VolumeError."""
         replica = self._replica
         if replica.state is PairState.PSUE:
             raise NotReady("the region is only on the S-VOL, and the pair is suspended")

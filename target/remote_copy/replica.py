@@ -6,9 +6,9 @@ The control plane (``target.pairs``) changes the record through ``ReplicaGroup.s
 
 import logging
 from asyncio import Lock
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
-from typing import Protocol
+from typing import Any, Protocol
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import RecordsByPair
@@ -48,6 +48,10 @@ _FETCH, _FORWARD, _BLOCK = ReadMode.FETCH, WriteMode.FORWARD, WriteMode.BLOCK
 _ROLLED_BACK, _S_VOL = DataState.ROLLED_BACK, PairRole.S_VOL
 
 
+async def _run_inline(work: Callable[[], Any]) -> Any:
+    return work()
+
+
 @dataclass(slots=True)
 class ReplicaHooks:
     """Callbacks from a replica to the array and the logical unit that contain it."""
@@ -67,6 +71,8 @@ class ReplicaHooks:
     """Called after :attr:`Replica.wwid` has changed."""
     on_resized: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.size_bytes` has changed."""
+    run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _run_inline
+    """Calls a CPU-bound function outside the event loop, and returns its result."""
 
 
 class ConsistencyGroup(Protocol):

@@ -24,13 +24,13 @@ from storage_model.protocol.link_frames import (
 from storage_model.volume import Buffer, DirectVolume, InTransition, MediumFailure, SpaceExhausted, VolumeError
 from target.link.interface import LinkDown
 from target.remote_copy.atomic_writes import AtomicWrites
+from target.remote_copy.comparison import answer_digests
 from target.remote_copy.forwarded_writes import ForwardedWrites
 from target.remote_copy.holes import answer_holes, is_hole
 from target.remote_copy.host_access import write_rejection
 from target.remote_copy.in_doubt_writes import AwaitedWrites
 from target.remote_copy.read_repair import ReadRepair
 from target.remote_copy.replica import Replica
-from target.remote_copy.verify_task import CHUNK_REGIONS, compute_digests
 from target.runtime.background_tasks import gather_all
 
 log = logging.getLogger("pairvol.pair")
@@ -219,11 +219,13 @@ class SecondaryVolume:
         if frame.type is FrameType.FLUSH:
             await replica.saving.clean.flush(replica.record, replica.volume.flush)
             return Frame(FrameType.ANSWER)
-        if frame.type in (FrameType.DIGEST, FrameType.READ):
+        if frame.type is FrameType.READ:
             return await self._read(frame)
-        if frame.type is FrameType.HOLES:
+        if frame.type in (FrameType.DIGEST, FrameType.HOLES):
             if replica.state is PairState.COPY and replica.record.committed.source is Side.S_VOL:
                 await self._flush_source_once(frame.epoch)
+            if frame.type is FrameType.DIGEST:
+                return await answer_digests(replica, frame)
             return await answer_holes(replica.volume, frame)
         if frame.flags & _GROWTH and frame.offset_bytes < replica.size_bytes:
             raise MediumFailure(f"a write for the pair's growth, at offset {frame.offset_bytes}, is inside the pair")
@@ -258,16 +260,9 @@ class SecondaryVolume:
             raise MediumFailure(f"{frame.type.name} beyond the end of the volume")
 
     async def _read(self, frame: Frame) -> Frame:
-        """Answer a DIGEST or READ frame."""
+        """Answer a READ frame."""
         replica = self._replica
         self._check_range(frame)
-        if frame.type is FrameType.DIGEST:
-            if frame.length_bytes > CHUNK_REGIONS * REGION_BYTES:
-                raise MediumFailure(
-                    f"DIGEST of {frame.length_bytes} bytes exceeds the limit of {CHUNK_REGIONS * REGION_BYTES} bytes"
-                )
-            data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
-            return Frame(FrameType.ANSWER, payload=compute_digests(data))
         if frame.length_bytes > MAX_READ_LENGTH:
             raise MediumFailure(f"READ of {frame.length_bytes} bytes exceeds the limit of {MAX_READ_LENGTH} bytes")
         if frame.flags & _ZEROS:  # set for a fetch; other reads are of data that both replicas have

@@ -4,10 +4,11 @@ The rate limit comes from ``copy_rate`` in the configuration or from ``pairctl r
 the sleep function.
 """
 
-from asyncio import Event, Lock
+from asyncio import Event, Lock, Semaphore
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.remote_copy.unreadable import UnreadableBlocks
 
 Sleep = Callable[[float], Awaitable[None]]
@@ -24,6 +25,8 @@ TARGET_LATENCY_SECONDS = 1.0
 
 The amount in flight is limited accordingly, because host writes queue behind it on the link.
 """
+MAX_CONCURRENT_SCANS = 2
+"""The number of spans (4 MiB each) that a replica reads and hashes at a time. Hosts need the volume's other threads."""
 RATE_WINDOW_SECONDS = 2.0
 """The minimum period over which a speed is averaged, once that much time has passed."""
 
@@ -81,8 +84,9 @@ class CopyWindow:
     each acknowledgement.
     """
 
-    def __init__(self, chunks: int, regions: int) -> None:
+    def __init__(self, chunks: int, regions: int, target_seconds: float = TARGET_LATENCY_SECONDS) -> None:
         self._max_chunks, self._max_regions = chunks, chunks * regions
+        self._target_seconds = target_seconds
         self._window_regions = min(INITIAL_WINDOW_REGIONS, self._max_regions)  # for all chunks together
         self._chunks_in_flight = self._regions_in_flight = 0
         self._slot_freed = Event()
@@ -119,7 +123,7 @@ class CopyWindow:
             return
         self._regions_in_flight -= regions
         # Add one region, because a fast link with high latency looks slow until more data is in flight.
-        target = 1 + int(in_flight * TARGET_LATENCY_SECONDS / seconds) if seconds > 0 else self._max_regions
+        target = 1 + int(in_flight * self._target_seconds / seconds) if seconds > 0 else self._max_regions
         self._window_regions = max(1, min(target, 2 * self._window_regions, self._max_regions))
 
 
@@ -165,6 +169,10 @@ class CopyProgress:
     fetched_bytes: int = 0
     hole_regions: int = 0
     """The number of copied regions that were sent as holes."""
+    compared_regions: int = 0
+    """The number of regions that were compared by checksum. Only their differing blocks are copied."""
+    digest_bytes: int = 0
+    """The size of the checksums that have crossed the link."""
     speed: RateMeter = field(init=False)
     """The rate at which regions are brought in sync, in bytes per second."""
 
@@ -184,9 +192,11 @@ class CopyProgress:
 
     def summary(self, now: float) -> str:
         """Return the counters as text for the log."""
+        compared = f"; compared {self.compared_regions * REGION_BYTES} bytes by {self.digest_bytes} bytes of checksums"
         return (
             f"copied {self.copied_regions} regions, {self.sent_bytes} bytes sent, {self.fetched_bytes} fetched,"
             f" in {now - self.started_at:.3f} s ({self.hole_regions} regions were holes)"
+            f"{compared if self.compared_regions else ''}"
         )
 
 
@@ -223,6 +233,10 @@ class CopyControl:
         self.unreadable = unreadable
         self.progress: CopyProgress | None = None
         self.verify_progress: VerifyProgress | None = None
+        self.scan_slots = Semaphore(MAX_CONCURRENT_SCANS)
+        """Held while a span is read and hashed."""
+        self.comparison_epoch: int | None = None
+        """The epoch whose resync compares regions by checksum before it copies them, if there is one."""
 
     def set_throttle(self, throttle: Throttle) -> None:
         """Switch to ``throttle``, which may be shared with other pairs. This also affects a copy that is waiting."""
@@ -242,6 +256,17 @@ class CopyControl:
         """Start and return the progress of a verification of ``regions`` regions."""
         self.verify_progress = VerifyProgress(regions, self.throttle.clock())
         return self.verify_progress
+
+    def set_comparison_epoch(self, epoch: int | None) -> None:
+        """Let the resync of ``epoch`` compare by checksum or, with None, stop it from comparing."""
+        self.comparison_epoch = epoch
+
+    def count_compared(self, *, regions: int = 0, copied: int = 0, digest_bytes: int = 0) -> None:
+        """Add regions that were compared, those of them that differed, or received checksums to the progress."""
+        if self.progress is not None:
+            self.progress.compared_regions += regions
+            self.progress.copied_regions += copied
+            self.progress.digest_bytes += digest_bytes
 
     def count_fetched(self, *, regions: int = 0, length_bytes: int = 0) -> None:
         """Add regions or bytes that were fetched from the S-VOL, by the copy or by a host command, to the progress."""

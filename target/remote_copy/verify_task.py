@@ -7,15 +7,15 @@ changed, because only an operator can decide which side is correct.
 
 import logging
 from collections.abc import Iterable
-from hashlib import blake2b
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents, cover_extents, subtract_extent
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.link_frames import Answer, Frame, FrameType
-from storage_model.volume import Buffer, VolumeError
+from storage_model.protocol.digest_frames import DigestFlag
+from storage_model.volume import VolumeError
 from target.link.interface import LinkDown
+from target.remote_copy.comparison import find_differences
 from target.remote_copy.copy_report import send_report
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
@@ -25,18 +25,8 @@ log = logging.getLogger("pairvol.pair")
 
 CHUNK_REGIONS = 4
 """The number of regions per DIGEST request (256 KiB). A host write waits for at most one such chunk."""
-DIGEST_BYTES = 16
 MAX_RETRIED_CHUNKS = 1024
 """The maximum number of busy chunks that are retried. Further busy chunks are only counted."""
-
-
-def compute_digests(data: Buffer) -> bytes:
-    """Return the concatenated BLAKE2b digests of the regions in ``data``. The last region may be short."""
-    view = memoryview(data)
-    return b"".join(
-        blake2b(view[start : start + REGION_BYTES], digest_size=DIGEST_BYTES).digest()
-        for start in range(0, len(view), REGION_BYTES)
-    )
 
 
 class VerifyTask:
@@ -103,19 +93,7 @@ class VerifyTask:
 
     async def _compare_locked(self, chunk: range, start: int, length: int) -> None:
         replica = self._replica
-        if replica.peer.pair is None:
-            raise LinkDown("the peer no longer serves the pair")
-        answer = replica.link.request(Frame(FrameType.DIGEST, replica.peer.pair.ldev, 0, self._epoch, start, length))
-        local_digests = compute_digests(await replica.watched_disk.read(start, length))
-        reply = await answer
-        if reply.flags != Answer.DONE or len(reply.payload) != len(local_digests):
-            raise LinkDown(f"the peer failed the request ({reply.answer_name})")
-        peer_digests = bytes(reply.payload)
-        differing = [
-            region
-            for region, at in zip(chunk, range(0, len(local_digests), DIGEST_BYTES), strict=True)
-            if local_digests[at : at + DIGEST_BYTES] != peer_digests[at : at + DIGEST_BYTES]
-        ]
+        differing = [offset // REGION_BYTES for offset in await find_differences(replica, chunk, DigestFlag.NONE)]
         await self._store_result(start, start + length, differing)
         self.progress.differing += len(differing)
         self.progress.compared += len(chunk)

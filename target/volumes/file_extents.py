@@ -3,11 +3,12 @@
 import errno
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from threading import Lock
 
 from storage_model.volume import Extent
+from target.volumes.file_system import PAGE_BYTES
 
 MAX_EXTENTS = 4096
 """The maximum number of extents per query. The caller continues a truncated result from its end."""
@@ -62,6 +63,16 @@ class FileExtents:
                 extents.append(Extent(position, hole - position, is_mapped=True))
             position = hole
         return extents
+
+    def find_allocated(self, extents: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Return the parts of the page-aligned byte ranges (start, end) that have data, rounded outwards to pages."""
+        allocated = []
+        for position, end in extents:
+            while position < end and (start := self._next_data(position)) < end:
+                hole = max(self._next_hole(start), start + 1)  # a concurrent unmap may have removed the data
+                position = min(hole + -hole % PAGE_BYTES, end)
+                allocated.append((start & -PAGE_BYTES, position))
+        return allocated
 
     def _next_data(self, position: int) -> int:
         return position if position in self._cached_data_range else self._seek(position, os.SEEK_DATA)

@@ -4,11 +4,13 @@ import ctypes
 import errno
 import os
 import stat
+from collections.abc import Iterable
 from pathlib import Path
 
 from target.volumes.flagged_io import read_cached
 
 PAGE_BYTES = 4096
+_MAX_FOLIO_BYTES = 2 << 20
 _CACHESTAT = 451
 """The system call number of cachestat(2) on every architecture, available since Linux 6.5."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -17,7 +19,7 @@ _Cachestat = ctypes.c_uint64 * 5  # in pages: nr_cache, nr_dirty, nr_writeback, 
 
 
 class PageCache:
-    """Page cache queries for one open file. Not thread-safe, because all calls share one result buffer."""
+    """The cached pages of one open file. The queries are not thread-safe, because they share one result buffer."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = ctypes.c_uint(descriptor)
@@ -53,6 +55,19 @@ class PageCache:
     def is_clean(self, size_bytes: int) -> bool:
         """Return whether the first ``size_bytes`` have no dirty pages and none under writeback. False if unknown."""
         return self._cachestat(0, size_bytes) and not self._result[1] and not self._result[2]
+
+    def evict(self, start: int, end: int) -> None:
+        """Drop the clean pages of a byte range. Blocks, and may be called from any thread. Raises OSError.
+
+        The range is rounded outwards, because the kernel keeps a large folio that lies only partly inside it.
+        """
+        start, end = start & -_MAX_FOLIO_BYTES, end + -end % _MAX_FOLIO_BYTES
+        os.posix_fadvise(self._descriptor.value, start, end - start, os.POSIX_FADV_DONTNEED)
+
+    def prefetch(self, extents: Iterable[tuple[int, int]]) -> None:
+        """Start reading the byte ranges (start, end) in parallel. May be called from any thread. Raises OSError."""
+        for start, end in extents:
+            os.posix_fadvise(self._descriptor.value, start, end - start, os.POSIX_FADV_WILLNEED)
 
     def _cachestat(self, offset_bytes: int, length_bytes: int) -> bool:
         """Fill the result buffer for the range, and return whether the call succeeded."""

@@ -447,6 +447,20 @@ class FileVolume:
 
         await self._modify(offset_bytes, length_bytes, punch)
 
+    async def read_allocated(
+        self, extents: Sequence[tuple[int, int]], *, is_uncached: bool
+    ) -> Sequence[tuple[int, Buffer]]:
+        """Read the allocated parts of ``extents`` with one thread handoff (``ScannableVolume``)."""
+
+        def scan() -> list[tuple[int, Buffer]]:
+            if is_uncached:
+                self._cache.evict(extents[0][0], extents[-1][1])
+            allocated = self._extents.find_allocated(extents)
+            self._cache.prefetch(allocated)
+            return [(start, self._read_bytes(start, end - start)) for start, end in allocated]
+
+        return await self._run_in_thread(scan, writes=False)
+
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         return await self._run_in_thread(lambda: self._extents.query(offset_bytes, length_bytes), writes=False)
 

@@ -89,13 +89,8 @@ class MemoryVolume:
         return
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        first, end = offset_bytes // CHUNK_BYTES, -(-(offset_bytes + length_bytes) // CHUNK_BYTES)
-        # If the range has more chunks than are allocated, iterate over the allocated ones instead.
-        touched = range(first, end) if end - first <= len(self._chunks) else list(self._chunks)
-        for index in touched:
-            chunk = self._chunks.get(index)
-            if chunk is None or not first <= index < end:
-                continue
+        for index in self._find_chunks(offset_bytes, length_bytes):
+            chunk = self._chunks[index]
             start = max(offset_bytes - index * CHUNK_BYTES, 0)
             stop = min(offset_bytes + length_bytes - index * CHUNK_BYTES, CHUNK_BYTES)
             chunk.mapped &= ~_bit_mask(start // self._block_length, (stop - start) // self._block_length)
@@ -107,10 +102,8 @@ class MemoryVolume:
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         end = offset_bytes + length_bytes
         runs: list[tuple[int, int]] = []  # mapped, ascending
-        for index in sorted(self._chunks):
+        for index in self._find_chunks(offset_bytes, length_bytes):
             base = index * CHUNK_BYTES
-            if base + CHUNK_BYTES <= offset_bytes or base >= end:
-                continue
             for start, stop in self._mapped_ranges(self._chunks[index].mapped):
                 low, high = max(base + start, offset_bytes), min(base + stop, end)
                 if low >= high:
@@ -120,6 +113,13 @@ class MemoryVolume:
                 else:
                     runs.append((low, high))
         return _build_extents(offset_bytes, end, runs)
+
+    def _find_chunks(self, offset_bytes: int, length_bytes: int) -> list[int]:
+        """Return the ascending indexes of the allocated chunks that a byte range touches."""
+        touched = range(offset_bytes // CHUNK_BYTES, -(-(offset_bytes + length_bytes) // CHUNK_BYTES))
+        if len(touched) <= len(self._chunks):
+            return [index for index in touched if index in self._chunks]
+        return sorted(index for index in self._chunks if index in touched)
 
     def _mapped_ranges(self, mapped: int) -> list[tuple[int, int]]:
         """Convert a chunk's bitmap to (start, end) byte ranges within the chunk."""

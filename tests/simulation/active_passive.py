@@ -85,6 +85,7 @@ class ActivePassiveCluster:
             array.state.saved = self._saved(array.serial)
             array.state.saved_table = partial(self.tables.saved, array.serial)
             array.disk.landed = partial(self._landed, array.serial)
+            array.disk.compared = self.tables.compared
             array.disk.lost = partial(self._lost_writes, array.serial)
         self._sites.lost_power = self._lost_power
 

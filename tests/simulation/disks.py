@@ -26,7 +26,7 @@ def numbered(value: int, count: int) -> bytes:
     return value.to_bytes(8).ljust(BLOCK, b"\0") * count
 
 
-def number_of(block: bytes) -> int:
+def number_of(block: bytes | bytearray) -> int:
     """Return the write number that a block contains."""
     return int.from_bytes(block[:8])
 
@@ -83,6 +83,8 @@ class Disk:
         """Probability that a write is delayed by retries in the drive, so that later writes overtake it."""
         self.landed: Callable[[str, int], None] = lambda volume, value: None
         """Called with the volume name and write number when a host's write reaches the page cache."""
+        self.compared: Callable[[str, int], None] = lambda volume, value: None
+        """Called with the volume name and write number of each block that is read for a comparison by checksum."""
         self.lost: Callable[[str], None] = lambda volume: None
         """Called with the volume name when a flush fails."""
 
@@ -149,6 +151,14 @@ class SimulatedVolume:
         if self._device.fails(self._device.read_error_rate):
             raise MediumFailure("simulated")
         return bytes(memoryview(self.live)[offset_bytes : offset_bytes + length_bytes])
+
+    async def read_allocated(self, extents: Sequence[tuple[int, int]], *, is_uncached: bool) -> list[tuple[int, bytes]]:
+        for start, end in extents:
+            if is_uncached:
+                self._evict_clean(start, end)
+            for offset in range(start, end, BLOCK):
+                self._disk.compared(self._name, number_of(self.live[offset : offset + 8]))
+        return [(start, await self.read(start, end - start)) for start, end in extents]
 
     async def write(self, offset_bytes: int, data: Any, *, fua: bool = False) -> None:
         await self._write(offset_bytes, bytes(data), fua=fua)
@@ -231,7 +241,7 @@ class SimulatedVolume:
 
     def _put(self, offset: int, data: bytes, whole_bytes: int = 0) -> None:
         """Write to the page cache. ``whole_bytes`` is the size of the whole write if ``data`` is only part of it."""
-        if max(len(data), whole_bytes) < REGION_BYTES:  # a host's write; a resync copies whole regions
+        if max(len(data), whole_bytes) < REGION_BYTES:  # a host's write, or blocks that were compared
             self._disk.landed(self._name, number_of(data))
         self.live[offset : offset + len(data)] = data
         self._writes.record_write(offset, len(data))
@@ -278,6 +288,13 @@ class SimulatedVolume:
         """Drop the page cache, so that reads return the durable contents."""
         self.live[:] = self._durable
         self._find_mapped()
+
+    def _evict_clean(self, start: int, end: int) -> None:
+        """Drop the clean pages of a byte range, including those that a failed writeback has left."""
+        flushed = bytearray(self._durable)
+        for _, offset, data in self._unflushed:
+            flushed[offset : offset + len(data)] = data
+        self.live[start:end] = flushed[start:end]
 
     def _may_fail(self) -> None:
         if self._device.fails(self._device.write_error_rate):

@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import patch
 
 import storage_model.pair.request
+from storage_model.pair.digests import BLOCK_BYTES
 from storage_model.pair.dirty_bitmap import BitmapUnion
 from storage_model.pair.record import MIRRORED_STATES, transition_in_epoch
 from storage_model.pair.request import PairRequest
@@ -23,7 +24,7 @@ from target.pairs.control import PairControl
 from target.pairs.handshake import Handshake
 from target.pairs.reservations import PairReservations
 from target.pairs.votes import Votes
-from target.remote_copy import host_access
+from target.remote_copy import comparison, host_access
 from target.remote_copy.active_extents import ActiveExtents
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.p_vol import PrimaryVolume
@@ -77,6 +78,14 @@ def _acknowledged_early(original: Method) -> Method:
         return Frame(FrameType.ANSWER)
 
     return carry_out
+
+
+def _first_block_only(original: Method) -> Method:
+    def compute(pieces: Any, unit_bytes: int) -> Any:
+        digests = original(pieces, BLOCK_BYTES)
+        return {offset: digest for offset, digest in digests.items() if not offset % unit_bytes}
+
+    return compute
 
 
 def _first_of_a_burst(original: Method) -> Method:
@@ -298,6 +307,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "extent-used-before-saved": ((ActiveExtents, "is_durable", _usable_before_saved),),
     "peer-power-loss-ignored": ((Frame, "has_kept_cache", _cache_always_kept),),
     "s-vol-acknowledges-early": ((SecondaryVolume, "_execute", _acknowledged_early),),
+    "checksum-of-first-block": ((comparison, "compute_digests", _first_block_only),),
     "burst-written-in-part": ((SecondaryVolume, "_decode_writes", _first_of_a_burst),),
     "good-before-vote": ((Votes, "propose", _decided_alone),),
     "vote-told-before-durable": ((ReplicaGroup, "_save", _told_before_durable),),

@@ -310,6 +310,10 @@ class Tables:
         """Record which nexus sends write number ``value``."""
         self._writers[value] = nexus
 
+    def compared(self, pair: str, value: int) -> None:
+        """Record that a resync has read write number ``value``, and so may copy its blocks even after a preemption."""
+        self._writers.pop(value, None)
+
     def landed(self, serial: str, pair: str, value: int) -> None:
         """Check that a write that reached an array's page cache was not fenced by PREEMPT AND ABORT."""
         if serial in (self._alone.get(pair), self._cut_off.get(pair)):

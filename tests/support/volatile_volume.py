@@ -32,7 +32,7 @@ class VolatileVolume(HeldVolume):
 
     async def cached(self) -> bytes:
         """Return the contents that reads see, including unflushed writes."""
-        return bytes(await super().read(0, self.size_bytes))
+        return bytes(await MemoryVolume.read(self, 0, self.size_bytes))
 
     async def lose_power(self) -> None:
         """Discard all unflushed writes. Call this only while the array is down."""

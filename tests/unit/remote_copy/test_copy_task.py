@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from storage_model.pair.digests import BLOCK_BYTES
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType, WriteFlag
@@ -204,7 +205,7 @@ async def test_resync_after_crash_copies_only_remaining_regions(
     await pair.connect()
     pair.wire.carried.clear()
     await pair.recover()
-    assert data_sent(pair) == left * REGION_BYTES
+    assert data_sent(pair) == left * (BLOCK_BYTES if victim == "a" else REGION_BYTES)
     assert await equal(pair)
 
 

@@ -129,6 +129,7 @@ async def test_region_with_write_in_flight_counts_as_busy_not_differing(pair: Pa
 
 
 async def test_busy_region_is_tried_again(pair: Pair) -> None:
+    await pair.a.write(CHUNK_REGIONS * PER_REGION, "holes are not read")
     pair.b.disk.volume.hold.clear()
     writing = asyncio.create_task(pair.a.write(0, "slow"))
     await pair.quiet()
@@ -144,6 +145,7 @@ async def test_busy_region_is_tried_again(pair: Pair) -> None:
 
 
 async def test_verify_blocks_host_writes_only_in_current_chunk(pair: Pair) -> None:
+    await pair.a.write(1, "holes are not read")
     pair.b.disk.volume.hold_reads.clear()
     progress = pair.a.control.verify()
     await pair.quiet()

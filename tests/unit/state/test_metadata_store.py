@@ -179,7 +179,7 @@ async def test_malformed_pair_record_is_a_user_error(path: Path, text: str) -> N
 
 def test_a_record_is_written_with_all_of_its_fields() -> None:
     known = PairRecord(EPOCH, PairState.PSUS, PairEpoch(8), True, (OWNER.nexus,), True, ("1",), ("2",), ("3",), 4)
-    known = replace(known, is_clean=True)
+    known = replace(known, is_clean=True, needs_rewrite=True)
     known = replace(known, is_peer_ahead_assumed=True, mismatches=((0, 512),))
     stored_keys = [field.name for field in fields(PairRecord)]
     assert list(json.loads(known.encode())) == stored_keys
