@@ -53,6 +53,11 @@ _MAX_INLINE_BYTES: Final = 256 << 10
 At 256 KiB, inline I/O costs 25 to 50 % less CPU time per command than a thread, and halves the latency of a single
 command. At 1 MiB, threads cost no more, and the copy would noticeably delay other work on the loop.
 """
+_MAX_FOLIO_BYTES: Final = 256 << 10
+"""The largest buffered write per system call, which limits the size of the folios that it adds to the page cache.
+
+On ext4, each later write to a folio visits all of its blocks (``findings/ext4-small-write-to-large-folio.sh``).
+"""
 _MAX_ZERO_COPY_BYTES: Final = 1 << 20
 """The largest zero-copy read from the page cache. The loop has to copy any part that the socket does not accept."""
 _MIN_CACHESTAT_BYTES: Final = 32 << 10
@@ -618,11 +623,11 @@ class FileVolume:
             done += count
 
     def _write_all(self, data: Buffer, offset_bytes: int, *, durably: bool = False) -> None:
-        write = write_durably if durably else os.pwrite
+        write, step = (write_durably, len(data)) if durably else (os.pwrite, _MAX_FOLIO_BYTES)
         done = 0
         try:
             while done < len(data):
-                done += write(self._descriptor, memoryview(data)[done:] if done else data, offset_bytes + done)
+                done += write(self._descriptor, memoryview(data)[done : done + step], offset_bytes + done)
         except OSError as error:
             raise _to_volume_error(error, self.path, writes=True, offset_bytes=offset_bytes + done) from error
 
