@@ -33,12 +33,17 @@ from target.remote_copy.replica import Replica
 from target.remote_copy.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
 from target.remote_copy.write_batch import MAX_BATCH_BYTES, KeptData, WriteBatch, describe_mirror_failure
 from target.runtime.background_tasks import BackgroundTasks
+from target.runtime.batching import Batcher
 
 # Enum operations are slow in Python 3.11.
 _ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
 _ATOMIC = int(WriteFlag.ATOMIC)
 
 _FETCH_DIGESTS = DigestFlag.RESYNC | DigestFlag.BLOCKS | DigestFlag.UNCACHED
+MAX_FLUSH_GROUP_SIZE = 1024
+MAX_CONCURRENT_FLUSHES = 4
+"""The limit on a pair's FLUSH frames in flight for hosts. With fewer, flushes would queue longer on a long link."""
+
 _PEER_CANNOT_READ = "the block is only on the S-VOL, which has a medium error there"
 
 
@@ -49,6 +54,7 @@ class PrimaryVolume:
         self._replica = replica
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self.local_writes = LocalWrites(replica)
+        self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES)
         self._checkpoint_lock = Lock()
         self._is_checkpoint_started = False
         self._batch: WriteBatch | None = None
@@ -102,7 +108,9 @@ class PrimaryVolume:
         finally:
             replica.range_lock.release(held)
 
-    def submit_writes(self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None]) -> bool:
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
+    ) -> bool:
         """Start mirrored writes as part of a batch (``BatchVolume``). The caller must not hold the host write gate.
 
         Return False if they would have to wait for a pair change, a range lock or a bitmap save.
@@ -110,9 +118,12 @@ class PrimaryVolume:
         replica = self._replica
         if self._direct is None or not self._can_batch:
             return False
-        if self._batch is not None and self._batch.length_bytes + sum([len(d) for _, d in writes]) > MAX_BATCH_BYTES:
+        if self._batch is not None and (
+            self._batch.has_fua != fua or self._batch.length_bytes + sum([len(d) for _, d in writes]) > MAX_BATCH_BYTES
+        ):
             self._send_batch()
-        batch, is_peer_idle = self._batch or WriteBatch(replica, self._direct, self), not replica.host_gate.in_flight
+        batch = self._batch or WriteBatch(replica, self._direct, self, fua=fua)
+        is_peer_idle = not replica.host_gate.in_flight
         if not batch.add(writes, done):
             return False
         is_new, self._batch = self._batch is None, batch
@@ -126,9 +137,9 @@ class PrimaryVolume:
         self, writes: Sequence[tuple[int, Buffer]], kept: KeptData, done: Callable[[Exception | None], None], fua: bool
     ) -> bool:
         """Start writes that the S-VOL's array has forwarded, as a batch of their own. See :meth:`submit_writes`."""
-        if fua or self._direct is None or not self._can_batch:
+        if self._direct is None or not self._can_batch:
             return False
-        batch = WriteBatch(self._replica, self._direct, self, kept)
+        batch = WriteBatch(self._replica, self._direct, self, kept, fua=fua)
         if not batch.add(writes, done):
             return False
         batch.send()
@@ -195,11 +206,14 @@ class PrimaryVolume:
             self.start_checkpoint()
 
     async def flush(self) -> None:
-        """Flush the local volume and, while mirroring, the S-VOL. The caller is inside the host gate."""
+        """Flush the local volume and, while mirroring, the S-VOL. The caller is inside the host gate.
+
+        Waiting flushes share one FLUSH frame and one local flush (group commit), which start after they all arrived.
+        """
         if self._replica.state not in MIRRORED_STATES:
             await self._replica.flush()
             await self._check_local_flush()
-        elif not await self._flush_both():
+        elif not await self._flushes.submit(None):
             await self.check_fence_level()
 
     async def _check_local_flush(self) -> None:
@@ -267,6 +281,9 @@ class PrimaryVolume:
             and replica.is_stable
             and not (replica.host_gate.close_count or self._checkpoint_lock.locked())
         )
+
+    async def _flush_group(self, group: Sequence[None]) -> list[bool]:
+        return [await self._flush_both()] * len(group)
 
     async def _flush_both(self) -> bool:
         """Flush both replicas. If the peer's flush fails, suspend the pair and return False. Raises VolumeError."""

@@ -4,6 +4,7 @@ While the pair is in SMPL, commands go directly to the local volume.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TypeVar, cast
 
 from storage_model.errors import CheckCondition
@@ -162,17 +163,24 @@ class PairedVolume:
         replica, length = self._replica, sum([len(data) for _, data in writes])
         if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(length):
             return False
-        if replica.forwards_writes:
-            if self._secondary.forwarded_writes.submit_writes(writes, done, fua=fua):
-                return True
-        elif not fua and self._primary.submit_writes(writes, done):
+        writer = self._secondary.forwarded_writes if replica.forwards_writes else self._primary
+        if writer.submit_writes(writes, done, fua=fua):
             return True
         replica.link.scheduler.cancel_admission(length)  # the general path is admitted again
         return False
 
     def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
-        """Start a flush of both replicas."""
-        return False
+        """Start :meth:`flush`, and pass None or its exception to ``done``."""
+        self._primary.spawn(self._flush_and_report(done))
+        return True
+
+    async def _flush_and_report(self, done: Callable[[Exception | None], None]) -> None:
+        error = None
+        try:
+            await self.flush()
+        except Exception as raised:
+            error = raised
+        self._replica.link.call_soon(partial(done, error))
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         """Write ``data`` on the general path. While the pair is mirroring, return only when both replicas have it."""

@@ -29,9 +29,11 @@ from target.remote_copy.forwarded_writes import ForwardedWrites
 from target.remote_copy.holes import answer_holes, is_hole
 from target.remote_copy.host_access import write_rejection
 from target.remote_copy.in_doubt_writes import AwaitedWrites
+from target.remote_copy.p_vol import MAX_CONCURRENT_FLUSHES, MAX_FLUSH_GROUP_SIZE
 from target.remote_copy.read_repair import ReadRepair
 from target.remote_copy.replica import Replica
 from target.runtime.background_tasks import gather_all
+from target.runtime.batching import Batcher
 
 log = logging.getLogger("pairvol.pair")
 
@@ -56,6 +58,7 @@ class SecondaryVolume:
         self._replica = replica
         self._source_flush_lock = Lock()
         self._flushed_epoch = -1
+        self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES)
         self.is_stalled = False
         """True from the time a replicated write is reported to the peer as stalled until all such I/O has completed."""
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
@@ -345,7 +348,12 @@ class SecondaryVolume:
         The host's writes through its P-VOL path may still be in that array's cache. If the P-VOL cannot be flushed from
         here, a stretched pair raises InTransition, and a host with a path to the P-VOL gets CheckCondition so that it
         switches paths. A host without such a path has not written, so its flush succeeds.
+
+        Waiting flushes share one FLUSH frame and one local flush (group commit).
         """
+        await self._flushes.submit(None)
+
+    async def _flush_group(self, group: Sequence[None]) -> Sequence[None]:
         replica = self._replica
         peer_flush = (
             replica.link.request(replica.make_frame(FrameType.FLUSH)) if replica.state in MIRRORED_STATES else None
@@ -358,11 +366,12 @@ class SecondaryVolume:
         if peer_flush is not None:
             with suppress(LinkDown):
                 if (await peer_flush).flags == Answer.DONE:
-                    return
+                    return group
         if replica.identity.is_stretched:  # the host may have written through this array too
             raise InTransition("the peer cannot flush the P-VOL at the moment")
         if replica.hooks.has_peer_paths():
             raise write_rejection(replica)
+        return group
 
     async def write(
         self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool, atomic: bool = False

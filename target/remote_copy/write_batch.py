@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, Protocol, TypeAlias
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, writes_frame
+from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag, writes_frame
 from storage_model.volume import Buffer, DirectVolume, InTransition, VolumeError
 from target.link.interface import LinkDown
 from target.remote_copy.disk_watchdog import DiskStalled
@@ -20,7 +20,7 @@ MAX_BATCH_WRITES: Final = 16
 """The number of writes at which a batch is sent, so that the peer applies it while this array builds the next."""
 MAX_BATCH_BYTES: Final = 64 << 10
 """The size at which a batch is sent. A larger write gets its own frame, so its data is not copied."""
-_DONE = int(Answer.DONE)  # enum operations are slow in Python 3.11
+_DONE, _FUA = int(Answer.DONE), int(WriteFlag.FUA)  # enum operations are slow in Python 3.11
 
 KeptData: TypeAlias = Callable[[], bytes]
 """For a forwarded write: returns the payload of its FORWARDED frame, or b"" if the peer may have dropped the data."""
@@ -52,7 +52,8 @@ class BatchOwner(Protocol):
 class WriteBatch:
     """A batch of mirrored writes. It holds the host gate, range locks and write intents until both replicas have them.
 
-    With ``kept``, the S-VOL's array has forwarded all the writes, so the frame only refers to their data.
+    With ``kept``, the S-VOL's array has forwarded all the writes, so the frame only refers to their data. With ``fua``,
+    both replicas make the writes durable, and each volume's group commit lets them share one flush.
 
     The local writes run in a callback of their own. A stalled disk then does not block the code that submitted them,
     and the disk watchdog can fail the commands.
@@ -70,10 +71,13 @@ class WriteBatch:
         "_replica",
         "_reply",
         "_writes",
+        "has_fua",
         "length_bytes",
     )
 
-    def __init__(self, replica: Replica, direct: DirectVolume, owner: BatchOwner, kept: KeptData | None = None) -> None:
+    def __init__(
+        self, replica: Replica, direct: DirectVolume, owner: BatchOwner, kept: KeptData | None = None, *, fua: bool
+    ) -> None:
         self._replica = replica
         self._direct = direct  # the replica's local volume
         self._kept = kept
@@ -85,6 +89,7 @@ class WriteBatch:
         self._errors: dict[int, Exception] = {}  # of the local writes, by index
         self._is_written = False  # True once the local writes have succeeded, failed or timed out
         self._reply: Frame | LinkDown | None = None
+        self.has_fua = fua
         self.length_bytes = 0
 
     @property
@@ -150,7 +155,7 @@ class WriteBatch:
     def _write_local(self) -> None:
         """Write to the page cache on the event loop, and leave the writes that would block to a background task."""
         watchdog, direct, written = self._replica.watched_disk, self._direct, 0
-        if not watchdog.is_stalled:
+        if not (watchdog.is_stalled or self.has_fua):
             io = watchdog.begin_io(self._on_disk_timeout)
             for offset, data in self._writes:
                 if io.has_timed_out or not direct.can_write_now(offset, data):
@@ -171,7 +176,7 @@ class WriteBatch:
     async def _write_local_async(self, first: int) -> None:
         async def write(index: int) -> None:
             try:
-                await self._replica.watched_disk.write(*self._writes[index])
+                await self._replica.watched_disk.write(*self._writes[index], fua=self.has_fua)
             except Exception as error:
                 self._errors[index] = error
 
@@ -201,6 +206,7 @@ class WriteBatch:
                 frame = Frame(FrameType.FORWARDED, ldev, epoch=epoch, payload=reference)
             else:
                 frame = writes_frame(ldev, epoch, self._writes)
+            frame.flags = _FUA if self.has_fua else 0
             replica.link.send_request(frame, self._on_reply)
         except Exception as error:  # after any error, only the P-VOL has the writes
             self._on_reply(LinkDown(f"cannot send a mirrored write: {error!r}"))

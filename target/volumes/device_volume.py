@@ -4,7 +4,7 @@ from target.volumes.file_volume import FileVolume
 
 
 class DeviceVolume:
-    """A view of a FileVolume as ``Volume``, ``DirectVolume`` and ``VectoredVolume``, without atomic writes.
+    """A view of a FileVolume with all its interfaces except ``AtomicVolume``.
 
     The atomic write log must be stored durably beside the volume, and /dev is in RAM. The wrapper does not own the
     FileVolume.

@@ -122,3 +122,34 @@ def probe_file(
         return volume_id or "", size_bytes
     finally:
         os.close(descriptor)
+
+
+def extend_file(descriptor: int, path: Path, size_bytes: int, *, thin: bool, read_only: bool) -> None:
+    """Make an open file at least ``size_bytes`` long. Blocks. On UserError, the size is unchanged."""
+    before = file_size(descriptor)
+    if before >= size_bytes and (thin or read_only):
+        return
+    if read_only:
+        raise UserError(f"volume file {path}: cannot grow from {before} to {size_bytes} bytes: it is read-only")
+    if before < size_bytes and is_block_device(path):
+        raise UserError(
+            f"block device {path}: cannot grow from {before} to {size_bytes} bytes; extend the device first"
+        )
+    try:
+        if before < size_bytes:
+            os.ftruncate(descriptor, size_bytes)
+        if not thin and not is_block_device(path):
+            preallocate(descriptor, path, size_bytes, False)
+    except OSError as error:
+        raise UserError(f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}") from error
+    except UserError:
+        os.ftruncate(descriptor, before)
+        raise
+
+
+def file_size(descriptor: int) -> int:
+    """Return the size in bytes of a file or block device. fstat(2) reports 0 for block devices.
+
+    No other I/O depends on the file position.
+    """
+    return os.lseek(descriptor, 0, os.SEEK_END)

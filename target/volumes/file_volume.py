@@ -6,6 +6,8 @@ cache. A write to part of an uncached page needs a read-modify-write and uses a 
 kernel throttles writers. Files on tmpfs never wait for a device. On an event loop without the handoff
 (``loop_handoff``), a hung disk would stall the whole array, so all writes use threads.
 
+Flushes and small FUA writes share fdatasync(2) calls (``shared_flushes``). Other FUA writes use RWF_DSYNC.
+
 The file is never memory-mapped: a full disk must cause ENOSPC, which becomes a sense code, and not SIGBUS.
 
 Linux reports a writeback error only once and then discards the data. After such an error, every flush and FUA write
@@ -24,6 +26,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property, partial
+from itertools import starmap
 from pathlib import Path
 from time import monotonic
 from typing import Any, Final, TypeVar
@@ -35,9 +38,10 @@ from target.runtime.loop_handoff import Handoff, current_handoff
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
 from target.volumes.block_device import is_block_device
 from target.volumes.file_extents import FileExtents
-from target.volumes.file_opening import lock_and_size, open_descriptor, preallocate
+from target.volumes.file_opening import extend_file, file_size, lock_and_size, open_descriptor, preallocate
 from target.volumes.file_system import PageCache, is_on_memory_fs
 from target.volumes.flagged_io import read_cached, write_durably
+from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.uncached_reads import UncachedReads
 from target.volumes.unflushed_writes import MAX_EXACT_RANGES, UnflushedWrites
 from target.volumes.volume_identity import ensure_volume_id
@@ -126,6 +130,7 @@ class FileVolume:
 
         When a file with lost writes is reopened, the caller replaces this with the object from the earlier open.
         """
+        self._flushes = SharedFlushes(self, self._flush_disk, monotonic)
         self.needs_first_flush = False
         """True until a flush has shown whether the previous process's writes have reached the disk."""
 
@@ -223,12 +228,14 @@ class FileVolume:
 
     def file_bytes(self) -> int:
         """Return the current file size in bytes. It exceeds the volume size if the file was extended externally."""
-        return _file_size(self._descriptor)
+        return file_size(self._descriptor)
 
     async def grow(self, size_bytes: int) -> None:
         """Grow the volume, extending the file if necessary. On UserError, the size is unchanged."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length
-        await self._workers.run(lambda: self._grow_file(size_bytes))
+        await self._workers.run(
+            partial(extend_file, self._descriptor, self.path, size_bytes, thin=self._is_thin, read_only=self.read_only)
+        )
         with suppress(VolumeError):  # later flushes report lost writes too
             await self.flush()  # a power loss must not undo a size that hosts have seen
         self._size_bytes = size_bytes
@@ -269,14 +276,6 @@ class FileVolume:
         if not self._supports_nowait or max(length for _, length in extents) > _MAX_INLINE_BYTES:
             return False
         return self._uncached_reads is not None and self._uncached_reads.submit(extents, done)
-
-    def submit_writes(
-        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
-    ) -> bool:
-        return False
-
-    def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
-        return False
 
     def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
         """Try to write ``parts`` to the page cache on the event loop; return True on success (``VectoredVolume``).
@@ -411,7 +410,9 @@ class FileVolume:
             if not fua and not (offset_bytes | length) & _PAGE_OFFSET_MASK:  # a slow read is no sign of throttling
                 await self._modify(offset_bytes, length, partial(self._write_buffered, offset_bytes, data))
                 return
-        if fua:
+        if fua and self.can_write_now(offset_bytes, data) and self._flushes.admit_fua_write():
+            await self._flushes.commit(((offset_bytes, data),))
+        elif fua:
             work = partial(self._write_all, data, offset_bytes, durably=True)
             await self._modify_durably(offset_bytes, length, partial(self._errors.run_and_check, work, MediumFailure))
         else:
@@ -432,18 +433,35 @@ class FileVolume:
             await self._run_in_thread(journal.erase, writes=True, executor=journal.executor)
 
     async def flush(self) -> None:
-        if self._is_in_memory:  # tmpfs has no backing disk
-            return
-        if not self.read_only:
-            number = self.unflushed.begin_flush()
-            work = partial(self._errors.run_and_check, partial(os.fdatasync, self._descriptor), OSError)
-            try:
-                await self._run_in_thread(work, writes=True)
-            finally:
-                self._handle_writeback_errors()
-            self.unflushed.end_flush(number)
-            self.needs_first_flush = False
-            self._raise_if_writes_lost()
+        if not (self._is_in_memory or self.read_only):  # tmpfs has no backing disk
+            await self._flushes.commit()
+
+    def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
+        """Start a flush, unless :meth:`flush` would return at once (``BatchVolume``)."""
+        if self._is_in_memory or self.read_only:
+            return False
+        self._flushes.submit((), done)
+        return True
+
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
+    ) -> bool:
+        """Start FUA writes that can share a flush (``BatchVolume``). Other writes gain nothing from a batch."""
+        if not (fua and all(starmap(self.can_write_now, writes)) and self._flushes.admit_fua_write()):
+            return False
+        self._flushes.submit(writes, done)
+        return True
+
+    async def _flush_disk(self) -> None:
+        number = self.unflushed.begin_flush()
+        work = partial(self._errors.run_and_check, partial(os.fdatasync, self._descriptor), OSError)
+        try:
+            await self._run_in_thread(work, writes=True)
+        finally:
+            self._handle_writeback_errors()
+        self.unflushed.end_flush(number)
+        self.needs_first_flush = False
+        self._raise_if_writes_lost()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         def punch() -> None:
@@ -573,31 +591,6 @@ class FileVolume:
         finally:
             del self._changing_since[thread]
 
-    def _grow_file(self, size_bytes: int) -> None:
-        before = self.file_bytes()
-        if before >= size_bytes and (self._is_thin or self.read_only):
-            return
-        if self.read_only:
-            raise UserError(
-                f"volume file {self.path}: cannot grow from {before} to {size_bytes} bytes: it is read-only"
-            )
-        if before < size_bytes and is_block_device(self.path):
-            raise UserError(
-                f"block device {self.path}: cannot grow from {before} to {size_bytes} bytes; extend the device first"
-            )
-        try:
-            if before < size_bytes:
-                os.ftruncate(self._descriptor, size_bytes)
-            if not self._is_thin and not is_block_device(self.path):
-                preallocate(self._descriptor, self.path, size_bytes, False)
-        except OSError as error:
-            raise UserError(
-                f"volume file {self.path}: cannot extend it to {size_bytes} bytes: {error.strerror}"
-            ) from error
-        except UserError:
-            os.ftruncate(self._descriptor, before)
-            raise
-
     def _read_bytes(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a range. The usual case is one pread, which avoids zero-filling a buffer."""
         try:
@@ -662,11 +655,3 @@ def _to_volume_error(error: OSError, path: Path, *, writes: bool, offset_bytes: 
     if writes and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         return SpaceExhausted(f"{path}: {error.strerror}")
     return MediumFailure(f"{path}: {error.strerror}", offset_bytes=offset_bytes)
-
-
-def _file_size(descriptor: int) -> int:
-    """Return the size in bytes of a file or block device. fstat(2) reports 0 for block devices.
-
-    No other I/O depends on the file position.
-    """
-    return os.lseek(descriptor, 0, os.SEEK_END)

@@ -98,6 +98,13 @@ class UnflushedWrites:
         self._written.compact(keep_rewritten=bool(self._lost_ranges))
         self.recent = self._written.exact
 
+    def exceeds(self, write_count: int, length_bytes: int) -> bool:
+        """Return whether more writes or bytes than given were recorded since the last flush began."""
+        recent = self.recent
+        if self._written.granules or len(recent) > write_count:
+            return True
+        return sum([length for _, length in recent]) > length_bytes
+
     def begin_flush(self) -> int:
         """Record the start of a flush and return its number for :meth:`end_flush`."""
         self._flush_count += 1

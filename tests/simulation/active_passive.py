@@ -12,6 +12,7 @@ from tests.simulation.arrays import SimulatedArray
 from tests.simulation.backups import Backups
 from tests.simulation.copies import Copies
 from tests.simulation.disks import BLOCK, number_of
+from tests.simulation.durability import Durability
 from tests.simulation.faults import Faults
 from tests.simulation.features import LOG, Schedule
 from tests.simulation.groups import Groups
@@ -63,6 +64,7 @@ class ActivePassiveCluster:
                 self.registers,
                 self.tables,
                 Readiness(self.journal, self.arrays),
+                Durability(self.journal, self.arrays),
                 workload,
                 numbers,
                 features.fencing,

@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import Extent, MediumFailure, NotStarted, SpaceExhausted, VolumeError
+from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.journal import Journal
 
@@ -75,6 +76,7 @@ class Disk:
 
     def __init__(self, random: Random, journal: Journal) -> None:
         self.random = random
+        self.clock: Callable[[], float] = lambda: journal.clock()
         self.device = Device(random, journal)
         self.volumes: dict[str, SimulatedVolume] = {}
         self.flush_fails = False
@@ -97,7 +99,8 @@ class Disk:
 class SimulatedVolume:
     """A simulated ``Volume`` and ``CachedVolume`` that also takes about half of all writes synchronously.
 
-    Eligibility alternates every eight write numbers, so that concurrent writes are mirrored as one batch.
+    Eligibility alternates every eight write numbers, so that concurrent writes are mirrored as one batch. Flushes and
+    FUA writes use the group commit of ``FileVolume``.
     """
 
     def __init__(self, disk: Disk, name: str, size_bytes: int, volume_id: str = "") -> None:
@@ -113,22 +116,32 @@ class SimulatedVolume:
         self._unflushed: deque[tuple[int, int, bytes]] = deque()
         self._in_flight: dict[int, tuple[int, bytes]] = {}
         self._count = 0
-        self._writes = UnflushedWrites()
+        self._flushed_values: set[int] = set()
+        self._reset_process_state()
+
+    def _reset_process_state(self) -> None:
+        self.unflushed = UnflushedWrites()
+        self._flushes = SharedFlushes(self, self._flush_disk, self._disk.clock)
+
+    def is_volatile(self, value: int) -> bool:
+        """Return whether the host's write with the number ``value`` is only in the page cache."""
+        cached = (number_of(data) for _, _, data in self._unflushed if len(data) < REGION_BYTES)
+        return value not in self._flushed_values and value in cached
 
     @property
     def has_lost_writes(self) -> bool:
         """Whether a failed flush has lost writes, tracked as in ``FileVolume``."""
-        return bool(self._writes.lost_ranges)
+        return bool(self.unflushed.lost_ranges)
 
     def clear_lost_writes(self) -> None:
         """Clear the record of lost writes, as ``FileVolume`` does."""
-        self._writes.clear_lost()
+        self.unflushed.clear_lost()
 
     def rewrite_in_place(self) -> None:
         """Make the whole volume durable, as if a host had read it, rewritten it and flushed."""
         self._durable[:] = self.live
         self._unflushed.clear()
-        self._writes.clear_lost()
+        self.unflushed.clear_lost()
 
     @property
     def durable(self) -> bytes:
@@ -161,7 +174,10 @@ class SimulatedVolume:
         return [(start, await self.read(start, end - start)) for start, end in extents]
 
     async def write(self, offset_bytes: int, data: Any, *, fua: bool = False) -> None:
-        await self._write(offset_bytes, bytes(data), fua=fua)
+        if fua and self.can_write_now(offset_bytes, data) and self._flushes.admit_fua_write():
+            await self._flushes.commit([(offset_bytes, data)])
+        else:
+            await self._write(offset_bytes, bytes(data), fua=fua)
 
     def can_write_now(self, offset_bytes: int, data: Any) -> bool:
         is_eligible = len(data) < REGION_BYTES and not number_of(bytes(data[:8])) >> 3 & 1
@@ -237,20 +253,23 @@ class SimulatedVolume:
         finally:
             self._in_flight.pop(number, None)
         if fua:
-            await self.flush()
+            await self._flush_disk()
 
     def _put(self, offset: int, data: bytes, whole_bytes: int = 0) -> None:
         """Write to the page cache. ``whole_bytes`` is the size of the whole write if ``data`` is only part of it."""
         if max(len(data), whole_bytes) < REGION_BYTES:  # a host's write, or blocks that were compared
             self._disk.landed(self._name, number_of(data))
         self.live[offset : offset + len(data)] = data
-        self._writes.record_write(offset, len(data))
+        self.unflushed.record_write(offset, len(data))
         if data != bytes(len(data)):
             for region in range(offset // REGION_BYTES, (offset + len(data) - 1) // REGION_BYTES + 1):
                 self._mapped[region] = True
 
     async def flush(self) -> None:
-        last, number = self._count, self._writes.begin_flush()
+        await self._flushes.commit()
+
+    async def _flush_disk(self) -> None:
+        last, number = self._count, self.unflushed.begin_flush()
         await self._device.wait(0.002, self._device.write_seconds)
         try:
             if self._disk.flush_fails:
@@ -263,7 +282,8 @@ class SimulatedVolume:
         while self._unflushed and self._unflushed[0][0] <= last:
             _, offset, data = self._unflushed.popleft()
             self._durable[offset : offset + len(data)] = data
-        self._writes.end_flush(number)
+            self._flushed_values.add(number_of(data))
+        self.unflushed.end_flush(number)
         if self.has_lost_writes:
             raise MediumFailure("simulated: lost before")
 
@@ -272,7 +292,7 @@ class SimulatedVolume:
         self._flush_in_part()
         if self._disk.random.random() < 0.5:
             self._evict()
-        self._writes.mark_all_lost(self.size_bytes)
+        self.unflushed.mark_all_lost(self.size_bytes)
         self._disk.lost(self._name)
 
     def _flush_in_part(self) -> None:
@@ -324,7 +344,7 @@ class SimulatedVolume:
         if power:
             self._flush_in_part()
             self._evict()
-        self._writes = UnflushedWrites()  # this state lived in the process
+        self._reset_process_state()
 
     def _find_mapped(self) -> None:
         for region in range(len(self._mapped)):

@@ -2,7 +2,9 @@
 
 import asyncio
 import itertools
+from collections.abc import Awaitable
 from dataclasses import dataclass
+from typing import TypeVar, cast
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
@@ -13,6 +15,7 @@ from tests.simulation.arrays import LUNS, REGIONS, SERIALS
 from tests.simulation.clients import FLUSH, RELEASE, RESERVE, Client, read_cdb, write_cdb
 from tests.simulation.dependents import Dependents
 from tests.simulation.disks import BLOCK, number_of, numbered
+from tests.simulation.durability import Durability
 from tests.simulation.features import Fencing
 from tests.simulation.groups import Groups
 from tests.simulation.host_machine import SHIM, HostMachine
@@ -23,6 +26,7 @@ from tests.simulation.registers import Outcome, Registers
 from tests.simulation.reservers import Reserver
 from tests.simulation.tables import Tables
 
+T = TypeVar("T")
 WORKERS = 2
 _WRITERS = 3 * WORKERS
 _REFUSED_WRITES = 0.15  # write probability after a rejection, e.g. at an S-VOL
@@ -30,6 +34,15 @@ _READ_ATTEMPTS = 3
 _REGION = REGION_BYTES // BLOCK
 _SHARED = range(4)  # blocks of the quorum volume that the owner writes
 _CONFLICT = ScsiStatus.RESERVATION_CONFLICT
+
+
+async def _gather(commands: list[Awaitable[T]]) -> list[T]:
+    """Wait until all ``commands`` have ended. Return their results, or raise the first exception."""
+    results = await asyncio.gather(*commands, return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return cast(list[T], results)
 
 
 @dataclass
@@ -58,6 +71,7 @@ class Host(HostMachine):
         registers: Registers,
         tables: Tables,
         readiness: Readiness,
+        durability: Durability,
         workload: Workload,
         numbers: "itertools.count[int]",
         fencing: Fencing | None,
@@ -71,6 +85,7 @@ class Host(HostMachine):
         self._registers = registers
         self._tables = tables
         self._readiness = readiness
+        self._durability = durability
         self._workload = workload
         self._numbers = numbers
         self._challenged: asyncio.Event
@@ -125,7 +140,7 @@ class Host(HostMachine):
                     outcome = await self._write_some(units)
                     writes = 0.7 if outcome.status == ScsiStatus.GOOD else _REFUSED_WRITES
                 elif chance < writes + self._workload.flush:
-                    await self._flush("data0")
+                    await self._commit_some(units)
                 else:
                     await self.read("data0", random.choice(everything))
                     await asyncio.sleep(0.1 * random.random() if writes == _REFUSED_WRITES else 0.0)
@@ -138,11 +153,21 @@ class Host(HostMachine):
         if random.random() < 0.7:
             return await self.write("data0", random.choice(units), fua=random.random() < 0.1)
         blocks = [range(lba, lba + 1) for unit in random.sample(units, 3) for lba in unit]
-        outcomes = await asyncio.gather(*(self.write("data0", block) for block in blocks), return_exceptions=True)
-        for outcome in outcomes:
-            if isinstance(outcome, BaseException):
-                raise outcome
-        return outcomes[0]  # type: ignore[return-value]  # exceptions were raised above
+        fua = random.random() < 0.1
+        return (await _gather([self.write("data0", block, fua=fua) for block in blocks]))[0]
+
+    async def _commit_some(self, units: list[range]) -> None:
+        """Send one flush, or several overlapping ones that each follow a write, as a database does."""
+
+        async def commit(unit: range) -> None:
+            await asyncio.sleep(0.002 * self._random.random())
+            await self.write("data0", unit)
+            await self._flush("data0")
+
+        if self._random.random() < 0.5:
+            await self._flush("data0")
+        else:
+            await _gather([commit(unit) for unit in self._random.sample(units, 4)])
 
     async def _write_step(self, pair: str, lbas: range, step: int) -> ScsiOutcome:
         return await self.write(pair, lbas, fua=True, step=step)
@@ -160,12 +185,13 @@ class Host(HostMachine):
         self._tables.begin_write(value, nexus)
         if self._groups is not None and step is not None:
             self._groups.step(value, step)
-        outcome = Outcome.UNKNOWN
+        outcome, mirrored = Outcome.UNKNOWN, self._durability.begin_write(pair, value)
         try:
             cdb = write_cdb(lbas.start, len(lbas), fua=fua)
             result = await client.execute(LUNS[pair], cdb, numbered(value, len(lbas)))
             if result.status == ScsiStatus.GOOD:
                 outcome = Outcome.ACKNOWLEDGED
+                self._durability.on_write_acknowledged(mirrored, fua=fua)
             elif result.status == _CONFLICT:
                 outcome = Outcome.REFUSED
         finally:
@@ -180,9 +206,10 @@ class Host(HostMachine):
 
     async def _flush(self, pair: str) -> None:
         await self._client.session()
-        begun = self._registers.begin_flush(pair, self.serial)
+        begun, covered = self._registers.begin_flush(pair, self.serial), self._durability.begin_flush(pair)
         outcome = await self._client.execute(LUNS[pair], FLUSH)
         if outcome.status == ScsiStatus.GOOD:
+            self._durability.check(covered)
             self._registers.end_flush(pair, self.serial, begun)
             self._journal.note(self.name, "has flushed", pair)
 

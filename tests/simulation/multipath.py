@@ -24,6 +24,7 @@ from tests.simulation.clients import (
     write_cdb,
 )
 from tests.simulation.disks import BLOCK, number_of, numbered
+from tests.simulation.durability import Durability
 from tests.simulation.features import DATA
 from tests.simulation.host_machine import SHIM, HostMachine
 from tests.simulation.oracle import Oracle
@@ -129,6 +130,7 @@ class MultipathHost(HostMachine):
         self._arrays = arrays
         self._features = sites.features
         self._oracle = oracle
+        self._durability = Durability(sites.journal, sites.arrays)
         self._seen: dict[tuple[str, int], int] = {}
 
     def start_cluster(self) -> None:
@@ -174,8 +176,11 @@ class MultipathHost(HostMachine):
         await asyncio.gather(self._run(_Command(pair, lba, Kind.WRITE), self._choose_path()), read())
 
     async def _flush(self, pair: str, path: HostPath) -> None:
+        covered = self._durability.begin_flush(pair)
         try:
-            await path.client.execute(LUNS[pair], FLUSH, timeout=HOST_COMMAND_TIMEOUT_SECONDS)
+            outcome = await path.client.execute(LUNS[pair], FLUSH, timeout=HOST_COMMAND_TIMEOUT_SECONDS)
+            if outcome.status == ScsiStatus.GOOD:
+                self._durability.check(covered)
         except SessionError:
             path.failed_until = self._journal.clock() + _PATH_CHECK_SECONDS
 
@@ -214,7 +219,7 @@ class MultipathHost(HostMachine):
         value, began = self._oracle.new_value(), self._journal.clock()
         expected = self._seen.get((wwid, command.lba), EMPTY) if command.kind is Kind.SWAP else EMPTY
         unknown = Operation(f"{self.name} via {path.array}", command.kind, value, expected, began, inf)
-        outcome = None
+        outcome, mirrored = None, self._durability.begin_write(command.pair, value)
         self.in_flight += 1
         try:
             outcome = await session.execute(*_encode(command, unknown), HOST_COMMAND_TIMEOUT_SECONDS)
@@ -223,6 +228,8 @@ class MultipathHost(HostMachine):
         finally:  # also if the host loses power
             self.in_flight -= 1
             verdict = self._record(command, unknown, outcome)
+        if verdict is Verdict.GOOD and command.kind is Kind.WRITE:
+            self._durability.on_write_acknowledged(mirrored, fua=_has_fua(value))
         if verdict is Verdict.RESCAN:
             path.wwids.pop(command.pair, None)
         if outcome is None and may_change_path:
@@ -275,11 +282,15 @@ def _promises_no_effect(kind: Kind, outcome: ScsiOutcome) -> bool:
     return judge(outcome) in (Verdict.NOT_EXECUTED, Verdict.CONFLICT)
 
 
+def _has_fua(value: int) -> bool:
+    return value % 10 == 0
+
+
 def _encode(command: _Command, operation: Operation) -> tuple[int, bytes, bytes, int]:
     """Return the LUN, the CDB, the data to send and the number of bytes to receive."""
     lun, data = LUNS[command.pair], numbered(operation.value, 1)
     if command.kind is Kind.READ:
         return lun, read_cdb(command.lba, 1), b"", BLOCK
     if command.kind is Kind.WRITE:
-        return lun, write_cdb(command.lba, 1, fua=operation.value % 10 == 0), data, 0
+        return lun, write_cdb(command.lba, 1, fua=_has_fua(operation.value)), data, 0
     return lun, compare_and_write_cdb(command.lba), numbered(operation.expected, 1) + data, 0

@@ -32,6 +32,7 @@ from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ReplicaGroup
 from target.remote_copy.s_vol import SecondaryVolume
 from target.remote_copy.write_gate import WriteGate
+from target.runtime.batching import Batcher
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.state.metadata_store import MetadataStore
 from target.volumes.unflushed_writes import UnflushedWrites
@@ -301,6 +302,20 @@ def _believed(original: Method) -> Method:
     return lambda self, hello: frozenset()
 
 
+def _joins_running_flush(original: Method) -> Method:
+    def submit(self: Any, item: Any) -> Any:
+        latest = vars(self).get("latest")
+        if item or latest is None or latest.done():
+            latest = self.latest = original(self, item)
+        return asyncio.shield(latest)
+
+    return submit
+
+
+def _fua_not_mirrored(original: Method) -> Method:
+    return lambda self, offset_bytes, data, *, fua: original(self, offset_bytes, data, fua=False)
+
+
 MUTANTS: dict[str, tuple[Patch, ...]] = {
     "bitmap-cleared-on-send": ((DirtyRegions, "begin_write", _cleared_on_send),),
     "extent-drops-unflushed-regions": ((DirtyRegions, "_encode_pages", _only_extents_saved),),
@@ -318,6 +333,8 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "gate-does-not-wait": ((WriteGate, "drain", _not_waiting),),
     "resync-succeeds-in-pair": ((PairControl, "request", _nothing_to_do_in_pair),),
     "flush-of-one-copy": ((PrimaryVolume, "_flush_both", _local_flush),),
+    "late-flush-joins-running-one": ((Batcher, "submit", _joins_running_flush),),
+    "s-vol-ignores-fua": ((SecondaryVolume, "_write", _fua_not_mirrored),),
     "stale-read-after-swap": ((PrimaryVolume, "read", _stale_read),),
     "entry-told-before-vote": ((PairReservations, "_propose", _entry_told_before_vote),),
     "abort-not-awaited": (

@@ -13,6 +13,7 @@ from storage_model.volume import MediumFailure
 from target.volumes import file_volume, flagged_io
 from target.volumes.file_volume import FileVolume
 from target.volumes.flagged_io import RWF_DSYNC, RWF_NOWAIT, read_cached, write_durably
+from target.volumes.shared_flushes import SharedFlushes
 
 PAGE = b"p" * 4096
 WITH_FLAGS = pytest.mark.parametrize("system", ["python", "libc"], indirect=True)
@@ -97,6 +98,7 @@ def system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> S
 @pytest.fixture
 async def volume(system: System, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FileVolume]:
     monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
+    monkeypatch.setattr(SharedFlushes, "admit_fua_write", lambda flushes: False)  # so that they use RWF_DSYNC
     volume = FileVolume.open(tmp_path / "v.img", 1 << 20, create=True)
     system.syncs = 0
     yield volume

@@ -70,12 +70,12 @@ async def test_later_flushes_also_fail_after_a_write_back_error(volume, disk):
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-async def test_flush_fails_after_a_fua_write_with_eio_but_not_enospc(volume, disk, code):
-    """ENOSPC can occur before anything is written, in which case no data is lost."""
+async def test_flush_fails_after_a_large_fua_write_with_eio_but_not_enospc(volume, disk, code):
+    """With RWF_DSYNC, ENOSPC can occur before anything is written, in which case no data is lost."""
     await volume.write(8192, PAGE)
     disk.errors = [code]
     with pytest.raises(MediumFailure if code == errno.EIO else SpaceExhausted):
-        await volume.write(0, PAGE, fua=True)
+        await volume.write(0, PAGE * 256, fua=True)
     if code == errno.EIO:
         await fails(volume.flush(), 0)
         await fails(volume.write(65536, PAGE, fua=True), 0)

@@ -1,0 +1,182 @@
+"""Group commit in FileVolume: which flushes and FUA writes share an fdatasync(2), and which must not."""
+
+import asyncio
+import errno
+import os
+import threading
+from collections.abc import AsyncIterator
+from queue import SimpleQueue
+
+import pytest
+
+from storage_model.volume import MediumFailure, SpaceExhausted
+from target.volumes import file_volume, shared_flushes
+from target.volumes.file_volume import FileVolume
+from target.volumes.shared_flushes import BACKLOG_BYTES, BACKLOG_WRITES, MAX_CONCURRENT_FLUSHES
+
+PAGE = b"x" * 4096
+
+
+class Sync:
+    """One fdatasync call, which blocks until :meth:`finish`."""
+
+    def __init__(self) -> None:
+        self.errno: SimpleQueue[int] = SimpleQueue()
+
+    def finish(self, code: int = 0) -> None:
+        self.errno.put(code)
+
+
+class GatedDisk:
+    """A disk whose flushes the test completes one by one. Writes with RWF_DSYNC complete at once."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.syncs: list[Sync] = []
+        self.durable_writes: list[int] = []
+        self._loop = asyncio.get_running_loop()
+        self._started: asyncio.Queue[Sync] = asyncio.Queue()
+        self._is_open = threading.Event()
+        monkeypatch.setattr(os, "fdatasync", self._sync)
+        monkeypatch.setattr(file_volume, "write_durably", self._write_durably)
+
+    async def next_sync(self) -> Sync:
+        return await asyncio.wait_for(self._started.get(), 10)
+
+    def open(self) -> None:
+        """Let all flushes succeed from now on."""
+        self._is_open.set()
+        for sync in self.syncs:
+            sync.finish()
+
+    def _sync(self, descriptor: int) -> None:
+        self.syncs.append(sync := Sync())
+        self._loop.call_soon_threadsafe(self._started.put_nowait, sync)
+        if not self._is_open.is_set() and (code := sync.errno.get()):
+            raise OSError(code, os.strerror(code))
+
+    def _write_durably(self, descriptor: int, data: bytes, offset: int) -> int:
+        self.durable_writes.append(offset)
+        return os.pwrite(descriptor, data, offset)
+
+
+@pytest.fixture
+async def disk(monkeypatch) -> GatedDisk:
+    return GatedDisk(monkeypatch)
+
+
+@pytest.fixture
+async def volume(tmp_path, monkeypatch) -> AsyncIterator[FileVolume]:
+    monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
+    volume = FileVolume.open(tmp_path / "v.img", 4 << 20, create=True)
+    yield volume
+    volume.clear_lost_writes()
+    await volume.close()
+
+
+@pytest.fixture(autouse=True)
+def _open_at_the_end(volume: FileVolume, disk: GatedDisk):
+    yield
+    disk.open()
+
+
+def submit(volume: FileVolume, *offsets: int) -> "asyncio.Future[Exception | None]":
+    """Submit a batch of FUA writes, or a flush if there are no ``offsets``."""
+    result: asyncio.Future[Exception | None] = asyncio.Future()
+
+    def done(error: Exception | None) -> None:
+        assert asyncio.current_task() is None
+        result.set_result(error)
+
+    writes = [(offset, PAGE) for offset in offsets]
+    assert volume.submit_writes(writes, done, fua=True) if writes else volume.submit_flush(done)
+    return result
+
+
+async def test_simultaneous_flushes_and_fua_writes_share_one_fdatasync(volume, disk):
+    commands = asyncio.gather(volume.flush(), volume.write(0, PAGE, fua=True), return_exceptions=True)
+    await asyncio.sleep(0)
+    batches = [submit(volume), submit(volume, 4096, 12288)]
+    sync = await disk.next_sync()
+    assert volume.path.read_bytes()[:16384] == PAGE + PAGE + bytes(4096) + PAGE
+    assert not commands.done() and not any(batch.done() for batch in batches)
+    sync.finish()
+    assert [*await commands, *await asyncio.gather(*batches)] == [None] * 4
+    assert (len(disk.syncs), disk.durable_writes) == (1, [])
+
+
+async def test_late_flushes_wait_for_an_fdatasync_that_starts_after_them(volume, disk):
+    running = [(submit(volume), await disk.next_sync()) for _ in range(MAX_CONCURRENT_FLUSHES)]
+    late = []
+    for offset in (0, 4096, 8192):
+        await volume.write(offset, PAGE)
+        late.append(submit(volume))
+        await asyncio.sleep(0)
+    for flush, sync in running:
+        sync.finish()
+        assert await flush is None
+    sync = await disk.next_sync()
+    assert not any(flush.done() for flush in late)
+    sync.finish()
+    assert await asyncio.gather(*late) == [None] * 3
+    assert len(disk.syncs) == MAX_CONCURRENT_FLUSHES + 1
+
+
+@pytest.mark.parametrize(("code", "expected"), [(errno.EIO, MediumFailure), (errno.ENOSPC, SpaceExhausted)])
+async def test_failed_fdatasync_fails_its_whole_group_and_the_overlapping_one(volume, disk, code, expected):
+    await volume.write(0, PAGE)
+    group, failing = [submit(volume), submit(volume, 8192)], await disk.next_sync()
+    overlapping, succeeding = submit(volume, 16384), await disk.next_sync()
+    failing.finish(code)
+    assert [type(error) for error in await asyncio.gather(*group)] == [expected] * 2
+    succeeding.finish()
+    assert isinstance(await overlapping, MediumFailure)
+    assert volume.unflushed.lost_ranges == [(0, 4096), (8192, 4096), (16384, 4096)]
+
+
+async def test_failed_fua_write_does_not_fail_the_rest_of_its_group(volume, disk, monkeypatch):
+    pwrite = os.pwrite
+
+    def full_at_start(descriptor, data, offset):
+        if not offset:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return pwrite(descriptor, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", full_at_start)
+    disk.open()
+    failed, *others = await asyncio.gather(submit(volume, 0), submit(volume, 4096), submit(volume))
+    assert isinstance(failed, SpaceExhausted)
+    assert others == [None, None]
+    with pytest.raises(SpaceExhausted):
+        await volume.write(0, PAGE, fua=True)
+
+
+@pytest.mark.parametrize(("count", "length"), [(BACKLOG_WRITES + 1, 4096), (1, BACKLOG_BYTES + 4096), (2049, 4096)])
+async def test_fua_write_does_not_wait_for_a_backlog_of_other_writes(volume, disk, count, length):
+    for index in range(count):
+        await volume.write(index % 1024 * 4096, bytes(length))
+    assert not volume.submit_writes([(0, PAGE)], pytest.fail, fua=True)
+    await volume.write(0, PAGE, fua=True)
+    assert not disk.syncs
+    flush = submit(volume)
+    await disk.next_sync()
+    await volume.write(4096, PAGE, fua=True)  # while the backlog is being flushed
+    assert disk.durable_writes == [0, 4096]
+    disk.open()
+    await flush
+    await volume.write(8192, PAGE, fua=True)
+    assert (len(disk.syncs), disk.durable_writes) == (2, [0, 4096])
+
+
+async def test_backlog_that_hosts_never_flush_is_flushed_eventually(volume, disk, monkeypatch):
+    await volume.write(0, bytes(2 * BACKLOG_BYTES))
+    for _ in range(2):
+        await volume.write(0, PAGE, fua=True)
+    assert not disk.syncs
+    monkeypatch.setattr(shared_flushes, "BACKLOG_FLUSH_SECONDS", 0.0)
+    await volume.write(0, PAGE, fua=True)
+    await disk.next_sync()
+    assert disk.durable_writes == [0, 0, 0]
+
+
+async def test_write_without_fua_is_not_batched(volume):
+    assert not volume.submit_writes([(0, PAGE)], pytest.fail)
