@@ -25,7 +25,6 @@ from target.pairs.handshake import Handshake
 from target.pairs.reservations import PairReservations
 from target.pairs.votes import Votes
 from target.remote_copy import comparison, host_access
-from target.remote_copy.active_extents import ActiveExtents
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
@@ -60,10 +59,6 @@ def _only_extents_saved(original: Method) -> Method:
             return original(self, pages)
 
     return encode
-
-
-def _usable_before_saved(original: Method) -> Method:
-    return lambda self, extent: extent in self._last_used
 
 
 def _cache_always_kept(original: Method) -> Any:
@@ -319,7 +314,6 @@ def _fua_not_mirrored(original: Method) -> Method:
 MUTANTS: dict[str, tuple[Patch, ...]] = {
     "bitmap-cleared-on-send": ((DirtyRegions, "begin_write", _cleared_on_send),),
     "extent-drops-unflushed-regions": ((DirtyRegions, "_encode_pages", _only_extents_saved),),
-    "extent-used-before-saved": ((ActiveExtents, "is_durable", _usable_before_saved),),
     "peer-power-loss-ignored": ((Frame, "has_kept_cache", _cache_always_kept),),
     "s-vol-acknowledges-early": ((SecondaryVolume, "_execute", _acknowledged_early),),
     "checksum-of-first-block": ((comparison, "compute_digests", _first_block_only),),
