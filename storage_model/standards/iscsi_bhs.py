@@ -24,6 +24,14 @@ SCSI_COMMAND_BHS: Final = Struct(">BBBBI8s4I16s")
 _DATA_IN: Final = int(Opcode.DATA_IN)
 _SCSI_RESPONSE: Final = int(Opcode.SCSI_RESPONSE)
 
+# The layouts for GOOD status without a residual, which have few variable fields. The first is the opcode and flags.
+GOOD_RESPONSE: Final = _SCSI_RESPONSE << 8 | FINAL
+GOOD_RESPONSE_BHS: Final = Struct(">H14xI4x3I12x")
+"""``GOOD_RESPONSE``, ITT, StatSN, ExpCmdSN, MaxCmdSN."""
+GOOD_DATA_IN: Final = _DATA_IN << 8 | FINAL | STATUS_PRESENT
+GOOD_DATA_IN_BHS: Final = Struct(">H2xI8s5I12x")
+"""``GOOD_DATA_IN``, data length, LUN, ITT, Target Transfer Tag, StatSN, ExpCmdSN, MaxCmdSN."""
+
 
 def data_in_bhs(
     flags: int, length: int, lun: bytes, itt: int, stat_sn: int, exp_cmd_sn: int, max_cmd_sn: int, data_sn: int,

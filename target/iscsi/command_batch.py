@@ -35,7 +35,7 @@ class BatchCallbacks:
 class CommandBatch:
     """A ``TaskBatch`` of commands of one kind. It is split into individual commands only if :attr:`tasks` is accessed.
 
-    ``headers`` holds the concatenated BHSs, and ``data_out`` the write data in the same order. ``data_in_bytes`` is the
+    ``headers`` holds the concatenated BHSs, and ``writes`` the offsets and data in that order. ``data_in_bytes`` is the
     total length of the reads. The commands count as outstanding from now on.
     """
 
@@ -44,10 +44,10 @@ class CommandBatch:
         "_commands",
         "_connection",
         "_data_in_bytes",
-        "_data_out",
         "_headers",
         "_outstanding",
         "_tags",
+        "_writes",
     )
 
     def __init__(
@@ -56,14 +56,14 @@ class CommandBatch:
         outstanding: OutstandingCommands,
         callbacks: BatchCallbacks,
         headers: bytes,
-        data_out: Sequence[bytes] = (),
+        writes: Sequence[tuple[int, bytes]] = (),
         data_in_bytes: int = 0,
     ) -> None:
         self._connection = connection
         self._outstanding = outstanding
         self._callbacks = callbacks
         self._headers = headers
-        self._data_out = data_out
+        self._writes = writes
         self._data_in_bytes = data_in_bytes
         self._tags = [tag for (tag,) in _unpack_tags(headers)]
         self._commands: list[Command] | None = None
@@ -104,7 +104,7 @@ class CommandBatch:
         return self._commands
 
     def _split_with_data(self) -> list[Command]:
-        data, commands = memoryview(b"".join(self._data_out)), self._split()
+        data, commands = memoryview(b"".join([data for _, data in self._writes])), self._split()
         for command in commands if data else ():
             command.task.data_out, data = data[: command.expected_length], data[command.expected_length :]
         return commands

@@ -9,15 +9,23 @@ take the general path. Each eligible command is executed in the first of these w
 3. On the general path.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import groupby
 from operator import itemgetter
 from struct import Struct
 from typing import Final, Protocol, TypeAlias
 
 from storage_model.nexus import ITNexus
-from storage_model.standards.iscsi_bhs import FINAL, HEADER, READ, STATUS_PRESENT, WRITE
-from storage_model.standards.iscsi_codes import BHS_LENGTH, NO_LUN, RESERVED_TAG, Opcode
+from storage_model.standards.iscsi_bhs import (
+    FINAL,
+    GOOD_DATA_IN,
+    GOOD_DATA_IN_BHS,
+    GOOD_RESPONSE,
+    GOOD_RESPONSE_BHS,
+    READ,
+    WRITE,
+)
+from storage_model.standards.iscsi_codes import BHS_LENGTH, RESERVED_TAG, Opcode
 from storage_model.standards.scsi_cdb import FUA, OperationCode
 from storage_model.standards.scsi_task import TaskAttribute
 from storage_model.volume import Buffer
@@ -32,9 +40,8 @@ _unpack_command_10: Final = Struct(">BB2xI8s4IBBIBHB6x").unpack_from
 _unpack_command_16: Final = Struct(">BB2xI8s4IBBQIBB").unpack_from
 _CDB_OFFSET: Final = 32
 _COMMAND: Final = int(Opcode.SCSI_COMMAND)
-_DATA_IN, _RESPONSE, _WITH_STATUS = int(Opcode.DATA_IN), int(Opcode.SCSI_RESPONSE), FINAL | STATUS_PRESENT
 _SN_MASK: Final = 0xFFFFFFFF
-_pack_bhs: Final = HEADER.pack_into
+_pack_data_in, _pack_response = GOOD_DATA_IN_BHS.pack_into, GOOD_RESPONSE_BHS.pack_into
 _pack_sequence_numbers: Final = Struct(">3I").pack_into  # StatSN, ExpCmdSN and MaxCmdSN
 _STAT_SN_OFFSET: Final = 24
 
@@ -67,7 +74,9 @@ _UNIT_AND_KIND: Final = itemgetter(0, 1)
 class NewBatch(Protocol):
     """The constructor of ``CommandBatch``, bound to one connection."""
 
-    def __call__(self, headers: bytes, data_out: Sequence[bytes] = (), data_in_bytes: int = 0) -> CommandBatch: ...
+    def __call__(
+        self, headers: bytes, writes: Sequence[tuple[int, bytes]] = (), data_in_bytes: int = 0
+    ) -> CommandBatch: ...
 
 
 class FastPathProvider(Protocol):
@@ -102,7 +111,6 @@ class FastPath:
         self._new_batch = new_batch
         self._operations: list[_Operation] = []
         self._deferred: list[_Operation] = []
-        self._end_cursor: _Cursor = (0, 0, 0)
         self._writing: _Operation | None = None  # the latest write operation, which may be blocked on the disk
         self.on_written: Callable[[bool], None] | None = None
         """A callback for the end of the stalled write that :meth:`detach` left behind. Gets True on success."""
@@ -122,7 +130,7 @@ class FastPath:
         general path. If :meth:`detach` is called during a stalled write, all bytes count as consumed and no responses
         are returned.
         """
-        self._operations, self._end_cursor = self._parse_eligible(received)
+        self._operations, end = self._parse_eligible(received)
         deferred = self._deferred = []
         counted: list[_Operation] = []
         for operation in self._operations:
@@ -143,9 +151,9 @@ class FastPath:
                 counted.append(operation)
         if counted:
             _record_statistics(counted, now)
-        self._operations = []
-        self.command_count = self._end_cursor[2]
-        return self._end_cursor[0], self._commit(received, self._end_cursor)
+        responses = self._commit(received, end)
+        self._operations, self.command_count = [], end[2]
+        return end[0], responses
 
     @property
     def is_running(self) -> bool:
@@ -161,9 +169,10 @@ class FastPath:
         assert self._writing is not None
         *_, parts, begin = self._writing
         responses = self._commit(received, begin)
-        window, headers = self._outgoing.window, _extract_headers(received, self._writing)
+        window, headers = self._outgoing.window, list[memoryview]()
+        end = _append_write_headers(headers, received, begin[0], parts)
         window.exp_cmd_sn = (window.exp_cmd_sn + len(parts)) & _SN_MASK
-        return responses, self._new_batch(b"".join(headers)), begin[0] + sum(map(len, headers + parts))
+        return responses, self._new_batch(b"".join(headers)), end
 
     def _commit(self, received: memoryview, end: _Cursor) -> Sequence[Buffer]:
         """Account for the commands before ``end``, submit the deferred ones, and return the responses of the others."""
@@ -171,7 +180,7 @@ class FastPath:
         outgoing.window.exp_cmd_sn = (outgoing.window.exp_cmd_sn + count) & _SN_MASK
         if self._deferred:
             self._submit_deferred(received)
-            return self._cut_out_deferred(out_end) if count > sum(len(each[3]) for each in self._deferred) else ()
+            return self._cut_out_deferred(out_end) if len(self._deferred) < len(self._operations) else ()
         outgoing.stat_sn = (outgoing.stat_sn + count) & _SN_MASK
         return (self._response_buffer[:out_end],) if out_end else ()
 
@@ -180,26 +189,40 @@ class FastPath:
         groups: dict[tuple[FastPathUnit, int], list[_Operation]] = {}
         for operation in self._deferred:
             groups.setdefault(_UNIT_AND_KIND(operation), []).append(operation)
-        for (unit, kind), group in groups.items():
-            for operations in _split_by_size(group) if kind & WRITE else (group,):
-                self._submit(received, unit, kind, operations)
+        for (unit, kind), operations in groups.items():
+            if kind & WRITE:
+                self._submit_writes(received, unit, operations, fua=kind == _FUA_WRITE)
+                continue
+            headers = b"".join([received[at : at + BHS_LENGTH * len(parts)] for *_, parts, (at, _, _) in operations])
+            if kind == _READ:
+                extents = _list_extents(operations)
+                batch = self._new_batch(headers, data_in_bytes=sum([length for _, length in extents]))
+                is_started = unit.submit_reads(batch, extents)
+            else:
+                is_started = unit.submit_flush(batch := self._new_batch(headers))
+            if not is_started:
+                batch.requeue()
 
-    def _submit(self, received: memoryview, unit: FastPathUnit, kind: int, operations: list[_Operation]) -> None:
-        """Copy the commands out of the receive buffer, which will be reused, and submit them as one batch."""
-        headers = b"".join([header for each in operations for header in _extract_headers(received, each)])
-        if kind == _READ:
-            extents = _list_extents(operations)
-            batch = self._new_batch(headers, data_in_bytes=sum([length for _, length in extents]))
-            is_started = unit.submit_reads(batch, extents)
-        elif kind == _FLUSH:
-            batch = self._new_batch(headers)
-            is_started = unit.submit_flush(batch)
-        else:
-            writes = [(offset, b"".join(parts)) for _, _, offset, parts, _ in operations]
-            batch = self._new_batch(headers, [data for _, data in writes])
-            is_started = unit.submit_writes(batch, writes, fua=kind == _FUA_WRITE)
-        if not is_started:
-            batch.requeue()
+    def _submit_writes(
+        self, received: memoryview, unit: FastPathUnit, operations: list[_Operation], *, fua: bool
+    ) -> None:
+        """Copy writes out of the receive buffer, which will be reused, and submit them in batches of a limited size."""
+
+        def submit() -> None:
+            batch = self._new_batch(b"".join(headers), writes)
+            if not unit.submit_writes(batch, writes, fua=fua):
+                batch.requeue()
+
+        headers, writes, batch_bytes = list[memoryview](), list[tuple[int, bytes]](), 0
+        for _, _, offset, parts, (in_pos, _, _) in operations:
+            data = b"".join(parts)
+            batch_bytes += len(data)
+            if writes and batch_bytes > _MAX_DEFERRED_WRITE_BYTES:
+                submit()
+                headers, writes, batch_bytes = [], [], len(data)
+            writes.append((offset, data))
+            _append_write_headers(headers, received, in_pos, parts)
+        submit()
 
     def _cut_out_deferred(self, out_end: int) -> list[Buffer]:
         """Return the responses before ``out_end`` without those of deferred commands, and renumber them."""
@@ -244,13 +267,13 @@ class FastPath:
                 break
             length, offset, data_pos = blocks * unit.block_length, lba * unit.block_length, in_pos + BHS_LENGTH
             cursor, exp_cmd_sn = (in_pos, out_pos, count), (exp_cmd_sn + 1) & _SN_MASK
-            seq_nums = stat_sn, exp_cmd_sn, (exp_cmd_sn + credit) & _SN_MASK
+            max_cmd_sn = (exp_cmd_sn + credit) & _SN_MASK
             if kind == _READ:
                 response_end = out_pos + BHS_LENGTH + length
                 if lengths or options or not 0 < expected == length <= self._max_read_bytes or response_end > out_end:
                     break
-                _pack_bhs(
-                    responses, out_pos, _DATA_IN, _WITH_STATUS, 0, 0, length, lun, itt, RESERVED_TAG, *seq_nums, 0, 0, 0
+                _pack_data_in(
+                    responses, out_pos, GOOD_DATA_IN, length, lun, itt, RESERVED_TAG, stat_sn, exp_cmd_sn, max_cmd_sn
                 )
                 part, in_pos, out_pos = responses[out_pos + BHS_LENGTH : response_end], data_pos, response_end
             else:
@@ -266,7 +289,7 @@ class FastPath:
                 if (pdu_end := data_pos + expected) > in_end:
                     self.partial_pdu_bytes = BHS_LENGTH + expected
                     break
-                _pack_bhs(responses, out_pos, _RESPONSE, FINAL, 0, 0, 0, NO_LUN, itt, 0, *seq_nums, 0, 0, 0)
+                _pack_response(responses, out_pos, GOOD_RESPONSE, itt, stat_sn, exp_cmd_sn, max_cmd_sn)
                 part, in_pos, out_pos = received[data_pos:pdu_end], pdu_end, out_pos + BHS_LENGTH
             if offset != next_offset or kind != last_kind:
                 last_kind, parts = kind, []
@@ -286,26 +309,12 @@ def _record_statistics(operations: list[_Operation], started_at: float) -> None:
         unit.io_stats.add(len(parts), sum(map(len, parts)), kind != _READ, started_at)
 
 
-def _extract_headers(received: memoryview, operation: _Operation) -> list[memoryview]:
-    """Return the BHS of each command of ``operation``."""
-    _, kind, _, parts, (in_pos, _, _) = operation
-    headers = []
+def _append_write_headers(headers: list[memoryview], received: memoryview, in_pos: int, parts: list[memoryview]) -> int:
+    """Append the BHS of each consecutive WRITE at ``in_pos`` whose data is in ``parts``. Return the end of the last."""
     for part in parts:
         headers.append(received[in_pos : in_pos + BHS_LENGTH])
-        in_pos += BHS_LENGTH if kind == _READ else BHS_LENGTH + len(part)
-    return headers
-
-
-def _split_by_size(operations: list[_Operation]) -> Iterator[list[_Operation]]:
-    """Divide write operations into batches of at most ``_MAX_DEFERRED_WRITE_BYTES``, or of one larger operation."""
-    first = batch_bytes = 0
-    for index, operation in enumerate(operations):
-        length = sum(map(len, operation[3]))
-        if batch_bytes and batch_bytes + length > _MAX_DEFERRED_WRITE_BYTES:
-            yield operations[first:index]
-            first, batch_bytes = index, 0
-        batch_bytes += length
-    yield operations[first:]
+        in_pos += BHS_LENGTH + len(part)
+    return in_pos
 
 
 def _list_extents(operations: list[_Operation]) -> list[tuple[int, int]]:

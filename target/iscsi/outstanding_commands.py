@@ -14,6 +14,10 @@ from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_bhs import (
     ATTRIBUTE,
     FINAL,
+    GOOD_DATA_IN,
+    GOOD_DATA_IN_BHS,
+    GOOD_RESPONSE,
+    GOOD_RESPONSE_BHS,
     IMMEDIATE,
     OVERFLOW,
     READ,
@@ -266,17 +270,23 @@ class OutstandingCommands:
     def send_batch_responses(self, tags: Sequence[int], lun_field: bytes, data_in: Sequence[Buffer] | None) -> None:
         """Send GOOD status for each of ``tags``. For reads, ``data_in`` has the data of each, which fits one PDU."""
         outgoing = self._outgoing
-        window = outgoing.window.exp_cmd_sn, outgoing.window.max_cmd_sn
+        exp_cmd_sn, max_cmd_sn, take_stat_sn = (
+            outgoing.window.exp_cmd_sn,
+            outgoing.window.max_cmd_sn,
+            outgoing.take_stat_sn,
+        )
         if data_in is None:
-            responses = [scsi_response_bhs(FINAL, 0, 0, tag, outgoing.take_stat_sn(), *window, 0, 0) for tag in tags]
-            for response in responses if outgoing.header_digest else (b"".join(responses),):
-                outgoing.send_raw(response)
+            headers = [
+                GOOD_RESPONSE_BHS.pack(GOOD_RESPONSE, tag, take_stat_sn(), exp_cmd_sn, max_cmd_sn) for tag in tags
+            ]
+            for header in headers if outgoing.header_digest else (b"".join(headers),):
+                outgoing.send_raw(header)
             return
         for tag, data in zip(tags, data_in, strict=True):
-            stat_sn = outgoing.take_stat_sn()
-            outgoing.send_raw(
-                data_in_bhs(FINAL | STATUS_PRESENT, len(data), lun_field, tag, stat_sn, *window, 0, 0, 0), data
+            header = GOOD_DATA_IN_BHS.pack(
+                GOOD_DATA_IN, len(data), lun_field, tag, RESERVED_TAG, take_stat_sn(), exp_cmd_sn, max_cmd_sn
             )
+            outgoing.send_raw(header, data)
 
     def _reserve_data_in(self, length_bytes: int) -> None:
         self._data_in_reserved += length_bytes
