@@ -8,6 +8,8 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
+from target.link.send_window import MIN_WINDOW_BYTES, SendWindow
+from target.remote_copy.disk_watchdog import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
 from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
@@ -27,7 +29,8 @@ SITES = pytest.mark.parametrize("name", ["a", "b"])
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Stretched]:
+async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
+    monkeypatch.setattr(DiskWatchdog, "tick", lambda self: None)  # a stall lasts until the test ends it
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
         site.disk.volume = PlainVolume()
@@ -125,9 +128,18 @@ async def test_batch_admitted_under_an_outdated_state_is_not_applied(pair: Stret
     assert await texts(pair) == {"old"}
 
 
-async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_preemption(pair: Stretched) -> None:
+@pytest.mark.parametrize("obstacle", ["range lock", "disk"])
+async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_preemption(
+    pair: Stretched, obstacle: str
+) -> None:
+    """The batch waits for a range lock on the P-VOL's general path, and for the disk on its fast path."""
     holder, rival = await register(pair.b, pair.a)
-    blocker = await pair.a.replica.range_lock.acquire_exclusive(0, BLOCK)
+    locked_offset = 0 if obstacle == "range lock" else BLOCK
+    blocker = await pair.a.replica.range_lock.acquire_exclusive(locked_offset, locked_offset + BLOCK)
+    disk = pair.a.disk.volume
+    if obstacle == "disk":
+        disk.can_write_now = lambda *_: False  # type: ignore[attr-defined]  # the fixture has installed a PlainVolume
+        disk.hold.clear()
     writing = start_write(holder)
     await pair.quiet()
     pair.registers.reach(pair.a)
@@ -137,7 +149,26 @@ async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_pree
     await pair.quiet()
     assert not preempting.done()
     pair.a.replica.range_lock.release(blocker)
+    disk.hold.set()
     assert await preempting is GOOD
     at_completion = await pair.a.medium(0)
     assert (await writing).status is not GOOD
     assert await pair.a.medium(0) == at_completion
+
+
+@SITES
+async def test_preempt_and_abort_waits_for_all_pieces_of_a_long_forwarded_write(pair: Stretched, name: str) -> None:
+    holder, rival = await register(pair.b, getattr(pair, name))
+    window, count = SendWindow(), 3 * MIN_WINDOW_BYTES // BLOCK
+    window.piece_bytes = MIN_WINDOW_BYTES
+    pair.b.end.scheduler.set_window(window)
+    blocker = await pair.a.replica.range_lock.acquire_exclusive(0, BLOCK)  # only the first piece waits
+    writing = asyncio.create_task(holder.run(bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count))
+    await pair.quiet()
+    preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
+    await pair.quiet()
+    assert await pair.b.medium(count - 1) == "new" and not preempting.done()
+    pair.a.replica.range_lock.release(blocker)
+    assert await preempting is GOOD
+    assert await texts(pair) == {"new"}
+    await writing

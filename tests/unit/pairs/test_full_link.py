@@ -163,3 +163,35 @@ async def test_write_that_leaves_the_fast_path_does_not_keep_its_share_of_the_li
         monkeypatch.setattr(fast_path, "submit_writes", lambda *_, **__: False)
     assert submit_write(site.volume, 0, block("new")) is None
     assert site.end.scheduler.try_admit(BLOCK)
+
+
+@pytest.mark.parametrize(("refusals", "status"), [(1, ScsiStatus.GOOD), (99, ScsiStatus.CHECK_CONDITION)])
+async def test_long_write_with_a_refused_piece_is_sent_again_and_never_gets_busy(
+    pair: Stretched, monkeypatch: pytest.MonkeyPatch, refusals: int, status: ScsiStatus
+) -> None:
+    """BUSY would mean that nothing was written."""
+    window, receive, at_a, at_b = (
+        SendWindow(),
+        pair.a.receive,
+        pair.a.replica.peer.heartbeat,
+        pair.b.replica.peer.heartbeat,
+    )
+    window.piece_bytes = MIN_WINDOW_BYTES
+    pair.b.end.scheduler.set_window(window)
+    is_refused = iter([False, True] * refusals)
+
+    async def ping_nexus(nexus: ITNexus) -> bool:
+        return True
+
+    async def expire_second_piece(frame: Frame) -> None:
+        assert at_a is not None and at_b is not None
+        if frame.type is FrameType.FORWARD_WRITES and next(is_refused, False):
+            frame.offset_bytes, at_b.last_received = 0, at_a.next_sequence()
+        await receive(frame)
+
+    pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
+    monkeypatch.setattr(pair.a, "receive", expire_second_piece)
+    count = 2 * MIN_WINDOW_BYTES // BLOCK
+    task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count)
+    assert (await pair.b.server.execute(task)).status is status
+    assert [await pair.b.medium(lba) for lba in (0, count - 1)] == ["new", "new" if refusals == 1 else ""]
