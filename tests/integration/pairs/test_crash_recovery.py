@@ -163,3 +163,19 @@ async def test_crash_during_resync_resumes_from_the_last_checkpoint(tmp_path: Pa
         repeated, sent = (int(figure) for figure in copies[-1])
         assert 0 < repeated <= regions - 1024
         assert sent == repeated * (64 << 10)
+
+
+@pytest.mark.slow
+async def test_write_intent_log_is_empty_once_idle_and_after_a_clean_stop(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data", size="2MiB")) as arrays:
+        await arrays.create()
+
+        def is_log_empty() -> bool:
+            return not any((arrays.a.state / "data.bitmap").read_bytes())
+
+        await arrays.a.write(0, 0, record(0, 1))
+        assert not is_log_empty()
+        await wait_until(is_log_empty, within=60, what="an empty write-intent log")
+        await arrays.a.write(0, 0, record(0, 2))
+        await arrays.a.stop()
+        assert is_log_empty()

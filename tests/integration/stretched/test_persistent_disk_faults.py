@@ -75,7 +75,7 @@ def page_of(region: int) -> bytes:
 
 
 async def write_regions(array: ArrayUnderTest, regions: range) -> None:
-    """Write one page in each region. Each needs new space in the volume, and most need a new dirty bit."""
+    """Write one page in each region. Each needs new space in the volume."""
     for region in regions:
         await retry(array, write_cdb(region * _REGION_BLOCKS, len(PAGE) // BLOCK), page_of(region))
 
