@@ -40,8 +40,8 @@ log = logging.getLogger("pairvol.pair")
 
 MAX_UNQUEUED_REGIONS = 4
 """The largest comparison that does not wait for ``CopyControl.scan_slots``. A host command may be waiting for it."""
-MAX_INLINE_BYTES = 64 << 10
-"""The most data that is hashed on the event loop. That takes about as long as the handoff to a thread."""
+MAX_INLINE_BYTES = 256 << 10
+"""The most data that is hashed on the event loop. That takes 0.3 ms, and a thread costs about as much CPU time."""
 
 
 def should_compare(replica: Replica) -> bool:
