@@ -188,6 +188,16 @@ async def test_equal_data_stays_dirty_until_both_disks_are_flushed(pair: Crashed
     await pair.end_resync()
 
 
+async def test_target_is_flushed_before_it_is_compared(pair: CrashedPair) -> None:
+    await pair.crash()
+    target = pair.volumes[pair.target.name]
+    target.hold_flush.clear()
+    await pair.begin_resync()
+    assert len(pair.a.replica.dirty) == REGIONS
+    target.hold_flush.set()
+    await pair.end_resync()
+
+
 async def test_host_write_waits_for_the_comparison_of_its_region(pair: CrashedPair) -> None:
     await pair.crash()
     pair.b.disk.volume.hold_reads.clear()
