@@ -26,6 +26,8 @@ _MAX_CONFIRM_ATTEMPTS = 4
 """How often :func:`check_up_to_date` queries the peer before it fails. It retries if the pair changes meanwhile."""
 _MAX_CONFIRMS_IN_FLIGHT = 32
 """The maximum number of CONFIRM frames in flight. Further reads wait and are batched, to limit the peer's load."""
+_MIN_READS_TO_SEND_AT_ONCE = 8
+"""A batch of this size does not wait for the end of the loop iteration, so that the peer works during the next one."""
 
 T = TypeVar("T")
 
@@ -89,6 +91,8 @@ class ConfirmedReads:
         """Have the peer confirm data that has just been read. ``done`` receives False if the data may be stale."""
         epoch = self._replica.record.committed.epoch
         self._queue_confirm(extents, lambda reply: done(isinstance(reply, Frame) and self._is_confirmed(reply, epoch)))
+        if len(extents) >= _MIN_READS_TO_SEND_AT_ONCE:
+            self._send_queued()
 
     def _is_confirmed(self, reply: Frame, epoch: int) -> bool:
         """Return True if data that was read in ``epoch`` is still current, given the peer's ``reply`` to CONFIRM."""
