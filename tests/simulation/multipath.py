@@ -165,15 +165,16 @@ class MultipathHost(HostMachine):
         return self._random.choice(working) if working else min(paths, key=lambda path: path.failed_until)
 
     async def _read_during_write(self, pair: str, path: HostPath) -> None:
-        """Write a block, and meanwhile read it in a batch with another block, and then again on any path."""
+        """Write a block, and meanwhile read it in a batch with another block, and then on the other path."""
         lba, other = self._random.sample(range(BLOCKS), 2)
+        other_path = next((each for each in self.paths.values() if each is not path), path)
 
         async def read() -> None:
-            await asyncio.sleep(0.001 * self._random.random())
+            await asyncio.sleep(0.0005 * self._random.random())
             await asyncio.gather(*(self._run(_Command(pair, each, Kind.READ), path) for each in (lba, other)))
-            await self._run(_Command(pair, lba, Kind.READ), self._choose_path())
+            await self._run(_Command(pair, lba, Kind.READ), other_path)
 
-        await asyncio.gather(self._run(_Command(pair, lba, Kind.WRITE), self._choose_path()), read())
+        await asyncio.gather(self._run(_Command(pair, lba, Kind.WRITE), path), read())
 
     async def _flush(self, pair: str, path: HostPath) -> None:
         covered = self._durability.begin_flush(pair)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from target.remote_copy.read_batch import ReadBatches
 from tests.chaos.stretched.history import Kind
 from tests.simulation.features import DATA, Features
 from tests.simulation.multipath import BLOCKS
@@ -132,3 +133,25 @@ def test_held_commands_fail_if_their_replica_loses_the_wwid(uses_leases: bool) -
         assert (await cluster.operator.run(winner, f"create {DATA} --overwrite")).status == 0
 
     assert violations(script, 0, uses_leases=uses_leases) == []
+
+
+async def _read_ahead_of_a_slow_s_vol(cluster: StretchedCluster) -> None:
+    """Let the S-VOL lag behind the P-VOL while hosts read both, until the P-VOL's array loses power."""
+    p_vol, s_vol = sorted(cluster.sites.arrays, key=lambda array: array.controls[DATA].replica.role)
+    cluster.set_think_time(0.01)
+    s_vol.disk.device.write_seconds = 0.02
+    await asyncio.sleep(2.0)
+    p_vol.kill(power=True)
+    await asyncio.sleep(5.0)
+    s_vol.disk.device.write_seconds = 0.0
+    p_vol.start()
+
+
+def test_batched_reads_are_linearizable_while_the_s_vol_lags() -> None:
+    assert violations(_read_ahead_of_a_slow_s_vol, 1) == []
+
+
+def test_mutant_whose_batched_reads_overlap_writes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ReadBatches, "_needs_range_lock", lambda self: False)
+    found = (each for seed in range(8) for each in violations(_read_ahead_of_a_slow_s_vol, seed))
+    assert any(" reads " in violation for violation in found)
