@@ -9,9 +9,10 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
-from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
+from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
+from target.remote_copy.p_vol import MAX_CONCURRENT_FLUSHES
 from tests.support.fake_volumes import DirectHeldVolume
 from tests.support.pair_in_memory import BLOCK, HeldVolume, Site, block, refusal
 from tests.support.plain_write import submit_write
@@ -243,3 +244,18 @@ async def _flushed(site: Site) -> bool:
     outcome = await execute(site, _FLUSH)
     assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
     return outcome.status is ScsiStatus.GOOD
+
+
+async def test_stalled_flush_also_fails_the_flushes_that_are_queued_behind_it() -> None:
+    async with stretched_pair() as pair:
+        thawed = asyncio.Event()
+        pair.a.disk.volume.flush = thawed.wait  # type: ignore[method-assign, assignment]  # a stalled flush
+        flushes = []
+        for _ in range(MAX_CONCURRENT_FLUSHES + 2):
+            flushes.append(asyncio.create_task(execute(pair.a, _FLUSH)))
+            await pair.quiet()
+        for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):
+            pair.a.replica.watched_disk.tick()
+        assert {outcome.sense[12:14] for outcome in await asyncio.gather(*flushes)} == {b"\x04\x0a"}
+        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
+        thawed.set()
