@@ -150,7 +150,7 @@ async def _large_transfer(volume, calls):
     data = os.urandom(512 << 10)
     await volume.write(0, data)
     assert await volume.read(0, len(data)) == data
-    assert calls.take() == [("pwrite", False), ("pread", False)]
+    assert calls.take() == [("pwrite", False)] * 2 + [("pread", False)]  # written in pieces of one folio
 
 
 @pytest.mark.parametrize(
