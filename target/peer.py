@@ -10,8 +10,9 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.pair.record import with_rolled_back
+from storage_model.pair.replica_state import Arbiter
 from storage_model.pair.states import FenceLevel, PairRole
-from storage_model.pair.timeouts import WRITE_INTENT_PERIOD_SECONDS
+from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT_PERIOD_SECONDS
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import VolumeError
@@ -78,6 +79,7 @@ class Peer:
         self.first_contact = FirstContact(
             witness or NoWitness(), (serial, config.peer_serial), store.identity, asyncio.sleep
         )
+        self._delayed_start: asyncio.Task[None] | None = None
         self._intent_timer: asyncio.Task[None] | None = None
         self._refusal_task: asyncio.Task[None] | None = None
         self.received_facts = b""
@@ -234,8 +236,17 @@ class Peer:
 
     async def start(self) -> None:
         """Start the replication link after :meth:`prepare`, by listening or by connecting in the background."""
-        await self.link.start(self._config.listen, *self._config.peer_addresses)
         self._intent_timer = asyncio.create_task(self._time_intent_periods())
+        if any(each.role is PairRole.P_VOL and each.current.arbiter is Arbiter.WITNESS for each in self.replicas):
+            self._delayed_start = asyncio.create_task(self._start_link(RESTART_LINK_DELAY_SECONDS))
+        else:
+            await self._start_link(0.0)
+
+    async def _start_link(self, delay_seconds: float) -> None:
+        if delay_seconds:
+            log.info("replication link: starting in %g s, so that the peer can take over first", delay_seconds)
+            await asyncio.sleep(delay_seconds)
+        await self.link.start(self._config.listen, *self._config.peer_addresses)
 
     async def _time_intent_periods(self) -> None:
         while True:
@@ -266,6 +277,9 @@ class Peer:
 
     async def stop(self) -> None:
         """Stop the tasks that need the link, then the link, and then the pairs' operations in flight."""
+        if self._delayed_start is not None:
+            self._delayed_start.cancel()
+            await asyncio.wait([self._delayed_start])
         await self.first_contact.stop()
         await self._generations.stop()
         await self._failover.stop(self.groups)

@@ -149,6 +149,9 @@ because the peer's configuration lacks the pair."""
 P_VOL_HEAD_START_SECONDS: Final = 0.9
 """Additional time that the S-VOL's array waits before the tiebreak, so that the P-VOL's array wins if both are up.
 If a stretched quorum disk has an owner, the owner's array gets this head start."""
+RESTART_LINK_DELAY_SECONDS: Final = LINK_FLAP_SECONDS + P_VOL_HEAD_START_SECONDS
+"""Time for which an array that crashed with a failover-ready P-VOL keeps the link down after its restart, so that the
+peer takes over. Otherwise an array that crashes repeatedly could keep the P-VOL and leave the peer's replica stale."""
 TIEBREAK_RETRY_SECONDS: Final = 0.1
 """Interval between attempts to finish the tiebreak, at the witness or with the reconnected peer."""
 IDLE_FLUSH_SECONDS: Final = 1.0
@@ -156,7 +159,7 @@ IDLE_FLUSH_SECONDS: Final = 1.0
 that loses power can take over afterwards only if it had no unflushed writes."""
 
 assert LINK_RECONNECT_BACKOFF_SECONDS[0] < LINK_FLAP_SECONDS, "a link flap must allow for one reconnection attempt"
-assert LINK_RECONNECT_BACKOFF_SECONDS[-1] < STARTUP_GRACE_SECONDS, (
+assert RESTART_LINK_DELAY_SECONDS + LINK_RECONNECT_BACKOFF_SECONDS[-1] < STARTUP_GRACE_SECONDS, (
     "the peer must have time to reconnect after a restart"
 )
 

@@ -135,6 +135,22 @@ def test_held_commands_fail_if_their_replica_loses_the_wwid(uses_leases: bool) -
     assert violations(script, 0, uses_leases=uses_leases) == []
 
 
+def test_peer_takes_over_from_an_array_that_restarts_at_once_and_crashes_again() -> None:
+    async def script(cluster: StretchedCluster) -> None:
+        p_vol, s_vol = sorted(cluster.sites.arrays, key=lambda array: array.controls[DATA].replica.role)
+        p_vol.kill(power=False)
+        await asyncio.sleep(0.3)
+        p_vol.start()
+        while s_vol.controls[DATA].replica.is_failover_ready:  # noqa: ASYNC110 - virtual time, and no event exists
+            await asyncio.sleep(0.001)
+        p_vol.kill(power=False)
+        node = next(host for host in cluster.hosts if host.array == s_vol.name)
+        await asyncio.wait_for(node.complete(Kind.WRITE, DATA, s_vol.name), 10.0)
+        p_vol.start()
+
+    assert violations(script, 0) == []
+
+
 async def _read_ahead_of_a_slow_s_vol(cluster: StretchedCluster) -> None:
     """Let the S-VOL lag behind the P-VOL while hosts read both, until the P-VOL's array loses power."""
     p_vol, s_vol = sorted(cluster.sites.arrays, key=lambda array: array.controls[DATA].replica.role)
