@@ -209,6 +209,27 @@ def test_reads_before_a_stalled_write_complete_despite_a_full_socket(
     run_on_array_loop(test)
 
 
+@pytest.mark.parametrize("digests", [(False, False), (True, True)])
+def test_deferred_commands_before_a_stalled_write_complete(
+    digests: tuple[bool, bool], disk: Disk, tmp_path: Path
+) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", digests=digests) as host:
+            disk.freeze(host.units[0])
+            before = [host.writes(0, bytes(PAGE), lun=1, options=0x08), host.reads(8, lun=1)]
+            before += [host.command(transfer(0x35, 0, 0), lun=1), host.reads(24, lun=1)]
+            stalled, after = host.writes(0, bytes(PAGE)), host.reads(40, lun=1)
+            host.send(*before, stalled, after)
+            answers = await host.answers(5)
+            disk.thaw()
+            answers.append(last := await host.receive())
+            assert set(responses_by_itt(answers)) == {pdu.itt for pdu in (*before, stalled, after)}
+            assert isinstance(last, ScsiResponsePdu) and last.itt == stalled.itt
+            assert (last.exp_cmd_sn, last.max_cmd_sn) == (host.cmd_sn, host.cmd_sn + 127)
+
+    run_on_array_loop(test)
+
+
 def test_write_that_completes_after_a_flush_counts_as_unflushed(disk: Disk, tmp_path: Path) -> None:
     async def test() -> None:
         async with session(tmp_path / "v") as host:
