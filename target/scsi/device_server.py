@@ -210,10 +210,8 @@ class DeviceServer:
         checks. Such commands skip the task set, because no other code could observe them there.
         """
         lu = self.visible_units(task.nexus).get(task.lun)
-        if lu is None:
-            if task.lun == MANAGEMENT_LUN and self.manage is not None:
-                return self.manage(task)
-            return execute_without_unit(task, self.visible_units(task.nexus), self.build_report)
+        if lu is None or task.is_aborted:
+            return self._begin_without_unit(task)
         tasks = lu.tasks
         if tasks.is_full and id(task) not in tasks.stalled:
             return TaskOutcome(ScsiStatus.TASK_SET_FULL)
@@ -239,6 +237,16 @@ class DeviceServer:
             outcome.transform = partial(end_task, lu, task)
             return outcome
         return self._finish(lu, task, outcome)
+
+    def _begin_without_unit(self, task: ScsiTask) -> TaskResult:
+        """Start a command whose LU is absent or hidden, or end one that was aborted before the retry of its batch."""
+        if (lu := self.logical_units.get(task.lun)) is not None:
+            lu.tasks.remove_stalled(task)  # a retried command is in the task set already
+        if task.is_aborted:
+            return TaskOutcome(ScsiStatus.BUSY)  # never sent, so the command must not consume a unit attention
+        if task.lun == MANAGEMENT_LUN and self.manage is not None:
+            return self.manage(task)
+        return execute_without_unit(task, self.visible_units(task.nexus), self.build_report)
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
         """Return the LU state for one fast-path batch from ``nexus``, or None if the general path is required.

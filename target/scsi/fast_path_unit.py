@@ -33,7 +33,7 @@ class FastPathUnit:
     def submit_reads(self, batch: TaskBatch, extents: Sequence[tuple[int, int]]) -> bool:
         """Start the READs of ``batch``. ``extents`` has the byte offset and length of each."""
         lu = self._lu
-        if lu.batch_volume is None or not lu.batch_volume.submit_reads(extents, make_batch_callback(lu, batch)):
+        if lu.batch_volume is None or not lu.batch_volume.submit_reads(extents, _make_callback(lu, batch)):
             return False
         lu.tasks.add_batch(batch)
         if lu.io_stats is not None:
@@ -43,7 +43,7 @@ class FastPathUnit:
     def submit_writes(self, batch: TaskBatch, writes: Sequence[tuple[int, Buffer]], *, fua: bool = False) -> bool:
         """Start the WRITEs of ``batch``. ``writes`` has byte offsets and data; adjacent commands may be merged."""
         lu = self._lu
-        if not lu.submit_writes(writes, make_batch_callback(lu, batch), fua=fua):
+        if not lu.submit_writes(writes, _make_callback(lu, batch), fua=fua):
             return False
         lu.tasks.add_batch(batch)
         if lu.io_stats is not None:
@@ -53,13 +53,13 @@ class FastPathUnit:
     def submit_flush(self, batch: TaskBatch) -> bool:
         """Start one flush for the SYNCHRONIZE CACHE commands of ``batch``."""
         lu = self._lu
-        if lu.batch_volume is None or not lu.batch_volume.submit_flush(make_batch_callback(lu, batch, is_flush=True)):
+        if lu.batch_volume is None or not lu.batch_volume.submit_flush(_make_callback(lu, batch, is_flush=True)):
             return False
         lu.tasks.add_batch(batch)
         return True
 
 
-def make_batch_callback(
+def _make_callback(
     lu: LogicalUnit, batch: TaskBatch, *, is_flush: bool = False
 ) -> Callable[[Sequence[Buffer] | Exception | None], None]:
     """Return a ``done`` callback for ``BatchVolume`` that completes ``batch``, which must be in the task set."""
@@ -74,23 +74,31 @@ def _on_batch_done(
     result: Sequence[Buffer] | Exception | None,
 ) -> None:
     """Complete a batch. ``heartbeat`` was the peer's latest when it began, and dates commands that are retried."""
-    if lu.io_stats is not None:
-        lu.io_stats.end(batch)
-    if not isinstance(result, Exception) and lu.tasks.remove_batch(batch):
-        batch.complete_all(result)
-        return
-    tasks = lu.tasks.split_batch(batch)
-    if not isinstance(result, Exception):
-        for task in tasks:
-            lu.tasks.remove(task)
-        batch.complete_each([None] * len(tasks) if result is None else [TaskOutcome(data_in=data) for data in result])
-        return
-    # A medium error belongs to one of the commands, and only a retry shows which. A failed flush concerns all of them.
-    is_ambiguous = len(tasks) > 1 and not is_flush and isinstance(result, MediumFailure | SpaceExhausted)
-    if is_ambiguous or isinstance(result, NotStarted):
+    if isinstance(result, Exception) and _must_retry(result, len(batch), is_flush=is_flush):
+        if lu.io_stats is not None:
+            lu.io_stats.discard(batch)  # each retry is counted
+        tasks = lu.tasks.split_batch(batch)
         for task in tasks:
             task.peer_heartbeat = heartbeat
         lu.tasks.mark_for_retry(tasks)
         batch.retry_individually()
+        return
+    if lu.io_stats is not None:
+        lu.io_stats.end(batch)
+    if isinstance(result, Exception):
+        batch.complete_each([end_task(lu, task, result) for task in lu.tasks.split_batch(batch)])
+    elif lu.tasks.remove_batch(batch):
+        batch.complete_all(result)
     else:
-        batch.complete_each([end_task(lu, task, result) for task in tasks])
+        for task in batch.tasks:
+            lu.tasks.remove(task)
+        batch.complete_each([None] * len(batch) if result is None else [TaskOutcome(data_in=data) for data in result])
+
+
+def _must_retry(error: Exception, command_count: int, *, is_flush: bool) -> bool:
+    """Return True if the commands of a batch that failed with ``error`` must be executed again individually.
+
+    A medium error belongs to one of the commands, and only a retry shows which. A failed flush concerns all of them.
+    """
+    is_ambiguous = command_count > 1 and not is_flush and isinstance(error, MediumFailure | SpaceExhausted)
+    return is_ambiguous or isinstance(error, NotStarted)

@@ -42,6 +42,7 @@ class Host(PortalClient):
     """Initiator for LUNs 0 and 1; ``session`` clears its power-on unit attentions."""
 
     units: dict[int, LogicalUnit]
+    server: DeviceServer
     address: str
     cmd_sn = 1
 
@@ -86,11 +87,12 @@ async def session(
     for lun in range(2):
         (directory / str(lun)).write_bytes(CONTENT)
         units[lun] = LogicalUnit(lun, volume_class.open(directory / str(lun), SIZE), UnitIdentity(str(lun)))
-    portal = IscsiPortal(TARGET, server_class(units))
+    server = server_class(units)
+    portal = IscsiPortal(TARGET, server)
     address = await portal.start("127.0.0.1:0")
     host = await Host.connect(address)
     host.address = address
-    host.units = units
+    host.units, host.server = units, server
     # Segments are too short for zero-copy reads, which could return the data of later, unfinished writes.
     keys = {**NAMES, "MaxRecvDataSegmentLength": "61440", "InitialR2T": "No"}
     keys |= {name: "CRC32C" for name, used in zip(("HeaderDigest", "DataDigest"), digests, strict=True) if used}

@@ -64,3 +64,7 @@ class IoStatistics:
         """Count a task or batch as completed, if :meth:`begin` recorded it."""
         if started := self._in_flight.pop(id(work), None):
             self.add(*started)
+
+    def discard(self, work: object) -> None:
+        """Forget a task or batch without counting it."""
+        self._in_flight.pop(id(work), None)

@@ -14,9 +14,12 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementRequestPdu,
     TaskManagementResponsePdu,
 )
+from storage_model.standards.scsi_sense import AscAscq, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
-from storage_model.volume import MediumFailure, ReplicationRefused
+from storage_model.volume import MediumFailure, NotStarted, ReplicationRefused
 from target.scsi.device_server import DeviceServer
+from target.scsi.unit.io_statistics import IoStatistics
+from target.scsi.unit.lun_mask import LunMask
 from tests.support.fake_volumes import MirroredVolume
 from tests.support.fast_path_session import (
     BLOCK,
@@ -252,3 +255,45 @@ async def test_compare_and_write_waits_for_a_pending_write(tmp_path: Path) -> No
         assert isinstance(await host.receive(), DataInPdu) and host.units[0].range_lock.exclusive
         volume.answer()
         assert [pdu.itt for pdu in await host.answers(2)] == [write.itt, compare_and_write.itt]
+
+
+async def start_slow_reads(host: Host) -> MirroredVolume:
+    """Send two reads that stay pending in one batch."""
+    volume = mirrored(host, silent=True)
+    volume.slow = {0, 2 * PAGE}
+    host.send(host.reads(0), host.reads(16), host.reads(0, lun=1))
+    await host.receive()
+    return volume
+
+
+async def test_retried_commands_leave_the_task_set_of_an_lu_that_was_hidden_meanwhile(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume, unit = await start_slow_reads(host), host.units[0]
+        host.server.set_lun_mask(unit.tasks.all()[0].nexus, LunMask(frozenset({1})))
+        volume.answer(NotStarted("slow disk"))
+        left = unit.tasks.all()
+        for task in left:  # otherwise the logout would hang too
+            unit.tasks.remove(task)
+        assert not left and len(await host.answers(2)) == 2
+
+
+async def test_aborted_command_of_a_retried_batch_does_not_consume_a_unit_attention(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume, unit = await start_slow_reads(host), host.units[0]
+        host.send(management(host, TaskFunction.ABORT_TASK_SET))
+        await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the reads are aborted")
+        unit.unit_attentions.establish(AscAscq.REGISTRATIONS_PREEMPTED)
+        volume.answer(NotStarted("slow disk"))
+        assert isinstance(await host.receive(), TaskManagementResponsePdu)
+        host.send(host.reads(32))
+        answer = await host.receive()
+        assert isinstance(answer, ScsiResponsePdu)
+        assert decode_sense(bytes(answer.data[2:])).asc_ascq == AscAscq.REGISTRATIONS_PREEMPTED
+
+
+async def test_retried_commands_are_counted_once(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        statistics = host.units[0].io_stats = IoStatistics(lambda: 0.0)
+        (await start_slow_reads(host)).answer(NotStarted("slow disk"))
+        await host.answers(2)
+        assert (statistics.reads.commands, statistics.reads.total_bytes) == (2, 2 * PAGE)
