@@ -226,12 +226,12 @@ class CommandForwarder:
         """
         replica, unit = self._replica, self._unit
         number, reservation_version, writes = ForwardedBatch.decode(frame.payload, frame.write_count)
-        self._check_ranges(writes)
         if frame.epoch > replica.record.committed.epoch:
             await self._wait_for_growth()
         if unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
             return
+        self._check_ranges(writes)
         is_current = self._is_admission_current(frame, reservation_version)
         size = self._incoming_limit.try_acquire(len(frame.payload)) if is_current else None
         if size is None:
@@ -278,8 +278,12 @@ class CommandForwarder:
                 pass
 
     def _check_ranges(self, writes: Sequence[tuple[int, Buffer]]) -> None:
-        """Raise RemoteProtocolError unless each write consists of whole blocks of the volume."""
-        block_length, size_bytes = self._replica.volume.block_length, self._replica.volume.size_bytes
+        """Raise RemoteProtocolError unless each write consists of whole blocks of the pair.
+
+        The peer may have committed a larger size that is only prepared here.
+        """
+        replica = self._replica
+        block_length, size_bytes = replica.volume.block_length, replica.record.required_bytes or replica.size_bytes
         for offset, data in writes:
             length = len(data)
             if offset % block_length or length % block_length or not offset < offset + length <= size_bytes:

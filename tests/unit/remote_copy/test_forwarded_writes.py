@@ -307,3 +307,13 @@ async def test_fault_injected_at_the_p_vol_fails_a_forwarded_write(pair: Stretch
     pair.a.lu.set_faults([parse_fault("fail,on=write", "test")], asyncio.get_running_loop().call_later)
     assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [MediumFailure]
     assert texts(pair, 1) == {""}
+
+
+async def test_write_beyond_the_pair_is_a_protocol_error_although_the_volume_is_larger(pair: Stretched) -> None:
+    replica = pair.a.replica
+    await backing_store(pair.a).grow(2 * replica.size_bytes)
+    assert replica.peer.heartbeat is not None
+    payload = ForwardedBatch(9, 0, [(replica.size_bytes, block("beyond"))]).encode()
+    frame = replica.make_frame(FrameType.FORWARD_WRITES, replica.peer.heartbeat.last_received, 1, payload=payload)
+    with pytest.raises(RemoteProtocolError):
+        await pair.a.control.receive(frame)
