@@ -303,33 +303,17 @@ class PrimaryVolume:
     async def _mirror(
         self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int, kept: KeptData | None
     ) -> None:
+        """Record the write intent of a byte range, and write it to both replicas. The caller holds the range lock.
+
+        Unlike a ``WriteBatch``, this may wait, and also mirrors unmaps, atomic writes and writes that must not repeat.
+        """
         replica = self._replica
         regions = replica.dirty.bitmap.regions(offset_bytes, length_bytes)
         if not replica.dirty.try_begin_write(regions):
             await replica.dirty.begin_write(regions)
         # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
         # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
-        await self._write_both(
-            offset_bytes, length_bytes, data, flags, regions, peer_fua=replica.is_fetching, kept=kept
-        )
-
-    async def _write_both(
-        self,
-        offset_bytes: int,
-        length_bytes: int,
-        data: Buffer | None,
-        flags: int,
-        regions: range,
-        *,
-        peer_fua: bool = False,
-        kept: KeptData | None = None,
-    ) -> None:
-        """Write a byte range to both replicas. The caller has set the dirty bits of ``regions`` with ``begin_write``.
-
-        This method makes the matching ``end_write`` call, whether the write succeeds or fails.
-        """
-        replica = self._replica
-        peer_flags = flags | (_FUA if peer_fua else 0) | (_ZEROS if data is None else 0)
+        peer_flags = flags | (_FUA if replica.is_fetching else 0) | (_ZEROS if data is None else 0)
         once = self.local_writes.by_offset.get(offset_bytes)
         frame = self._replica.make_frame(
             FrameType.WRITE, offset_bytes, length_bytes, peer_flags, b"" if data is None else data
