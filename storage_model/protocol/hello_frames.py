@@ -15,7 +15,7 @@ from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import Frame, FrameType, decode_json
 from storage_model.volume import Buffer
 
-VERSIONS = (2,)
+VERSIONS = (3,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
 MAX_HELLO_LENGTH = 3 << 19
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""

@@ -133,7 +133,7 @@ INVALID_HANDSHAKES: dict[str, tuple[Callable[[], bytes | Frame], str]] = {
     "another version": (lambda: hello_of(versions=[7, 9]), "no common version of the link protocol: the peer"),
     "no version": (lambda: hello_of(versions=[]), "no common version"),
     "infinite version": (lambda: hello_of(versions=[float("inf")]), "HELLO cannot be read"),
-    "half a hello": (lambda: hello_text('{"versions": [2]}'), "HELLO cannot be read"),
+    "half a hello": (lambda: hello_text('{"versions": [3]}'), "HELLO cannot be read"),
     "another format": (lambda: hello_text('{"versions": [1]}'), "no common version of the link protocol: the peer"),
     "pairs of nothing": (lambda: hello_of(pairs=[[1, 2], 3]), "HELLO cannot be read"),
     "not json": (lambda: hello_text("versions=1"), "frame payload is not JSON"),

@@ -105,7 +105,7 @@ def test_mismatch_is_refused_with_the_reason_at_both_ends(
 def test_highest_common_version_is_chosen() -> None:
     a, b = link("30095", versions=(1, 2, 3, 7)), link("30096", versions=(3, 1, 2, 9))
     exchange(a, b)
-    assert a.version == b.version == 3 and VERSIONS == (2,)
+    assert a.version == b.version == 3 and VERSIONS == (3,)
 
 
 def test_unknown_hello_fields_are_ignored() -> None:
