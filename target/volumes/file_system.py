@@ -31,11 +31,20 @@ class PageCache:
         """False once cachestat has failed, because the kernel is too old or denies the query for this file."""
 
     def is_cached(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Return whether the whole range is in the page cache. False if unknown."""
+        """Return whether the whole range is in the page cache. False if unknown.
+
+        cachestat also counts pages that are still being read, so the last one is probed with RWF_NOWAIT. Readahead
+        normally completes that page last.
+        """
         if not self._cachestat(offset_bytes, length_bytes):
             return False
         first, last = offset_bytes // PAGE_BYTES, (offset_bytes + length_bytes - 1) // PAGE_BYTES
-        return self._result[0] == last - first + 1
+        if self._result[0] != last - first + 1:
+            return False
+        try:
+            return read_cached(self._descriptor.value, self._probe_buffers, last * PAGE_BYTES) > 0
+        except OSError as error:
+            return error.errno == errno.EOPNOTSUPP
 
     def has_partial_pages(self, offset_bytes: int, length_bytes: int) -> bool:
         """Return whether the pages that the range covers only in part are cached. False if unknown.

@@ -64,12 +64,6 @@ On ext4, each later write to a folio visits all of its blocks (``findings/ext4-s
 """
 _MAX_ZERO_COPY_BYTES: Final = 1 << 20
 """The largest zero-copy read from the page cache. The loop has to copy any part that the socket does not accept."""
-_MIN_CACHESTAT_BYTES: Final = 32 << 10
-"""The smallest read for which a cachestat(2) call pays off.
-
-A read known to be cached needs no zero-filled buffer, and its data digest needs no copy. At 256 KiB it takes 25 µs
-instead of 33.
-"""
 _STALL_SECONDS: Final = 0.02
 """A buffered write that takes longer than this has probably been throttled by the kernel to the disk's speed."""
 _STALL_BACKOFF_SECONDS = 1.0
@@ -244,9 +238,7 @@ class FileVolume:
         """Read without blocking if the whole range is cached, else return None (``DirectVolume``)."""
         if length_bytes > _MAX_ZERO_COPY_BYTES or not (self._supports_nowait or self._is_in_memory):
             return None
-        if self._is_in_memory or (
-            length_bytes >= _MIN_CACHESTAT_BYTES and self._cache.is_cached(offset_bytes, length_bytes)
-        ):
+        if self._is_in_memory:
             try:
                 data = os.pread(self._descriptor, length_bytes, offset_bytes)
             except OSError:

@@ -13,7 +13,7 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.volume import MediumFailure, NotStarted
 from target.runtime.loop_handoff import HandoffLoop
-from target.volumes import file_volume, uncached_reads
+from target.volumes import file_system, file_volume, uncached_reads
 from target.volumes.file_volume import FileVolume
 from tests.support.handoff_loop import run
 
@@ -38,7 +38,7 @@ class ColdDisk:
         path.write_bytes(b"".join(pages(*range(PAGES))))
         monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
         self.volume = FileVolume.open(path)
-        monkeypatch.setattr(file_volume, "read_cached", self._read_cached)
+        monkeypatch.setattr(file_volume, "read_cached", self.read_cached)
         monkeypatch.setattr(os, "pread", self._pread)
         monkeypatch.setattr(os, "posix_fadvise", self._fadvise)
 
@@ -53,7 +53,7 @@ class ColdDisk:
         assert result is not None
         return await asyncio.wait_for(result, 10)
 
-    def _read_cached(self, descriptor: int, buffers: Sequence[bytearray], offset: int) -> int:
+    def read_cached(self, descriptor: int, buffers: Sequence[bytearray], offset: int) -> int:
         if offset // PAGE not in self.cached:
             raise OSError(errno.EAGAIN, "not cached")
         return os.preadv(descriptor, buffers, offset)
@@ -100,6 +100,15 @@ async def test_reads_that_the_disk_has_already_completed_need_no_thread(disk: Co
 async def test_sequential_reads_are_left_to_the_readahead_of_the_kernel(disk: ColdDisk) -> None:
     assert await disk.read(4, 5, 6, 30) == pages(4, 5, 6, 30)
     assert disk.read_ahead == [30] and disk.waited_for[0] == 4
+
+
+async def test_pages_that_are_still_being_read_do_not_block_the_event_loop(
+    disk: ColdDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """cachestat(2) counts such pages, as it does here for the newly written file, but pread(2) waits for them."""
+    monkeypatch.setattr(file_system, "read_cached", disk.read_cached)
+    assert disk.volume.read_now(0, PAGES * PAGE) is None and not disk.waited_for
+    assert disk.volume.file_range_now(0, PAGES * PAGE) is None
 
 
 async def test_medium_error_names_the_bad_extent(disk: ColdDisk) -> None:
