@@ -347,8 +347,7 @@ class FileVolume:
                 handoff.reacquire_loop(call)
                 if self._inline_write_done is not None:
                     self._inline_write_done.set()
-                if self.unflushed.loss_count == losses:  # a flush may have completed before this write did
-                    self.unflushed.record_write(offset_bytes, length_bytes)
+                self.unflushed.end_write(offset_bytes, length_bytes, losses)
             self._is_writing_inline = False
 
     def _write_buffered(self, offset_bytes: int, data: Buffer) -> None:
@@ -498,17 +497,12 @@ class FileVolume:
             os.close(descriptor)
 
     async def _modify(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
-        """Run a write or unmap in a worker thread, and track its range as unflushed.
-
-        The range is recorded both before and after the write, because a flush that ran concurrently may not have
-        covered it.
-        """
+        """Run a write or unmap in a worker thread, and track its range as unflushed."""
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
         await self._run_in_thread(partial(self._run_change, work), writes=True)
-        if unflushed.loss_count == losses:  # otherwise the write may be among the lost ranges and must stay there
-            unflushed.record_write(offset_bytes, length_bytes)
+        unflushed.end_write(offset_bytes, length_bytes, losses)
 
     async def _modify_durably(
         self, offset_bytes: int, length_bytes: int, work: Callable[[], None], executor: ThreadPoolExecutor | None = None
@@ -524,8 +518,7 @@ class FileVolume:
             await self._run_in_thread(work, writes=True, executor=executor)
         finally:
             self._handle_writeback_errors()
-        if unflushed.loss_count == losses:
-            unflushed.record_durable_write(offset_bytes, length_bytes)
+        unflushed.end_write(offset_bytes, length_bytes, losses, is_durable=True)
         self._raise_if_writes_lost()
 
     def _handle_writeback_errors(self) -> None:

@@ -86,12 +86,25 @@ class UnflushedWrites:
     def record_write(self, offset_bytes: int, length_bytes: int) -> None:
         """Record a range as unflushed before writing it.
 
-        If a flush may have started during the write, call this again when the write has completed.
+        If a flush may have started during the write, call :meth:`end_write` when the write has completed.
         """
         recent = self.recent
         recent.append((offset_bytes, length_bytes))
         if len(recent) > MAX_EXACT_RANGES:
             self.compact()
+
+    def end_write(self, offset_bytes: int, length_bytes: int, loss_count: int, *, is_durable: bool = False) -> None:
+        """Record the completion of a write that began when :attr:`loss_count` had the given value.
+
+        A concurrent flush may have passed over the write, and yet have removed its first record. The range is therefore
+        recorded again: as lost if a writeback has failed meanwhile, and otherwise as unflushed or durable.
+        """
+        if loss_count != self.loss_count:
+            self._lost_ranges = merge_ranges([*self._lost_ranges, (offset_bytes, length_bytes)])
+        elif is_durable:
+            self.record_durable_write(offset_bytes, length_bytes)
+        else:
+            self.record_write(offset_bytes, length_bytes)
 
     def compact(self) -> None:
         """Shrink :attr:`recent`, the list of recent writes. Call when it is longer than :data:`MAX_EXACT_RANGES`."""

@@ -133,6 +133,21 @@ async def test_failed_fdatasync_fails_its_whole_group_and_the_overlapping_one(vo
     assert volume.unflushed.lost_ranges == [(0, 4096), (8192, 4096), (16384, 4096)]
 
 
+@pytest.mark.parametrize("fua", [False, True])
+async def test_write_that_outlasts_a_successful_and_a_failed_flush_counts_as_lost(volume, disk, monkeypatch, fua):
+    pwrite, may_return = os.pwrite, threading.Event()
+    monkeypatch.setattr(os, "pwrite", lambda *arguments: may_return.wait(10) and pwrite(*arguments))
+    writing = asyncio.gather(volume.write(0, bytes(BACKLOG_BYTES), fua=fua), return_exceptions=True)
+    for code in (0, errno.EIO):
+        flush = submit(volume)
+        (await disk.next_sync()).finish(code)
+        await flush
+    disk.open()
+    may_return.set()
+    assert [isinstance(result, MediumFailure) for result in await writing] == [fua]
+    assert isinstance(await submit(volume), MediumFailure)
+
+
 async def test_failed_fua_write_does_not_fail_the_rest_of_its_group(volume, disk, monkeypatch):
     pwrite = os.pwrite
 
