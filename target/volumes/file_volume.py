@@ -404,10 +404,14 @@ class FileVolume:
         if fua and self.can_write_now(offset_bytes, data) and self._flushes.admit_fua_write():
             await self._flushes.commit(((offset_bytes, data),))
         elif fua:
-            work = partial(self._write_all, data, offset_bytes, durably=True)
-            await self._modify_durably(offset_bytes, length, partial(self._errors.run_and_check, work, MediumFailure))
+            await self.write_through(offset_bytes, data)
         else:
             await self._modify(offset_bytes, length, partial(self._write_all, data, offset_bytes))
+
+    async def write_through(self, offset_bytes: int, data: Buffer) -> None:
+        """Write with RWF_DSYNC, which does not wait for other unflushed data."""
+        work = partial(self._write_all, data, offset_bytes, durably=True)
+        await self._modify_durably(offset_bytes, len(data), partial(self._errors.run_and_check, work, MediumFailure))
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write atomically and durably: first to the atomic write log, then to the volume."""

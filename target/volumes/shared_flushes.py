@@ -4,10 +4,13 @@ A group first applies its FUA writes to the cache, and then flushes the whole ca
 started, because that flush may have passed over a write that completed later.
 
 A flush takes as long as all unflushed data needs, which can be gigabytes. While there is such a *backlog* of ordinary
-writes, FUA writes bypass the groups, and the volume makes each of them durable by itself.
+writes, FUA writes bypass the groups, and the volume makes each of them durable by itself. That includes FUA
+writes that were queued before the backlog built up, because their timeout is shorter than that of a flush.
 """
 
+from asyncio import Future, create_task
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, Protocol, TypeAlias
 
 from storage_model.volume import Buffer, VolumeError
@@ -27,6 +30,8 @@ Linux has written most of the data by then (``vm.dirty_expire_centisecs``), but 
 """
 
 Writes: TypeAlias = Sequence[tuple[int, Buffer]]
+_Outcome: TypeAlias = "Exception | Future[_Outcome] | None"
+"""The result for a member of a group: None or its error, or a future of that result if the member has left."""
 
 
 class WriteCache(Protocol):
@@ -35,6 +40,10 @@ class WriteCache(Protocol):
     unflushed: UnflushedWrites
 
     async def write(self, offset_bytes: int, data: Buffer) -> None: ...
+
+    async def write_through(self, offset_bytes: int, data: Buffer) -> None:
+        """Write durably, without flushing other data."""
+        ...
 
 
 class SharedFlushes:
@@ -52,12 +61,15 @@ class SharedFlushes:
 
     async def commit(self, writes: Writes = ()) -> None:
         """Apply ``writes``, and make them and all writes that have completed durable. Raises VolumeError."""
-        if error := await self._groups.submit(writes):
-            raise error
+        outcome: _Outcome = self._groups.submit(writes)
+        while isinstance(outcome, Future):
+            outcome = await outcome
+        if outcome is not None:
+            raise outcome
 
     def submit(self, writes: Writes, done: Callable[[Exception | None], None]) -> None:
         """Start :meth:`commit`, and pass None or its exception to ``done``."""
-        call_when_done(self._groups.submit(writes), done)
+        _deliver(done, self._groups.submit(writes))
 
     def admit_fua_write(self) -> bool:
         """Return True if a FUA write should join a group, or False if it would wait for a backlog there."""
@@ -77,19 +89,35 @@ class SharedFlushes:
     def _has_backlog(self) -> bool:
         return self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
 
-    async def _commit(self, group: Sequence[Writes]) -> list[VolumeError | None]:
+    async def _commit(self, group: Sequence[Writes]) -> list[_Outcome]:
         """Execute one group. Return the error of each member's own writes; an error of the flush is raised for all."""
-        has_backlog, self._bypassed_since = self._has_backlog, None
-        errors: list[VolumeError | None] = [None] * len(group)
-        for index, writes in enumerate(group):
-            try:
-                for offset_bytes, data in writes:
-                    await self._volume.write(offset_bytes, data)
-            except VolumeError as error:
-                errors[index] = error
+        volume, has_backlog = self._volume, self._has_backlog
+        if (has_backlog or self._backlog_flushes) and any(group):
+            return [
+                create_task(_apply(each, volume.write_through)) if each else self._groups.submit(()) for each in group
+            ]
+        self._bypassed_since = None
+        errors = [await _apply(writes, volume.write) if writes else None for writes in group]
         self._backlog_flushes += has_backlog
         try:
             await self._flush_disk()
         finally:
             self._backlog_flushes -= has_backlog
         return errors
+
+
+async def _apply(writes: Writes, write: Callable[[int, Buffer], Awaitable[None]]) -> _Outcome:
+    """Call ``write`` for each of ``writes`` in order, until one fails. Return its error, or None."""
+    try:
+        for offset_bytes, data in writes:
+            await write(offset_bytes, data)
+    except VolumeError as error:
+        return error
+    return None
+
+
+def _deliver(done: Callable[[Exception | None], None], outcome: _Outcome) -> None:
+    if isinstance(outcome, Future):
+        call_when_done(outcome, partial(_deliver, done))
+    else:
+        done(outcome)

@@ -179,6 +179,9 @@ class SimulatedVolume:
         else:
             await self._write(offset_bytes, bytes(data), fua=fua)
 
+    async def write_through(self, offset_bytes: int, data: Any) -> None:
+        await self._write(offset_bytes, bytes(data), fua=True)
+
     def can_write_now(self, offset_bytes: int, data: Any) -> bool:
         is_eligible = len(data) < REGION_BYTES and not number_of(bytes(data[:8])) >> 3 & 1
         return is_eligible and self._device.is_healthy and not self._disk.tardy

@@ -182,6 +182,19 @@ async def test_fua_write_does_not_wait_for_a_backlog_of_other_writes(volume, dis
     assert (len(disk.syncs), disk.durable_writes) == (2, [0, 4096])
 
 
+async def test_queued_fua_writes_do_not_wait_for_a_backlog_that_builds_up_behind_them(volume, disk):
+    running = [(submit(volume), await disk.next_sync()) for _ in range(MAX_CONCURRENT_FLUSHES)]
+    writes = asyncio.gather(submit(volume, 0), volume.write(4096, PAGE, fua=True))
+    flushes = asyncio.gather(submit(volume), volume.flush())
+    await volume.write(8192, bytes(2 * BACKLOG_BYTES))
+    running[0][1].finish()
+    await disk.next_sync()
+    assert await asyncio.wait_for(writes, 10) == [None, None]
+    assert sorted(disk.durable_writes) == [0, 4096] and not flushes.done()
+    disk.open()
+    assert await flushes == [None, None]
+
+
 async def test_backlog_that_hosts_never_flush_is_flushed_eventually(volume, disk, monkeypatch):
     await volume.write(0, bytes(2 * BACKLOG_BYTES))
     for _ in range(2):
