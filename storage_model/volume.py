@@ -169,11 +169,11 @@ class CachedVolume(Protocol):
         """
         ...
 
-    def clear_lost_writes(self) -> None:
+    def clear_lost_writes(self) -> bool:
         """Reset :attr:`has_lost_writes`, so that flushes and FUA writes can succeed again.
 
-        The caller must either rewrite all data that may have been lost, including all unflushed writes, or no longer
-        need that data.
+        Return True if writes were lost, even if no flush has reported that yet. The caller must then either rewrite all
+        data that may have been lost, including all unflushed writes, or no longer need that data.
         """
         ...
 

@@ -50,8 +50,10 @@ class DiskHealth:
         self._knows_all_losses, self.is_repaired = False, True
         return True
 
-    def clear_lost_writes(self) -> None:
-        """Stop tracking the lost blocks, because a resync will overwrite them or an operator has accepted the loss."""
+    def clear_lost_writes(self) -> bool:
+        """Stop tracking the lost blocks, because a resync will overwrite them or an operator has accepted the loss.
+
+        Return True if there were any. A writeback error that no flush has reported yet is found only here.
+        """
         self._knows_all_losses = False
-        if self._cached_volume is not None:
-            self._cached_volume.clear_lost_writes()
+        return self._cached_volume is not None and self._cached_volume.clear_lost_writes()

@@ -61,19 +61,20 @@ class Resync:
         if replica.identity.peer_serial in replica.record.rolled_back and value.size_bytes > replica.size_bytes:
             await replica.dirty.reset(marked=True)  # the added range was made equal before the rollback
         role = value.role_at(replica.identity.serial)
-        source = PairRole.P_VOL if value.source is Side.P_VOL else PairRole.S_VOL
+        is_source = (role is PairRole.P_VOL) is (value.source is Side.P_VOL)
+        has_lost_writes = self._settle_lost_writes(value, is_source=is_source)
         if replica.role is PairRole.SMPL or (value.state is PairState.COPY and role is PairRole.P_VOL):
             replica.dirty.set_cache_lost(is_lost=False)  # the peer counts no region as unflushed from now on
-        elif replica.has_lost_writes:
+        elif has_lost_writes:
             replica.dirty.set_cache_lost(is_lost=True)
         keeps_unflushed = (
             has_peer_kept_cache
-            and replica.role is role is source is PairRole.P_VOL
-            and not (replica.has_lost_writes or replica.record.disk_failed)
+            and is_source
+            and replica.role is role is PairRole.P_VOL
+            and not (has_lost_writes or replica.record.disk_failed)
         )
-        if value.state is PairState.COPY and (role is not source or (value.is_forced and replica.has_lost_writes)):
-            # The copy overwrites the lost regions, or an operator has forced this source.
-            replica.disk_health.clear_lost_writes()
+        if has_lost_writes and value.state is PairState.COPY and not is_source:
+            await replica.save_lost_writes((replica.identity.serial,))  # so that the copy rewrites equal data too
         if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
             await replica.dirty.reset(marked=True)  # a new pair needs a full copy
         elif value.state is PairState.COPY:
@@ -88,6 +89,16 @@ class Resync:
             await replica.dirty.reset(marked=False)
         elif value.state is PairState.PSUS:
             await replica.dirty.save_exact()  # or after a crash, the replica would count as written since the split
+
+    def _settle_lost_writes(self, value: PairEpoch, *, is_source: bool) -> bool:
+        """Return True if the local disk has lost writes, and stop tracking them if the epoch ``value`` resolves that.
+
+        It does if its copy overwrites them, or if an operator has forced this replica to be the source.
+        """
+        replica = self._replica
+        if value.state is not PairState.COPY or (is_source and not (value.is_forced and replica.has_lost_writes)):
+            return replica.has_lost_writes
+        return replica.disk_health.clear_lost_writes()
 
     async def _merge(self, value: PairEpoch, peer_bitmap: bytes | None, size_bytes: int) -> None:
         """Durably mark the peer's dirty regions out of sync and, for a repair, the mismatches."""

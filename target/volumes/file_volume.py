@@ -211,14 +211,16 @@ class FileVolume:
         """True if a writeback has failed and the affected ranges have not been rewritten (``CachedVolume``)."""
         return bool(self.unflushed.lost_ranges)
 
-    def clear_lost_writes(self) -> None:
+    def clear_lost_writes(self) -> bool:
         """Forget the ranges lost to writeback errors, so that flushes can succeed again (``CachedVolume``).
 
-        Pending writeback errors are discarded too. The caller becomes responsible for restoring the lost data.
+        Pending writeback errors are discarded too. Return True if there were any, or lost ranges.
         """
         self._errors.drain()
-        self._errors_seen = self._errors.count
+        self._handle_writeback_errors()
+        had_lost_writes = self.has_lost_writes
         self.unflushed.clear_lost()
+        return had_lost_writes
 
     def file_bytes(self) -> int:
         """Return the current file size in bytes. It exceeds the volume size if the file was extended externally."""

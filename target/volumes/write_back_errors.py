@@ -69,9 +69,11 @@ class WriteBackErrors:
                 self._probe_descriptor = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
 
     def drain(self) -> None:
-        """Consume all pending errors, so that the next flush does not report them. Does not wait for the disk."""
+        """Count all pending errors now, so that the next flush does not report them. Does not wait for the disk."""
         self._open_probe()
-        _consume_error(self._descriptor)
+        if _consume_error(self._descriptor):
+            with self._lock:
+                self.count += 1
         self._poll()
 
     def _poll(self) -> None:

@@ -150,8 +150,9 @@ class NumberVolume:
         """Lose all writes from now until a flush reports the failure."""
         self._kept = self.disk
 
-    def clear_lost_writes(self) -> None:
-        self.has_lost_writes = self._rewritten = False
+    def clear_lost_writes(self) -> bool:
+        had_lost_writes, self.has_lost_writes, self._rewritten = self.has_lost_writes, False, False
+        return had_lost_writes
 
     def _put(self, content: int) -> None:
         self.content = self.disk = content

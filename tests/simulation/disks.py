@@ -133,9 +133,11 @@ class SimulatedVolume:
         """Whether a failed flush has lost writes, tracked as in ``FileVolume``."""
         return bool(self.unflushed.lost_ranges)
 
-    def clear_lost_writes(self) -> None:
+    def clear_lost_writes(self) -> bool:
         """Clear the record of lost writes, as ``FileVolume`` does."""
+        had_lost_writes = self.has_lost_writes
         self.unflushed.clear_lost()
+        return had_lost_writes
 
     def rewrite_in_place(self) -> None:
         """Make the whole volume durable, as if a host had read it, rewritten it and flushed."""

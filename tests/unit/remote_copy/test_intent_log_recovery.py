@@ -2,8 +2,6 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from functools import partial
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -82,9 +80,7 @@ async def test_writes_that_the_peer_loses_just_before_its_vote_are_resynced(pair
     await suspend_and_write(pair)
     await pair.connect()
     await pair.volumes["b"].lose_power()
-    lost = SimpleNamespace(has_lost_writes=True)
-    lost.clear_lost_writes = partial(setattr, lost, "has_lost_writes", False)
-    with patch.object(pair.b.replica.disk_health, "_cached_volume", lost):
+    with patch.object(pair.b.replica.disk_health, "clear_lost_writes", return_value=True):
         assert await resync(pair, pair.a) == ([1, 2, 5], True)
 
 

@@ -32,9 +32,14 @@ class LosingVolume(VolatileVolume):
     def has_lost_writes(self) -> bool:
         return bool(self._writes.lost_ranges)
 
-    def clear_lost_writes(self) -> None:
-        self.error_pending = False
+    def clear_lost_writes(self) -> bool:
+        had_lost_writes, self.error_pending = self.has_lost_writes or self.error_pending, False
         self._writes.clear_lost()
+        return had_lost_writes
+
+    def fail_writeback(self) -> None:
+        """Fail a background writeback. Its data stays readable, in pages that count as clean."""
+        self._dirty, self.error_pending = [], True
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await super().write(offset_bytes, data)
@@ -413,3 +418,20 @@ async def test_recovery_hint_works_if_only_consistent_replica_lost_writes(
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.until(PairState.PAIR)
     assert health_text(pair.a.control.status()).startswith("HEALTHY")
+
+
+@pytest.mark.parametrize(("bad", "good"), [("a", Side.S_VOL), ("b", Side.P_VOL)])
+async def test_resync_rewrites_data_that_its_target_lost_in_an_unreported_writeback(
+    pair: LosingPair, bad: str, good: Side
+) -> None:
+    await pair.mirror()
+    assert await pair.a.write(7, "acknowledged")
+    pair.wire.cut()
+    await pair.until(PairState.PSUE)
+    pair.volumes[bad].fail_writeback()
+    await pair.connect()
+    await pair.a.do(PairVerb.RECOVER, good_side=good)
+    await pair.until(PairState.PAIR)
+    await pair.a.volume.flush()
+    await pair.volumes[bad].lose_power()
+    assert await pair.a.medium(7) == await pair.b.medium(7) == "acknowledged"

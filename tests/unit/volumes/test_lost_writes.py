@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.volume import MediumFailure, SpaceExhausted
+from target.volumes import write_back_errors
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
 from target.volumes.write_back_errors import WriteBackErrors
@@ -198,3 +199,15 @@ async def test_volume_with_a_clean_cache_needs_no_first_flush(volume, tmp_path, 
     assert not later.needs_first_flush
     assert not later.has_lost_writes
     await later.close()
+
+
+@pytest.mark.parametrize("reporters", [0, 1, 2])
+async def test_clear_lost_writes_reports_a_writeback_error_that_it_discards(volume, monkeypatch, reporters):
+    """The error is pending at no file description, only at the volume's own, or at the probe too."""
+    await volume.write(0, PAGE)
+    pending = [True] * reporters
+    monkeypatch.setattr(write_back_errors, "_consume_error", lambda descriptor: bool(pending) and pending.pop())
+    assert not volume.has_lost_writes
+    assert volume.clear_lost_writes() is bool(reporters)
+    assert not volume.clear_lost_writes()
+    await volume.flush()
