@@ -209,7 +209,7 @@ class DirtyRegions:
     async def save_exact(self) -> None:
         """Deactivate all extents and save, so that the file holds only the dirty regions. Raises VolumeError."""
         self._extents.deactivate_all()
-        if self.needs_save:
+        if self.needs_save or self._save_lock.locked():
             await self.save()
 
     # Checkpoints

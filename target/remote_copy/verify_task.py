@@ -105,8 +105,6 @@ class VerifyTask:
         if any(region in replica.dirty.bitmap for region in differing):
             # Clear the write intents, or an automatic resync would copy these regions.
             await self._primary.checkpoint()
-        if differing:
-            await replica.dirty.save_exact()
         found = [(region * REGION_BYTES, min(end, (region + 1) * REGION_BYTES)) for region in differing]
 
         def update(record: PairRecord) -> Extents:
@@ -115,3 +113,5 @@ class VerifyTask:
         if (found or replica.record.mismatches) and update(replica.record) != replica.record.mismatches:
             await replica.save_mismatches(update)
             send_report(replica)
+        if differing:
+            await replica.dirty.save_exact()  # last, because active extents omit only the recorded mismatches

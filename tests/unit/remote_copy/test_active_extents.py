@@ -157,3 +157,18 @@ async def test_10_tib_pair_needs_less_than_40_mib() -> None:
     dirty.begin_checkpoint()
     await write_until_checkpoint_is_due()  # further writes would wait
     assert 20 << 20 < memory_bytes(dirty) < 40 << 20
+
+
+async def test_save_exact_waits_for_a_removal_that_is_already_being_saved(
+    dirty: DirtyRegions, store: BitmapStore
+) -> None:
+    await write(dirty, 0)
+    store.running.clear()
+    first = asyncio.create_task(dirty.save_exact())
+    await asyncio.sleep(0)
+    second = asyncio.create_task(dirty.save_exact())
+    await asyncio.sleep(0)
+    assert not second.done()
+    store.running.set()
+    await asyncio.gather(first, second)
+    assert stored(store) == [0]

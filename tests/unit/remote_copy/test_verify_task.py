@@ -1,12 +1,13 @@
 """Online verification: differing regions are counted and stored for a repair; regions being written are not."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.record import PairRefused
+from storage_model.pair.extents import Extents
+from storage_model.pair.record import PairRecord, PairRefused
 from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
@@ -98,6 +99,22 @@ async def test_resync_without_an_operators_source_leaves_a_mismatch_alone(pair: 
     assert mismatches(pair.a) == mismatches(pair.b) == [3]
     await resync(pair, pair.p_vol, PairOut.RESYNC, PairOption.GOOD_P_VOL)
     assert await pair.a.medium(3 * PER_REGION + 7) == await pair.b.medium(3 * PER_REGION + 7)
+
+
+async def test_crash_after_a_verify_under_load_leaves_the_mismatch_alone(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save_mismatches = pair.a.replica.save_mismatches
+
+    async def write_and_save(compute: Callable[[PairRecord], Extents]) -> None:
+        assert await pair.a.write(CHUNK_REGIONS * PER_REGION, "activates the extent")
+        await save_mismatches(compute)
+
+    monkeypatch.setattr(pair.a.replica, "save_mismatches", write_and_save)
+    await find_mismatch(pair)
+    await pair.a.crash()
+    await pair.a.start()
+    assert mismatches(pair.a) == [3] and not pair.a.replica.dirty.is_out_of_sync(3)
 
 
 async def test_peer_learns_of_a_mismatch_after_a_lost_report(pair: Pair) -> None:
