@@ -10,8 +10,7 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.pair.record import with_rolled_back
-from storage_model.pair.replica_state import Arbiter
-from storage_model.pair.states import FenceLevel, PairRole
+from storage_model.pair.states import Arbiter, FenceLevel, PairRole
 from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT_PERIOD_SECONDS
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
