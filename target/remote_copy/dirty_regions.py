@@ -25,6 +25,8 @@ MIN_CHECKPOINT_WRITES = 8192
 """The initial and lowest number of writes between checkpoints. A write counts once for each region that it touches."""
 MAX_CHECKPOINT_WRITES = 65_536
 """The highest number of writes between checkpoints."""
+MAX_CHECKPOINT_BYTES = 512 << 20
+"""The highest number of bytes between checkpoints. It applies if large writes follow a phase of small ones."""
 TARGET_FLUSH_SECONDS = 2.0
 """The duration of a checkpoint at which the number of writes between checkpoints is aimed.
 
@@ -60,6 +62,7 @@ class DirtyRegions:
         self._excluded = DirtyBitmap(stored.size_bytes)  # mismatched regions that hosts have not written
         self._in_flight: list[Collection[int]] = []  # the regions of each mirrored write or batch
         self._writes = self._flushing_writes = 0  # since the last checkpoint began, and before that
+        self._written_bytes = 0  # since the last checkpoint began
         self._checkpoint_writes = MIN_CHECKPOINT_WRITES
         self._checkpoint_ended: Event | None = None  # None unless a checkpoint is running
         self._was_written = self._was_rewritten = False
@@ -140,6 +143,10 @@ class DirtyRegions:
         self._writes += len(regions)
         self._was_written = True
 
+    def count_written(self, length_bytes: int) -> None:
+        """Count the data of mirrored writes, which the next checkpoint must flush."""
+        self._written_bytes += length_bytes
+
     def end_write(self, regions: Collection[int], *, equal: bool) -> None:
         """Record that the mirrored write that began with ``regions`` has ended.
 
@@ -217,7 +224,8 @@ class DirtyRegions:
     @property
     def needs_checkpoint(self) -> bool:
         """True if so much was written since the last checkpoint began that both disks should be flushed."""
-        if self._writes > self._checkpoint_writes and len(self._unflushed) > MIN_CHECKPOINT_REGIONS:
+        is_backlog_full = self._writes > self._checkpoint_writes or self._written_bytes > MAX_CHECKPOINT_BYTES
+        if is_backlog_full and len(self._unflushed) > MIN_CHECKPOINT_REGIONS:
             return True
         return self._writes > MAX_UNFLUSHED_PAGES and len(self._unflushed.used_pages) > MAX_UNFLUSHED_PAGES
 
@@ -225,6 +233,7 @@ class DirtyRegions:
         """Set aside the unflushed regions that have no write in flight. Call before flushing both disks."""
         # Only a checkpoint under load shows the disks' speed. The kernel has written an idle pair's data already.
         self._flushing_writes, self._writes = self._writes if self.needs_checkpoint else 0, 0
+        self._written_bytes = 0
         self._flushing.union(self._unflushed)
         self._unflushed.clear_all()
         for regions in self._in_flight:

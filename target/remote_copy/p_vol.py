@@ -311,6 +311,7 @@ class PrimaryVolume:
         regions = replica.dirty.bitmap.regions(offset_bytes, length_bytes)
         if not replica.dirty.try_begin_write(regions):
             await replica.dirty.begin_write(regions)
+        replica.dirty.count_written(0 if data is None else length_bytes)
         # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
         # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
         peer_flags = flags | (_FUA if replica.is_fetching else 0) | (_ZEROS if data is None else 0)

@@ -109,7 +109,9 @@ class WriteBatch:
             replica.saving.clean.begin_write()
         self._writes += writes
         self._callbacks.append((done, range(first, len(self._writes))))
-        self.length_bytes += sum([len(data) for _, data in writes])
+        length = sum([len(data) for _, data in writes])
+        self.length_bytes += length
+        replica.dirty.count_written(length)
         return True
 
     def _try_lock(self, writes: Sequence[tuple[int, Buffer]]) -> bool:

@@ -358,3 +358,14 @@ async def test_checkpoint_interval_follows_the_speed_of_the_last_flush(
         assert not dirty.needs_checkpoint
         await write(dirty, range(5000))
     assert dirty.needs_checkpoint
+
+
+async def test_checkpoint_is_due_after_few_large_writes(dirty: DirtyRegions) -> None:
+    await write(dirty, range(dirty_regions.MIN_CHECKPOINT_REGIONS + 1))
+    dirty.count_written(dirty_regions.MAX_CHECKPOINT_BYTES)
+    due = [dirty.needs_checkpoint]
+    dirty.count_written(1)
+    due.append(dirty.needs_checkpoint)
+    dirty.begin_checkpoint()
+    await write(dirty, range(dirty_regions.MIN_CHECKPOINT_REGIONS + 1))
+    assert [*due, dirty.needs_checkpoint] == [False, True, False]
