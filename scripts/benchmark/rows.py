@@ -144,16 +144,16 @@ OTHER_ROWS = (
 # The limits of --check. Each lies well between the usual ratio and the ratio with the regression that its comment
 # names. A reference that differs from the run in only one respect keeps the ratio independent of the machine.
 CHECK_ROWS = (
-    # Reads or writes take several times as long.
+    # Regression: reads or writes take several times as long.
     _versus_tgt(Volume.UNREPLICATED, _READ, 1),
     _versus_tgt(Volume.UNREPLICATED, _WRITE, 0.5),
-    # A reservation turns the fast path off.
+    # Regression: a reservation turns the fast path off.
     Row(Run(Volume.UNREPLICATED, _RESERVED_READ), Run(Volume.UNREPLICATED, _READ), 0.7),
-    # Each write of less than a page goes to a thread.
+    # Regression: each write of less than a page goes to a thread.
     Row(Run(Volume.UNREPLICATED, replace(_WRITE, length=512)), Run(Volume.UNREPLICATED, _WRITE), 0.45),
-    # Random writes to a large volume wait for the write-intent log. That would also slow down a reference on the pair.
+    # Regression: random writes to a large volume wait for the write-intent log, as would a reference on the pair.
     _versus_tgt(Volume.P_VOL, _WIDE_WRITE, 0.16),
-    # A write at the S-VOL takes two round trips.
+    # Regression: a write at the S-VOL takes two round trips.
     Row(Run(Volume.DISTANT_S_VOL, _LONE_WRITE), Run(Volume.DISTANT_P_VOL, _LONE_WRITE), 0.7),
     Row(
         Run(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, length=64 * KIB)),

@@ -16,11 +16,11 @@ BLOCK_BYTES = 4096
 """The smallest unit that is compared, and so the smallest that a resync copies."""
 DIGEST_BYTES = 16
 SPAN_REGIONS = 64
-"""The number of regions (4 MiB) in a *span*. Spans are aligned, and one DIGEST request concerns only one."""
+"""The number of regions (4 MiB) in a *span*. Spans are aligned, and a DIGEST request stays within one span."""
 ZEROS = bytes(DIGEST_BYTES)
 """The digest of a region or block that is all zeros."""
 UNREADABLE = b"\xff" * DIGEST_BYTES
-"""The placeholder for the digest of a region or block with a medium error. It differs even from itself."""
+"""The placeholder for the digest of a region or block with a medium error. It never compares equal."""
 
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 

@@ -185,7 +185,7 @@ class FastPath:
         return (self._response_buffer[:out_end],) if out_end else ()
 
     def _submit_deferred(self, received: memoryview) -> None:
-        """Submit the deferred commands in one batch for each unit and kind. Writes are limited to a batch size."""
+        """Submit the deferred commands in one batch for each unit and kind. Writes may need several batches."""
         groups: dict[tuple[FastPathUnit, int], list[_Operation]] = {}
         for operation in self._deferred:
             groups.setdefault(_UNIT_AND_KIND(operation), []).append(operation)

@@ -163,7 +163,7 @@ class OutstandingCommands:
         self._outgoing = outgoing
         self._limits = limits
         self._commands: dict[int, Command] = {}
-        self._batched_tags: set[int] = set()  # of the commands that have no Command object (CommandBatch)
+        self._batched_tags: set[int] = set()  # the ITTs of commands that are still in a CommandBatch
         self._immediate_count = 0
         self._ready: deque[Command] = deque()
         self._soliciting: dict[int, Command] = {}  # commands that may still need an R2T, oldest first

@@ -126,7 +126,7 @@ class PairControl:
         return _GOOD if replica.allows_all_access else host_access.access_status(replica, nexus, writes=writes)
 
     def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
-        """Return True if a read, or else a command that ``writes`` or ``flushes``, must execute at the peer."""
+        """Return True if a command must be forwarded to the peer. With neither flag set, the command is a read."""
         return self.forwarding.must_forward(writes=writes, flushes=flushes)
 
     @property

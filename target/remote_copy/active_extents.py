@@ -32,7 +32,7 @@ class ActiveExtents:
         self._being_saved: set[int] = set()
         self._changed: set[int] = set()  # activated or deactivated since the last save began
         self._period = 0
-        self._misses = 0  # in this period
+        self._misses = 0  # writes in this period that had to activate an extent
 
     def find(self, pages: Collection[int], per_page: int) -> list[int]:
         """Return the active extents in the bitmap ``pages``, each of which has ``per_page`` extents."""
@@ -63,7 +63,7 @@ class ActiveExtents:
         step = 1 << min(self._misses // MISSES_PER_DOUBLING, MAX_DOUBLINGS)
         self._misses += 1
         if len(self._last_used) + step > MAX_ACTIVE_EXTENTS:
-            step = 1  # a guess must not displace an extent that is in use
+            step = 1  # a neighbour must not evict an extent that is in use
         if len(self._last_used) >= MAX_ACTIVE_EXTENTS:
             self.deactivate([next(iter(self._last_used))])
         first = extent - extent % step

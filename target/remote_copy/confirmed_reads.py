@@ -27,7 +27,7 @@ _MAX_CONFIRM_ATTEMPTS = 4
 _MAX_CONFIRMS_IN_FLIGHT = 32
 """The maximum number of CONFIRM frames in flight. Further reads wait and are batched, to limit the peer's load."""
 _MIN_READS_TO_SEND_AT_ONCE = 8
-"""A batch of this size does not wait for the end of the loop iteration, so that the peer works during the next one."""
+"""The number of reads at which a CONFIRM is sent at once, so that the peer replies while this array parses more."""
 
 T = TypeVar("T")
 

@@ -276,7 +276,7 @@ class CopyTask:
                     limit = await transfer.admit(limit, is_divisible=True)
                 result = await self._run_locked(batch, partial(self._transfer_blocks, limit))
             last, link_bytes = result or (batch[-1], 0)
-            await replica.copy.wait_for_throttle(link_bytes)  # afterwards, because the amount was unknown
+            await replica.copy.wait_for_throttle(link_bytes)  # the amount is known only after the comparison
             return regions[regions.index(last) + 1 :]
         finally:
             self._window.release()

@@ -28,7 +28,7 @@ MAX_CHECKPOINT_WRITES = 65_536
 MAX_CHECKPOINT_BYTES = 512 << 20
 """The highest number of bytes between checkpoints. It applies if large writes follow a phase of small ones."""
 TARGET_FLUSH_SECONDS = 2.0
-"""The duration of a checkpoint at which the number of writes between checkpoints is aimed.
+"""The target duration of a checkpoint. The number of writes between checkpoints is adjusted to reach it.
 
 A flush of an unlimited backlog could outlast the timeouts of the link and of the disk watchdog.
 """
@@ -51,7 +51,7 @@ class DirtyRegions:
         self._store = store
         self._out_of_sync = stored
         self._unflushed = DirtyBitmap(stored.size_bytes)  # written since the last checkpoint began
-        self._flushing = DirtyBitmap(stored.size_bytes)  # written before that; cleared if the checkpoint succeeds
+        self._flushing = DirtyBitmap(stored.size_bytes)  # cleared if the running checkpoint succeeds
         self.bitmap = BitmapUnion(self._out_of_sync, self._unflushed, self._flushing)
         """All dirty regions, whether out of sync or unflushed."""
         self._may_have_lost_cache = True
@@ -61,7 +61,7 @@ class DirtyRegions:
         self._mismatches: Extents = ()
         self._excluded = DirtyBitmap(stored.size_bytes)  # mismatched regions that hosts have not written
         self._in_flight: list[Collection[int]] = []  # the regions of each mirrored write or batch
-        self._writes = self._flushing_writes = 0  # since the last checkpoint began, and before that
+        self._writes = self._flushing_writes = 0  # writes to the regions in _unflushed and in _flushing
         self._written_bytes = 0  # since the last checkpoint began
         self._checkpoint_writes = MIN_CHECKPOINT_WRITES
         self._checkpoint_ended: Event | None = None  # None unless a checkpoint is running
@@ -180,7 +180,7 @@ class DirtyRegions:
         self._extents.touch(extent)
         start = extent * self._extent_regions
         if self._excluded.next_dirty(start, start + self._extent_regions) is not None:
-            self._extents.recent.discard(extent)  # each of its regions needs this check
+            self._extents.recent.discard(extent)  # the extent has a mismatch, so each write must be checked
         return True
 
     async def _activate(self, regions: Iterable[int]) -> None:

@@ -32,7 +32,7 @@ _BATCH_NUMBER_MODULUS: Final = 1 << 32
 _DONE, _FUA = int(Answer.DONE), int(WriteFlag.FUA)  # enum operations are slow in Python 3.11
 _FORWARD_WRITES: Final = FrameType.FORWARD_WRITES
 _APPLIED: Final = Frame(FrameType.ANSWER)
-"""The reply that stands in for the peer's once both replicas have all writes of a batch."""
+"""The reply that is generated locally once both replicas have all writes of a batch."""
 
 
 @dataclass(slots=True)
@@ -83,8 +83,8 @@ class ForwardedWrites:
     ) -> None:
         """Send a batch that the current epoch and reservation state admit. The caller holds a slot of :attr:`limit`.
 
-        ``beat`` is the peer's heartbeat that dates the writes. ``on_reply`` is called once, as soon as the result is
-        known.
+        ``beat`` is the number of the peer's heartbeat by which the peer rejects writes that are too old. ``on_reply``
+        is called once, as soon as the result is known.
         """
         replica = self._replica
         self._last_number = number = (self._last_number + 1) % _BATCH_NUMBER_MODULUS

@@ -166,7 +166,7 @@ class PairedVolume:
         writer = self._secondary.forwarded_writes if replica.forwards_writes else self._primary
         if writer.submit_writes(writes, done, fua=fua):
             return True
-        replica.link.scheduler.cancel_admission(length)  # the general path is admitted again
+        replica.link.scheduler.cancel_admission(length)  # the general path requests its own admission
         return False
 
     def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:

@@ -106,7 +106,7 @@ class ReadBatches:
         elif isinstance(result, NotStarted):
             batch.done(result)
         elif isinstance(result, Exception):
-            self._retry(batch)  # with read repair
+            self._retry(batch)  # the general path repairs unreadable blocks from the peer
         else:
             for index, data in zip(missing, result, strict=True):
                 batch.results[index] = data

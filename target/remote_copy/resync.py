@@ -74,7 +74,8 @@ class Resync:
             and not (has_lost_writes or replica.record.disk_failed)
         )
         if has_lost_writes and value.state is PairState.COPY and not is_source:
-            await replica.save_lost_writes((replica.identity.serial,))  # so that the copy rewrites equal data too
+            # The cache may still return the lost data, so the copy must also rewrite regions that compare equal.
+            await replica.save_lost_writes((replica.identity.serial,))
         if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
             await replica.dirty.reset(marked=True)  # a new pair needs a full copy
         elif value.state is PairState.COPY:
@@ -88,7 +89,8 @@ class Resync:
             # The P-VOL tracks the uncopied regions. From now on, the S-VOL's bits record only its own writes.
             await replica.dirty.reset(marked=False)
         elif value.state is PairState.PSUS:
-            await replica.dirty.save_exact()  # or after a crash, the replica would count as written since the split
+            # After a crash, active extents would make the replica count as written since the split.
+            await replica.dirty.save_exact()
 
     def _settle_lost_writes(self, value: PairEpoch, *, is_source: bool) -> bool:
         """Return True if the local disk has lost writes, and stop tracking them if the epoch ``value`` resolves that.

@@ -251,7 +251,8 @@ class SecondaryVolume:
         if frame.type in (_WRITES, _FORWARDED) or (frame.type is FrameType.WRITE and not frame.flags & _ZEROS):
             await gather_all(self._write(offset, data, fua=fua) for offset, data in self._decode_writes(frame))
             if frame.type is _FORWARDED:
-                self._replica.link.call_soon(partial(self.forwarded_writes.on_applied, frame))  # outside this task
+                # BatchVolume callbacks must run outside any task.
+                self._replica.link.call_soon(partial(self.forwarded_writes.on_applied, frame))
             return
         self._check_range(frame)
         await volume.unmap(frame.offset_bytes, frame.length_bytes)
@@ -331,7 +332,7 @@ class SecondaryVolume:
             await replica.suspend("the peer has suspended the pair")
             await replica.persist()  # the reply lets the peer continue alone, so a restart must not undo this
         elif state is PairState.COPY:
-            if replica.state is PairState.COPY:  # or the array has restarted since it voted
+            if replica.state is PairState.COPY:  # False if this array has restarted since it voted
                 replica.dirty.set_cache_lost(is_lost=False)
             await replica.dirty.reset(marked=False)  # the P-VOL has merged these bits and tracks the copy
         elif state is PairState.PAIR:

@@ -172,7 +172,7 @@ class CopyProgress:
     compared_regions: int = 0
     """The number of regions that were compared by checksum. Only their differing blocks are copied."""
     digest_bytes: int = 0
-    """The size of the checksums that have crossed the link."""
+    """The number of bytes of checksums that have crossed the link."""
     speed: RateMeter = field(init=False)
     """The rate at which regions are brought in sync, in bytes per second."""
 

@@ -84,9 +84,9 @@ class WriteBatch:
         self._owner = owner
         self._writes: list[tuple[int, Buffer]] = []
         self._locked_ranges: list[BlockRange] = []
-        self._regions: list[list[int]] = []  # for each call of add
-        self._callbacks: list[tuple[Callable[[Exception | None], None], range]] = []  # with the indexes of its writes
-        self._errors: dict[int, Exception] = {}  # of the local writes, by index
+        self._regions: list[list[int]] = []  # the regions of each add() call
+        self._callbacks: list[tuple[Callable[[Exception | None], None], range]] = []  # (done, indexes of its writes)
+        self._errors: dict[int, Exception] = {}  # index of a write -> its local error
         self._is_written = False  # True once the local writes have succeeded, failed or timed out
         self._reply: Frame | LinkDown | None = None
         self.has_fua = fua

@@ -62,7 +62,8 @@ class _OutgoingCommand:
         self._write = _parse_write(context)
         self._has_written = False  # True once the peer may have executed a piece
         self._sent_bytes = 0
-        self._epoch, self._date = pair.epoch, self._task.peer_heartbeat  # of the oldest piece in flight
+        # The epoch and the peer's heartbeat under which the oldest piece in flight was sent.
+        self._epoch, self._date = pair.epoch, self._task.peer_heartbeat
 
     async def run(self, transfer: LinkTransfer) -> TaskOutcome | None:
         task, retries = self._task, 0
@@ -78,7 +79,7 @@ class _OutgoingCommand:
                 self._sent_bytes, retries = start, retries + 1
                 continue
             if self._has_written and outcome.was_refused:
-                raise InTransition("the peer has only part of the write")  # BUSY would mean that it has nothing
+                raise InTransition("the peer has only part of the write")  # BUSY would mean nothing was written
             if self._write is None or outcome.status is not ScsiStatus.GOOD:
                 return TaskOutcome(outcome.status, outcome.data_in, outcome.sense, outcome.transfer_length_bytes)
             if self._sent_bytes == len(task.data_out):
@@ -123,7 +124,7 @@ class _OutgoingCommand:
         return next((each for each in outcomes if each.status is not ScsiStatus.GOOD), outcomes[0])
 
     async def _was_overtaken(self) -> bool:
-        """Return True if a pair change, such as a new arbiter, overtook the pieces, or they have a newer date now."""
+        """Return True if a retry of the refused pieces would carry a newer epoch or a newer heartbeat of the peer."""
         if not self._pair.must_forward(writes=True):
             return False
         await _renew_date(self._task, self._pair, self._transports)

@@ -134,11 +134,12 @@ async def _write_locked(
     """Call ``write`` under the LU's range lock, as ``write_blocks`` would, but without waiting for the link."""
     lu, ranges, epoch = context.lu, context.lu.range_lock, context.lu.pair_epoch
     first, end = offset_bytes // lu.block_length, (offset_bytes + len(data)) // lu.block_length
-    if lu.faults is not None:  # only the LU's own volume injects them
+    if lu.faults is not None:  # injected faults apply only to writes through the LU's volume
         await write_blocks(lu, context.task, first, data, fua=fua)
         return
     if any(held.overlaps(first, end) for held in ranges.exclusive):
-        held = await ranges.acquire_exclusive(first, end)  # in order of arrival, so that it cannot follow its own retry
+        # Exclusive locks are granted in order of arrival, so this write cannot be applied after its own retry.
+        held = await ranges.acquire_exclusive(first, end)
     else:
         held = ranges.acquire_shared_nowait(first, end)
     try:

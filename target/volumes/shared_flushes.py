@@ -31,7 +31,7 @@ Linux has written most of the data by then (``vm.dirty_expire_centisecs``), but 
 
 Writes: TypeAlias = Sequence[tuple[int, Buffer]]
 _Outcome: TypeAlias = "Exception | Future[_Outcome] | None"
-"""The result for a member of a group: None or its error, or a future of that result if the member has left."""
+"""The result of one command of a group: None, its error, or a future of it if a backlog dissolved the group."""
 
 
 class WriteCache(Protocol):

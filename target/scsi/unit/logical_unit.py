@@ -162,7 +162,7 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
     def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
-        """Return True if a read, or else a command that ``writes`` or ``flushes``, must be forwarded to the peer."""
+        """Return True if a command must be forwarded to the peer. With neither flag set, the command is a read."""
         ...
 
     @property
