@@ -61,6 +61,8 @@ class SimulatedStateDirectory:
         self._database = sqlite3.connect(":memory:", factory=_Database)
         self._backups: list[sqlite3.Connection] = []
         self._rows: dict[str, set[tuple[Any, ...]]] = {"pair": set(), "pair_reservation": set()}
+        self._abandoned_pairs: dict[str, None] = {}
+        self._abandoned_tables: dict[str, None] = {}
         self._store: MetadataStore
 
     def open_metadata(self, serial: str) -> MetadataStore:
@@ -85,15 +87,32 @@ class SimulatedStateDirectory:
         return self._store.load_pair_reservation(pair)
 
     def on_committed(self) -> None:
-        """Update ``records`` after a transaction, and report the changes."""
-        if records := {name: self._store.load_pair(name) for name in self._changed_names("pair")}:
-            self.records.update(records)
-            self.saved(records)
-        for name in self._changed_names("pair_reservation"):
+        """Update ``records`` after a transaction, and report the changes.
+
+        The array never acts on a save that its watchdog has abandoned, and overwrites it before it reconnects. Such a
+        save is therefore reported only if a crash comes first.
+        """
+        pairs, tables = self._changed_names("pair"), self._changed_names("pair_reservation")
+        self.records.update({name: self._store.load_pair(name) for name in pairs})
+        if self._store.watchdog._is_stalled:
+            self._abandoned_pairs |= dict.fromkeys(pairs)
+            self._abandoned_tables |= dict.fromkeys(tables)
+        else:
+            self._report(pairs, tables)
+
+    def _report(self, pairs: list[str], tables: list[str]) -> None:
+        for name in pairs:
+            self._abandoned_pairs.pop(name, None)
+        if pairs:
+            self.saved({name: self.records[name] for name in pairs})
+        for name in tables:
+            self._abandoned_tables.pop(name, None)
             self.saved_table(name, self.load_reservations(name))
 
     def _changed_names(self, table: str) -> list[str]:
-        rows = self._database.execute(f"SELECT * FROM {table} ORDER BY rowid").fetchall()  # noqa: S608 (a constant)
+        """Return the names of the rows that were written since the last call. Each write gets a new rowid."""
+        query = f"SELECT *, rowid FROM {table} ORDER BY rowid"  # noqa: S608 (a constant)
+        rows = self._database.execute(query).fetchall()
         before, self._rows[table] = self._rows[table], set(rows)
         return [row[0] for row in rows if row not in before]
 
@@ -102,6 +121,7 @@ class SimulatedStateDirectory:
         for writer in self.writers:
             writer.crash()
         self.writers.clear()
+        self._report(list(self._abandoned_pairs), list(self._abandoned_tables))
 
     def image(self) -> StateImage:
         bitmaps = {name: bytes(pages) for name, pages in self.bitmaps.items()}
