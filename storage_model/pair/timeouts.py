@@ -150,7 +150,7 @@ P_VOL_HEAD_START_SECONDS: Final = 0.9
 """Additional time that the S-VOL's array waits before the tiebreak, so that the P-VOL's array wins if both are up.
 If a stretched quorum disk has an owner, the owner's array gets this head start."""
 RESTART_LINK_DELAY_SECONDS: Final = LINK_FLAP_SECONDS + P_VOL_HEAD_START_SECONDS
-"""Time for which an array that crashed with a failover-ready P-VOL keeps the link down after its restart, so that the
+"""Time for which an array keeps the link down after a crash if it has a P-VOL whose arbiter is the witness, so that the
 peer takes over. Otherwise an array that crashes repeatedly could keep the P-VOL and leave the peer's replica stale."""
 TIEBREAK_RETRY_SECONDS: Final = 0.1
 """Interval between attempts to finish the tiebreak, at the witness or with the reconnected peer."""
