@@ -17,7 +17,7 @@ from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.pair.timeouts import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
-from storage_model.protocol.pair_status import StatusFlag
+from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.link.proxy import CutMode
 from tests.chaos.stretched import pausable_array
 from tests.chaos.stretched.history import Operation, around, first_impossible
@@ -91,7 +91,13 @@ class Campaign:
     async def _arbiter_is(self, arbiter: Arbiter) -> None:
         async def agreed() -> bool:
             statuses = [await array.status(0) for array in (self.arrays.a, self.arrays.b)]
-            return all(status.arbiter is arbiter and StatusFlag.LINK_UP in status.flags for status in statuses)
+            # During a tiebreak, the link can be up again and the arbiter unchanged, although a suspension follows.
+            return all(
+                status.arbiter is arbiter
+                and StatusFlag.LINK_UP in status.flags
+                and status.host_service is HostService.READ_WRITE
+                for status in statuses
+            )
 
         await wait_until(agreed, within=HEALING_SECONDS, what=f"both mirror, and the arbiter is {arbiter.name}")
 
