@@ -81,7 +81,7 @@ class ScsiTarget(Protocol):
     def begin(self, task: ScsiTask) -> TaskResult: ...
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
-        """Return the LU state that the fast path needs for READ and WRITE, or None if the nexus cannot use it."""
+        """Return the admitted LU for the commands of one receive, or None if the nexus cannot use the fast path."""
         ...
 
     def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:

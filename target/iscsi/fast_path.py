@@ -83,7 +83,7 @@ class FastPathProvider(Protocol):
     """The part of the device server that the fast path needs."""
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
-        """Return the LU state needed for one batch of READs and WRITEs, or None if the fast path cannot be used."""
+        """Return the admitted LU for the commands of one receive, or None if the fast path cannot be used."""
         ...
 
 

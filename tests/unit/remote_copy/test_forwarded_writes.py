@@ -198,7 +198,7 @@ async def test_write_that_outlives_its_connection_is_replicated_with_its_data(pa
 
 async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: Stretched) -> None:
     disk = backing_store(pair.a)
-    disk.can_write_now = lambda offset_bytes, data: False  # type: ignore[method-assign]
+    disk.can_write_now = lambda offset_bytes, data: False  # type: ignore[method-assign]  # a busy disk
     disk.hold.clear()
     written = [write(pair, lba, "b") for lba in (1, 5)]
     await pair.quiet()
