@@ -17,7 +17,7 @@ from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
-FIXTURES = "target/testing.py"
+FIXTURES = "target/testing/"
 DEMO_AND_ITS_TESTS = ("scripts/failover_drill/", "tests/unit/failover_drill/", "tests/integration/tools/test_demo.py")
 MAX_FUNCTION_LINES, MAX_FILE_LINES, LONG_FILE_LINES = 70, 700, 400
 
@@ -176,7 +176,7 @@ def _nodes_for_type_checkers(tree: ast.Module) -> Iterator[ast.AST]:
 def packages_are_separate(source: SourceFile) -> Iterator[Violation]:
     """Check that ``target`` and ``initiator_shim`` never import each other, and ``storage_model`` imports neither.
 
-    None of them may import tests or scripts. ``target/testing.py`` may import the shim, because its fixtures need an
+    None of them may import tests or scripts. ``target.testing`` may import the shim, because its fixtures need an
     initiator.
     """
     forbidden = {
@@ -185,7 +185,7 @@ def packages_are_separate(source: SourceFile) -> Iterator[Violation]:
         "initiator_shim": {"target", "tests", "scripts"},
     }
     for imported in source.imports:
-        if source.path == FIXTURES and imported.top == "initiator_shim":
+        if source.path.startswith(FIXTURES) and imported.top == "initiator_shim":
             continue
         if imported.top in forbidden.get(source.package, ()):
             yield source.violation(

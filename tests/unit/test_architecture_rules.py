@@ -41,7 +41,7 @@ def test_file_kind_is_the_tag_that_ends_the_first_docstring_line(text: str, kind
         ("initiator_shim/relay/relay.py", "from target.scsi.unit.task import Status"),
         ("storage_model/pair/record.py", "from target.scsi import task"),
         ("storage_model/pair/record.py", "import initiator_shim.relay.relay as relay"),
-        ("target/testing.py", "from tests import eventually"),
+        ("target/testing/array.py", "from tests import eventually"),
     ],
 )
 def test_forbidden_cross_package_import_is_reported(path: str, statement: str) -> None:
@@ -57,7 +57,7 @@ def test_forbidden_cross_package_import_is_reported(path: str, statement: str) -
         ("initiator_shim/relay/relay.py", "import storage_model.protocol.pair_cdb"),
         ("target/array.py", "from target.scsi import task"),
         ("tests/unit/test_a.py", "import target\nimport initiator_shim"),
-        ("target/testing.py", "from initiator_shim.pyscsi_device import PyscsiDevice"),
+        ("target/testing/array.py", "from initiator_shim.pyscsi_device import PyscsiDevice"),
     ],
 )
 def test_allowed_cross_package_import_passes(path: str, statement: str) -> None:

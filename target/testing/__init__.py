@@ -1,0 +1,70 @@
+"""Pytest fixtures that give each test its own iSCSI target, with fault injection. [IO]
+
+An array runs in a thread of the test process, starts in milliseconds and needs no root. To enable the fixtures, add
+``pytest_plugins = ["target.testing"]`` to your ``conftest.py``.
+
+- ``iscsi_array``: an :class:`IscsiArray` with one 64 MiB volume in memory.
+- ``iscsi_array_factory``: a function that starts arrays with other volumes or access rules.
+- ``array_pair``: an :class:`ArrayPair`, two sites with synchronous replication.
+- ``witness_url``: the URL of an embedded witness.
+
+Example::
+
+    def test_client_retries_when_busy(iscsi_array):
+        iscsi_array.busy(times=2)
+        my_client.read(iscsi_array.url, lba=0)
+
+Without pytest's fixtures, call :func:`start_array` and then :meth:`IscsiArray.close`.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import TypeAlias
+
+import pytest
+
+from target.testing.array import IscsiArray, start_array
+from target.testing.sites import ArrayPair, Site, running_witness
+
+__all__ = [
+    "ArrayFactory",
+    "ArrayPair",
+    "IscsiArray",
+    "Site",
+    "running_witness",
+    "start_array",
+]
+
+ArrayFactory: TypeAlias = Callable[..., IscsiArray]
+"""The type of the ``iscsi_array_factory`` fixture: a function with the signature of :func:`start_array`."""
+
+
+@pytest.fixture
+def iscsi_array_factory() -> Iterator[ArrayFactory]:
+    """A function that starts an array, with the arguments of :func:`start_array`. All arrays stop after the test.
+
+    Example: ``iscsi_array_factory(["1GiB,block=4096"], ["read-only"])``.
+    """
+    with ExitStack() as arrays:
+        yield lambda *arguments, **options: arrays.enter_context(closing(start_array(*arguments, **options)))
+
+
+@pytest.fixture
+def iscsi_array(iscsi_array_factory: ArrayFactory) -> IscsiArray:
+    """A running array with one 64 MiB in-memory volume at LUN 0. It stops after the test."""
+    return iscsi_array_factory()
+
+
+@pytest.fixture
+def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
+    """Two running sites, each with an array and a shim, that replicate a quorum disk and a data volume."""
+    with closing(ArrayPair(tmp_path)) as pair:
+        yield pair
+
+
+@pytest.fixture
+def witness_url(tmp_path: Path) -> Iterator[str]:
+    """The URL of an empty embedded witness, for ``endpoints`` in the ``[witness]`` section of both arrays."""
+    with running_witness(tmp_path / "witness") as url:
+        yield url
