@@ -20,32 +20,17 @@ from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.array_report import ArrayReport
-from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import VolumeError
 from target.array_report import build_array_report
-from target.backends import (
-    Backends,
-    BackingStore,
-    get_volume_id,
-    is_stalled,
-    persistent_volume_id,
-    set_paired,
-)
+from target.backends import Backends, BackingStore, get_volume_id, is_stalled, persistent_volume_id, set_paired
 from target.command_log import CommandLog
-from target.configuration.array_identity import default_iqn, generate_serial, serial_from_portals
-from target.configuration.config import ArrayConfig, serial_from_iqn
+from target.configuration.array_identity import choose_serial, default_iqn
+from target.configuration.config import ArrayConfig
 from target.configuration.credentials import LinkSecurity, load_access_rules, load_link_security, load_witness
-from target.configuration.pair_parameters import (
-    check_backing_store,
-    check_sizes,
-    check_state_directory,
-)
+from target.configuration.pair_parameters import check_backing_store, check_sizes, check_state_directory
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import all_portal_groups
-from target.configuration.reload import (
-    access_state_changes,
-    changed_copy_rates,
-)
+from target.configuration.reload import access_state_changes, changed_copy_rates
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.secret_digests import digest_secrets
 from target.configuration.volume_files import base_directory, check_no_misplaced_files, paired_files
@@ -61,7 +46,6 @@ from target.link.rpc import RpcHandler, reject_call
 from target.offline_volumes import OfflineSet, OfflineVolumes
 from target.pair_factory import PairFactory
 from target.pairs.control import PairControl
-from target.pairs.first_contact import Hold
 from target.peer import Peer
 from target.remote_copy.paired_volume import PairedVolume
 from target.remote_copy.replica import Replica
@@ -80,6 +64,7 @@ from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
 from target.state.wwid_store import check_unique_wwids, retain_wwid
+from target.units import find_hold, make_unit
 from target.volumes.file_volume import FileVolume
 from target.volumes.shutdown import close_volumes, flush_all
 from target.witness.registers import WitnessClient
@@ -243,13 +228,8 @@ class Array:
         if path is not None:
             self._state = StateDirectory(path)
             check_no_misplaced_files(config)
-        serial = config.serial or (serial_from_iqn(config.iqn) if config.iqn else "")
-        if not serial:
-            portals = [
-                each for group in all_portal_groups(config.portals, config.portal_groups) for each in group.portals
-            ]
-            serial = serial_from_portals(portals) if path is None else generate_serial()
         # A default serial number is used only if the store does not have one yet.
+        serial = choose_serial(config)
         self._store = MetadataStore(path and path / "metadata.sqlite", serial, given=bool(config.serial))
         serial = self._store.serial
         self._config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
@@ -351,15 +331,8 @@ class Array:
 
     def _find_hold(self, replica: Replica) -> Offline | None:
         assert self.peer is not None
-        contact = self.peer.first_contact
-        hold = {
-            Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
-            Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
-            Hold.REQUIRED: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
-        }.get(contact.hold)
-        if replica.identity.volume_name in self._exempt_from_hold and contact.hold is Hold.STARTING:
-            return None
-        return hold if replica.record.is_blank and not replica.is_rolled_back else None
+        was_served = replica.identity.volume_name in self._exempt_from_hold
+        return find_hold(self.peer.first_contact, replica, was_served=was_served)
 
     def _add_unit(self, config: VolumeConfig, pair: PairConfig | None) -> None:
         volume = self._volumes[config.name]
@@ -382,23 +355,9 @@ class Array:
         self._backends.attach(unit, self._volumes[config.name], self._server)
 
     def _make_unit(self, config: VolumeConfig, stored: BackingStore, volume_id: str) -> LogicalUnit:
-        """Create an unpaired logical unit on a backing store, and restore its persistent reservations."""
-        assert self._store is not None
-        # APTPL needs a persistent volume and a state directory. Without a reservation store, the LU rejects APTPL.
-        is_persistent = persistent_volume_id(stored) and self._state_dir is not None
-        reservation_store = VolumeReservationStore(self._store, volume_id)
-        unit = LogicalUnit(
-            config.lun,
-            self._backends.wrap_volume(config.name, stored, encrypted=config.encrypted),
-            UnitIdentity(self._store.wwid_for(volume_id)),
-            reservation_store=reservation_store if is_persistent else None,
-            write_protected=config.write_protected,
-            removable=config.removable,
-            thin=config.thin,
-            physical_block_length=config.physical_block_length,
-        )
-        unit.reservation.apply(reservation_store.load())
-        return unit
+        volume = self._backends.wrap_volume(config.name, stored, encrypted=config.encrypted)
+        is_persistent = bool(persistent_volume_id(stored)) and self._state_dir is not None
+        return make_unit(config, volume, volume_id, self.metadata, is_persistent=is_persistent)
 
     def _attach_pair(self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig) -> None:
         """Create the pair's local replica on the LU's volume, and route the LU's I/O and reservations through it."""

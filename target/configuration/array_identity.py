@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from hashlib import sha256
 
 from storage_model.options.address import Address, format_address
+from target.configuration.config import ArrayConfig, serial_from_iqn
+from target.configuration.portals import all_portal_groups
 from target.runtime.machine_identity import machine_identity
 
 _MIN_SERIAL = 10**11
@@ -30,3 +32,13 @@ def serial_from_portals(portals: Sequence[Address]) -> str:
 def default_iqn(serial: str) -> str:
     """Return the default iSCSI target name of the array with this serial number."""
     return f"iqn.2026-11.org.pairvol:array-{serial}"
+
+
+def choose_serial(config: ArrayConfig) -> str:
+    """Return the configured serial number, or else the default for an array whose metadata store has none yet."""
+    if config.serial or config.iqn:
+        return config.serial or serial_from_iqn(config.iqn)
+    if config.state_dir is not None:
+        return generate_serial()
+    groups = all_portal_groups(config.portals, config.portal_groups)
+    return serial_from_portals([portal for group in groups for portal in group.portals])
