@@ -38,6 +38,7 @@ from target.configuration.config import (
 from target.configuration.credentials import load_access_rules, load_link_security, load_web_token, load_witness
 from target.configuration.document import volume_table
 from target.configuration.drop_ins import Document, merge_drop_ins, name_drop_in
+from target.configuration.login import override_login
 from target.configuration.lun_history import assign_numbers
 from target.configuration.portals import parse_portal_option, replace_portals
 from target.configuration.table import parse_address
@@ -84,6 +85,7 @@ volume settings for --volume (a [[volumes]] section has equivalent keys):
   removable        allow hosts to eject and load the medium
   encrypted        encrypt the data with a key that SANITIZE can replace; a file's key is stored in PATH.key
   name=NAME        the volume's name (default: volume0, volume1, ...)
+  vendor=TEXT      the vendor in the INQUIRY data (default: PAIRVOL); likewise product=TEXT and revision=TEXT
   quorum           mark the volume as a cluster's quorum disk
   faults=PATH      inject the faults in this file, which is read again when it changes. Each line is fail, full,
                    busy or delay=SECONDS, then optionally on=read|write|flush, lba=N, blocks=N,
@@ -103,6 +105,11 @@ access rule settings for --access (an [[access]] section uses '_' for '-', and t
   mutual-secret-file=FILE  read the mutual CHAP secret from this file
   mutual-secret-env=NAME   read the mutual CHAP secret from this environment variable
   --discovery and the [discovery] section accept only the chap- and mutual- settings.
+
+login keys for --login and the [login] section (RFC 7143; discovery sessions keep the defaults):
+  HeaderDigest, DataDigest   CRC32C or None; an initiator that does not accept the value cannot log in
+  InitialR2T, ImmediateData  Yes or No
+  MaxBurstLength, FirstBurstLength, MaxRecvDataSegmentLength (bytes), MaxOutstandingR2T, DefaultTime2Wait (seconds)
 
 output:
   one iscsi:// URL per LUN and portal, then the line "ready"
@@ -185,6 +192,9 @@ def argument_parser() -> argparse.ArgumentParser:
         help="add an access rule; see the settings below; repeatable, and the first matching rule applies"
         " (default: every initiator may use every LUN)",
     )
+    parser.add_argument(
+        "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"
+    )
     parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated from the serial number)")
     parser.add_argument("--copy-listen", metavar="HOST:PORT", help="override remote_copy.listen (replication link)")
     parser.add_argument("--copy-peer", metavar="HOST:PORT", help="override remote_copy.peer (replication link)")
@@ -259,6 +269,8 @@ def load_configuration(
         config = replace(config, access=config.access + access)
     if options.discovery is not None:
         config = replace(config, discovery=parse_discovery_option(options.discovery))
+    if options.login:
+        config = replace(config, login=override_login(config.login, options.login))
     if options.iqn:
         config = replace(config, iqn=check_iqn(options.iqn, "--iqn"))
     if options.background_rate:

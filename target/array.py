@@ -430,7 +430,7 @@ class Array:
         config = self._config
         if self._state_dir is not None and self._store is not None:
             self._lun_identity_store = LunIdentityStore(self._store, self._server.lun_identities)
-        target = TargetDescription(config.iqn)
+        target = TargetDescription(config.iqn, login=config.login)
         self.portal = IscsiPortal(target, self._server, access=self._access, trace=config.trace)
         self._started_at, self._server.build_report = time.time(), self.report
         self._server.get_site_names = lambda: self._config.site_names

@@ -24,6 +24,7 @@ from target.configuration.volumes import VolumeConfig
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.state.metadata_store import MetadataStore
 from target.state.served_files import ServedFiles
+from target.units import make_identity
 from target.volumes.volume_identity import generate_volume_id
 
 
@@ -172,7 +173,7 @@ class OfflineVolumes:
         unit = LogicalUnit(
             volume.lun,
             _AbsentVolume(max(size_bytes, volume.block_length), volume.block_length),
-            UnitIdentity(generate_volume_id() if served is None else self._store.wwid_for(served.volume_id)),
+            make_identity(volume, generate_volume_id() if served is None else self._store.wwid_for(served.volume_id)),
             thin=volume.thin,
             physical_block_length=volume.physical_block_length,
         )

@@ -9,6 +9,11 @@ from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.state.metadata_store import MetadataStore, VolumeReservationStore
 
 
+def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
+    """Return the identity of an unpaired volume. A paired volume cannot set its vendor, product or revision."""
+    return UnitIdentity(wwid, designators=(), **config.inquiry_fields)
+
+
 def make_unit(
     config: VolumeConfig, volume: Volume, volume_id: str, store: MetadataStore, *, is_persistent: bool
 ) -> LogicalUnit:
@@ -20,7 +25,7 @@ def make_unit(
     unit = LogicalUnit(
         config.lun,
         volume,
-        UnitIdentity(store.wwid_for(volume_id)),
+        make_identity(config, store.wwid_for(volume_id)),
         reservation_store=reservation_store if is_persistent else None,
         write_protected=config.write_protected,
         removable=config.removable,

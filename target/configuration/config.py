@@ -16,6 +16,7 @@ from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
 from target.configuration.access import NO_AUTH, AccessConfig, check_luns, parse_access, parse_discovery
 from target.configuration.drop_ins import Document
+from target.configuration.login import LoginValues, parse_login
 from target.configuration.pairs import PairConfig, parse_pairs
 from target.configuration.portals import PortalGroupConfig, all_portal_groups, parse_portal_groups
 from target.configuration.remote_copy import SERIAL_PATTERN, RemoteCopyConfig, parse_remote_copy
@@ -72,6 +73,8 @@ class ArrayConfig:
     """The ``--trace`` destinations: ``cdb`` logs each SCSI command; any other value is the path of a pcapng file."""
     site: str = ""
     """The name of this array's site, or "" if it has none."""
+    login: LoginValues = ()
+    """The values that replace the target's defaults in the login negotiation of normal sessions."""
 
     @property
     def site_name(self) -> str:
@@ -167,6 +170,7 @@ def parse_document(document: Document, source: str, credentials_directory: str |
     access = parse_access(source, top.take("access", list, []))
     check_luns(access, {volume.lun for volume in volumes})
     discovery = parse_discovery(source, top.take("discovery", dict, {}))
+    login = parse_login(source, top.take("login", dict, {}))
     groups = parse_portal_groups(source, top.take("portal_groups", list, []), config.portals)
     if not all_portal_groups(config.portals, groups):
         raise UserError(f"{source}: array.portals = [] must name at least one address")
@@ -191,6 +195,7 @@ def parse_document(document: Document, source: str, credentials_directory: str |
         web=web,
         access=access,
         discovery=discovery,
+        login=login,
         portal_groups=groups,
         witness=None if witness is None else parse_witness(source, witness),
     )

@@ -45,6 +45,7 @@ def config_document(config: ArrayConfig) -> Document:
         "pairs": [_pair_table(pair) for pair in config.pairs],
         "access": [_rule_table(rule) for rule in config.access],
         "discovery": _accounts(config.discovery),
+        "login": {key: int(value) if value.isdecimal() else value for key, value in config.login},
         "events": config.broker and _events_table(config.broker),
         "http": config.web and _web_table(config.web),
     }
@@ -115,6 +116,7 @@ def volume_table(volume: VolumeConfig) -> Document:
         quorum=volume.quorum or None,
         faults=volume.faults,
         pending=volume.pending and volume.pending.value,
+        **volume.inquiry_fields,
     )
 
 

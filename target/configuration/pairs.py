@@ -60,6 +60,12 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
             raise UserError(
                 f"{table.key_location('volume')} = {volume!r} is encrypted, which a paired volume cannot be"
             )
+        for key in volumes[volume].inquiry_fields:
+            # The arrays do not compare these fields, and multipathd selects the settings of a path by them.
+            raise UserError(
+                f"{table.key_location('volume')} = {volume!r} sets {key}, but both replicas of a pair must report"
+                f" pairvol's own; remove {key} from the volume"
+            )
         if fence.upper() not in FenceLevel.__members__:
             raise UserError(f"{table.key_location('fence')} = {fence!r} must be never, data or status")
         if reads not in ("confirmed", "lease"):

@@ -31,6 +31,7 @@ _RELOADABLE_VOLUME_FIELDS = (
 _CONFIG_KEY_BY_FIELD = {
     "broker": "events.broker",
     "web": "[http]",
+    "login": "[login]",
 }
 
 

@@ -13,6 +13,7 @@ from target.configuration.table import ConfigTable
 MAX_VOLUMES = 4096
 MAX_LUN = 16383
 MAX_PHYSICAL_BLOCK_BYTES = 1 << 20
+_INQUIRY_FIELD_LENGTHS = {"vendor": 8, "product": 16, "revision": 4}
 # A pair name is also used in a file name, an MQTT topic and a pairctl column. The 31-character limit follows CCI.
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,30}")
 _IMAGE = re.compile(r"[^/@\0]+(/[^/@\0]+){1,2}")
@@ -69,6 +70,15 @@ class VolumeConfig:
     nbd: str | None = None
     """The URI of the NBD export that backs the volume."""
     pending: Pending | None = None
+    vendor: str | None = None
+    """With ``product`` and ``revision``, the text in the standard INQUIRY data; None means pairvol's own."""
+    product: str | None = None
+    revision: str | None = None
+
+    @property
+    def inquiry_fields(self) -> dict[str, str]:
+        """The configured ones of ``vendor``, ``product`` and ``revision``."""
+        return {key: value for key in _INQUIRY_FIELD_LENGTHS if (value := getattr(self, key)) is not None}
 
     @property
     def remote_url(self) -> str | None:
@@ -76,8 +86,14 @@ class VolumeConfig:
         return self.nbd if self.rbd is None else f"rbd:{self.rbd}"
 
 
-_VALUE_KEYS = ("file", "block", "physical", "name", "faults", "rbd", "ceph-conf", "ceph-user", "nbd")
-_VALUE_USAGE = "file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH, rbd=POOL/IMAGE, nbd=URI"
+_VALUE_KEYS = (
+    *("file", "block", "physical", "name", "faults", "rbd", "ceph-conf", "ceph-user", "nbd"),
+    *_INQUIRY_FIELD_LENGTHS,
+)
+_VALUE_USAGE = (
+    "file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH, rbd=POOL/IMAGE, nbd=URI, vendor=TEXT,"
+    " product=TEXT, revision=TEXT"
+)
 _FLAG_KEYS = ("memory", "thin", "full", "write-protected", "removable", "encrypted", "quorum")
 
 
@@ -129,6 +145,7 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
         ceph_conf=options.get("ceph-conf"),
         ceph_user=options.get("ceph-user"),
         nbd=options.get("nbd"),
+        **{key: _check_inquiry_field(key, options.get(key), f"{where}: {key}") for key in _INQUIRY_FIELD_LENGTHS},
     )
     return _check_remote(volume, where)
 
@@ -179,6 +196,9 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
     remote = {key: table.take(key, str) for key in ("rbd", "ceph_conf", "ceph_user", "nbd")}
     physical = _check_physical_length(table.take("physical", int), block_length, table.key_location("physical"))
     pending = _parse_pending(table)
+    inquiry = {
+        key: _check_inquiry_field(key, table.take(key, str), table.key_location(key)) for key in _INQUIRY_FIELD_LENGTHS
+    }
     table.reject_unknown_keys()
     if memory and file is not None:
         raise UserError(f"{table.key_location('memory')} = true, but file = {file!r}; set only one of them")
@@ -204,6 +224,7 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
         faults=faults,
         pending=pending,
         **remote,
+        **inquiry,
     )
     return _check_remote(volume, table.key_location("rbd" if volume.nbd is None else "nbd"))
 
@@ -214,6 +235,14 @@ def _parse_pending(table: ConfigTable) -> Pending | None:
         return None if text is None else Pending(text)
     except ValueError:
         raise UserError(f"{table.key_location('pending')} = {text!r} must be create, import or remove") from None
+
+
+def _check_inquiry_field(key: str, text: str | None, where: str) -> Any:
+    """Return ``text`` if it is None or fits the INQUIRY field ``key`` (SPC-4 4.4.1); otherwise raise UserError."""
+    length = _INQUIRY_FIELD_LENGTHS[key]
+    if text is not None and not (text.isascii() and text.isprintable() and 1 <= len(text) <= length):
+        raise UserError(f"{where} = {text!r} must be 1 to {length} printable ASCII characters")
+    return text
 
 
 def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:

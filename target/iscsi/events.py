@@ -20,7 +20,8 @@ class TargetDescription:
 
     ``tpgt`` is the portal group tag, which is also the relative target port identifier. ``portals`` lists
     (``host:port``, tag) for SendTargets; if empty, only the portal that received the request is reported. ``redirect``
-    is the ``host:port`` to which logins are redirected, or empty to serve them here.
+    is the ``host:port`` to which logins are redirected, or empty to serve them here. ``login`` lists the
+    (key, value) pairs that replace the target's defaults in the login negotiation of a normal session.
     """
 
     iqn: str
@@ -28,6 +29,7 @@ class TargetDescription:
     portals: tuple[tuple[str, int], ...] = ()
     tpgt: int = 1
     redirect: str = ""
+    login: tuple[tuple[str, str], ...] = ()
 
 
 class LoginRedirected(RemoteProtocolError):

@@ -3,6 +3,9 @@
 The initiator's name and address determine whether it may log in and whether it must authenticate with CHAP. If CHAP is
 not configured, AuthMethod is None, and an initiator that insists on authentication is rejected. Discovery is limited to
 the same initiators, but uses a separate, optional CHAP account.
+
+The target normally only answers. It offers a key itself if the key has a configured value and the initiator is about to
+finish the login without it (§6.2).
 """
 
 from collections.abc import Callable, Collection
@@ -14,6 +17,7 @@ from storage_model.nexus import ITNexus, is_valid_name_length
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, LoginStatus, Stage
 from storage_model.standards.iscsi_text import (
+    IRRELEVANT,
     KEYS,
     NONE,
     NOT_UNDERSTOOD,
@@ -33,8 +37,9 @@ from target.iscsi.session import SessionParameters
 
 MAX_RECV_DATA_SEGMENT_LENGTH = 262144
 _NEXT_STAGES = (Stage.LOGIN_OPERATIONAL_NEGOTIATION, Stage.FULL_FEATURE_PHASE)
+_BURST_KEYS = ("MaxBurstLength", "FirstBurstLength")
 
-# The target's values. Each key's result function combines its value with the initiator's offer.
+# The target's default values. Each key's result function combines its value with the initiator's offer.
 TARGET_VALUES = {
     "AuthMethod": NONE,  # CHAP instead if the access rule has an account
     "HeaderDigest": "CRC32C,None",
@@ -58,6 +63,13 @@ TARGET_VALUES = {
 
 def _is_crc32c(value: str) -> bool:
     return value == "CRC32C"
+
+
+def _conflict_error(key: str, value: str, own: str) -> RemoteProtocolError:
+    return RemoteProtocolError(
+        f"initiator sent {key}={value[:40]!r}, but the target is configured with {key}={own}",
+        LoginStatus.INITIATOR_ERROR,
+    )
 
 
 def _is_yes(value: str) -> bool:
@@ -118,6 +130,8 @@ class LoginNegotiation:
         self._received_bytes = 0
         self._is_identified = False
         self._has_declared_length = False
+        self._configured: dict[str, str] = {}  # empty for a discovery session
+        self._offers: dict[str, str] = {}  # the target's offers that the initiator has not answered yet
 
     def receive(self, request: LoginRequestPdu) -> LoginResponsePdu:
         """Process a Login Request and return the response. The caller adds sequence numbers and any new TSIH."""
@@ -138,8 +152,15 @@ class LoginNegotiation:
         if chap_keys:
             answers += self._authenticate(chap_keys)
         transit = request.transit and self._can_transit()
+        next_stage = request.nsg
+        if transit and self._configured and next_stage == Stage.FULL_FEATURE_PHASE:
+            if stage is Stage.SECURITY_NEGOTIATION:
+                next_stage = Stage.LOGIN_OPERATIONAL_NEGOTIATION  # the target may select an earlier stage (§6.3)
+            else:
+                answers += self._offer_missing_keys()
+                transit = not self._offers
         if transit:
-            self._stage = Stage(request.nsg)
+            self._stage = Stage(next_stage)
             self.is_complete = self._stage is Stage.FULL_FEATURE_PHASE
         if self._target.redirect:
             self._redirect(stage)
@@ -148,7 +169,7 @@ class LoginNegotiation:
         return LoginResponsePdu(
             transit=transit,
             csg=stage,
-            nsg=request.nsg if transit else 0,
+            nsg=next_stage if transit else 0,
             isid=self.isid,
             tsih=self.tsih,
             itt=request.itt,
@@ -242,14 +263,16 @@ class LoginNegotiation:
             self._identify(pairs)
             self._is_identified = True
             if not self.is_discovery:
+                self._configured = dict(self._target.login)
                 # The first response must carry the portal group tag (§13.9).
                 declarations.append(("TargetPortalGroupTag", str(self._target.tpgt)))
                 if self._target.alias:
                     declarations.append(("TargetAlias", self._target.alias))
         if stage is Stage.LOGIN_OPERATIONAL_NEGOTIATION and not self._has_declared_length:
             self._has_declared_length = True
-            self.parameters.max_recv_data_segment_length = MAX_RECV_DATA_SEGMENT_LENGTH
-            declarations.append(("MaxRecvDataSegmentLength", str(MAX_RECV_DATA_SEGMENT_LENGTH)))
+            length = int(self._configured.get("MaxRecvDataSegmentLength", MAX_RECV_DATA_SEGMENT_LENGTH))
+            self.parameters.max_recv_data_segment_length = length
+            declarations.append(("MaxRecvDataSegmentLength", str(length)))
         return declarations
 
     def _identify(self, pairs: dict[str, str]) -> None:
@@ -333,6 +356,9 @@ class LoginNegotiation:
         self._seen[key] = value
         if key not in KEYS:
             return NOT_UNDERSTOOD
+        if key in self._offers:
+            self._accept_answer(key, value)
+            return None
         if key not in _LOGIN_KEYS or value in RESERVED_VALUES:
             raise RemoteProtocolError(f"{key} or its value is not allowed during login", LoginStatus.INITIATOR_ERROR)
         if key in _DECLARATIVE_KEYS:
@@ -342,12 +368,53 @@ class LoginNegotiation:
             return REJECT
         if key == "AuthMethod":
             return self._negotiate_auth_method(value)
-        own = str(self._limits.first_burst_length) if key == "FirstBurstLength" else TARGET_VALUES[key]
+        own = self._get_own_value(key)
         answer = negotiate(key, value, own)
-        if answer != REJECT and key in _PARAMETERS_BY_KEY:
-            name, convert = _PARAMETERS_BY_KEY[key]
-            setattr(self.parameters, name, convert(answer))
+        if answer != REJECT:
+            self._set_parameter(key, answer)
+        elif key in self._configured:  # otherwise the session would run with the RFC's default
+            raise _conflict_error(key, value, own)
         return answer
+
+    def _get_own_value(self, key: str) -> str:
+        if key != "FirstBurstLength":
+            return self._configured.get(key) or TARGET_VALUES[key]
+        configured = (int(self._configured[each]) for each in _BURST_KEYS if each in self._configured)
+        return str(min((self._limits.first_burst_length, *configured)))
+
+    def _set_parameter(self, key: str, value: str) -> None:
+        if key in _PARAMETERS_BY_KEY:
+            name, convert = _PARAMETERS_BY_KEY[key]
+            setattr(self.parameters, name, convert(value))
+
+    def _offer_missing_keys(self) -> list[tuple[str, str]]:
+        """Offer the configured keys that the initiator has omitted. Raises if it has ignored an earlier offer."""
+        if self._offers:
+            raise RemoteProtocolError(
+                f"initiator did not answer the target's offer of {', '.join(self._offers)}",
+                LoginStatus.MISSING_PARAMETER,
+            )
+        own = {key: self._get_own_value(key) for key in self._configured if key not in _DECLARATIVE_KEYS}
+        if not own.keys().isdisjoint(_BURST_KEYS):  # FirstBurstLength must not exceed MaxBurstLength (§13.14)
+            first = own.get("FirstBurstLength", self.parameters.first_burst_length)
+            maximum = own.get("MaxBurstLength", self.parameters.max_burst_length)
+            if "MaxBurstLength" in self._seen:
+                maximum = self.parameters.max_burst_length
+            own["FirstBurstLength"] = str(min(int(first), int(maximum)))
+        self._offers = {
+            key: value for key, value in own.items() if key not in self._seen and value != KEYS[key].default
+        }
+        return list(self._offers.items())
+
+    def _accept_answer(self, key: str, value: str) -> None:
+        """Apply the initiator's answer to an offer. Raises unless the key's result function permits the answer."""
+        own = self._offers.pop(key)
+        if value == IRRELEVANT and key == "FirstBurstLength":  # the session has no unsolicited data (§13.14)
+            value = own
+        result = negotiate(key, value, own)
+        if result == REJECT or (result != value and result != str(parse_in_range(key, value))):
+            raise _conflict_error(key, value, own)
+        self._set_parameter(key, result)
 
     def _apply_declaration(self, key: str, value: str) -> None:
         if key == "MaxRecvDataSegmentLength":

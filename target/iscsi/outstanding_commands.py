@@ -180,7 +180,10 @@ class OutstandingCommands:
         self._last_zero_copy_stat_sn: int | None = None
         # A write up to this size that arrives entirely as immediate data needs no WriteTransfer.
         self.max_immediate_bytes = min(
-            parameters.first_burst_length, parameters.max_burst_length, limits.data_out_bytes_per_command
+            parameters.first_burst_length,
+            parameters.max_burst_length,
+            parameters.max_recv_data_segment_length,
+            limits.data_out_bytes_per_command,
         )
         if not parameters.immediate_data:
             self.max_immediate_bytes = 0

@@ -255,7 +255,8 @@ class UnitIdentity:
     """The INQUIRY identity of a logical unit. Both replicas of a pair share it, so that a host sees one volume.
 
     ``serial`` is printable ASCII. ``designators`` are the LU designators of VPD page 83h; if empty, they are derived
-    from vendor, product and serial by ``scsi_pages.unit_designators``. Strings are truncated to their INQUIRY fields.
+    from ``serial`` alone, so that a volume keeps its WWID if its vendor or product is changed. Strings are truncated to
+    their INQUIRY fields.
     """
 
     serial: str
@@ -265,7 +266,7 @@ class UnitIdentity:
     designators: tuple[Designator, ...] = ()
 
     def unit_designators(self) -> tuple[Designator, ...]:
-        return self.designators or unit_designators(f"{self.product} {self.serial}", self.vendor)
+        return self.designators or unit_designators(f"VIRTUAL DISK {self.serial}")
 
     @property
     def linux_wwid(self) -> str:

@@ -300,7 +300,8 @@ def test_invalid_volume_option_is_rejected(option: str) -> None:
     ("option", "line"),
     [
         ("1MiB,fast", "'fast' is not one of file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH,"
-         " rbd=POOL/IMAGE, nbd=URI, memory, thin, full, write-protected, removable, encrypted, quorum"),
+         " rbd=POOL/IMAGE, nbd=URI, vendor=TEXT, product=TEXT, revision=TEXT, memory, thin, full,"
+         " write-protected, removable, encrypted, quorum"),
         ("1MiB,full,full", "full is given twice"),
         ("1MiB,thin,full", "a volume is thin or full, not both"),
         ("block=512", "the size is missing; give it first (such as 1GiB), or name an existing file=PATH"),

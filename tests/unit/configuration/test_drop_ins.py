@@ -36,6 +36,16 @@ serial = "30095"
 state_dir = "/state"
 copy_rate = "1536KiB"
 allow_faults = true
+[login]
+HeaderDigest = "CRC32C"
+DataDigest = "None"
+InitialR2T = "Yes"
+ImmediateData = "No"
+MaxBurstLength = 4096
+FirstBurstLength = 512
+MaxRecvDataSegmentLength = 1024
+MaxOutstandingR2T = 2
+DefaultTime2Wait = 0
 [[portal_groups]]
 tag = 2
 portals = ["[::1]:3260"]
@@ -73,6 +83,9 @@ name = "b"
 size = "1M"
 memory = true
 removable = true
+vendor = "ACME"
+product = "LUN"
+revision = "7"
 encrypted = true
 [[volumes]]
 name = "c"

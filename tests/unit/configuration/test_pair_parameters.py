@@ -90,7 +90,10 @@ OTHER_KEYS = {
     "identifies the pair, the array or the backing store, which are compared with the stored ones": """
         pairs.name pairs.volume array.serial array.state_dir volumes.name volumes.file volumes.nbd volumes.rbd
     """,
-    "rejected for a paired volume": "volumes.memory volumes.write_protected volumes.removable volumes.encrypted",
+    "rejected for a paired volume": """
+        volumes.memory volumes.write_protected volumes.removable volumes.encrypted
+        volumes.vendor volumes.product volumes.revision
+    """,
     "only a default: the pair's epoch has the value in force": "pairs.fence",
     "may differ between the arrays and change at a restart without affecting a pair's data": """
         array.site remote_copy.peer_site remote_copy.wait_for_peer
@@ -105,7 +108,9 @@ OTHER_KEYS = {
         witness.password_file witness.password_env
     """,
     "a section": "array volumes pairs remote_copy witness",
-    "a section that only controls access to this array, or monitoring": "access discovery portal_groups events http",
+    "a section that only controls access to this array, or monitoring": """
+        access discovery login portal_groups events http
+    """,
 }
 """The configuration keys that are not stored with a pair, by reason."""
 
@@ -116,7 +121,7 @@ def test_every_configuration_key_is_classified(monkeypatch: pytest.MonkeyPatch) 
 
     def recording_take(table: ConfigTable, key: str, *args: Any, **kwargs: Any) -> Any:
         section = table._path.partition("[")[0]
-        keys.add(section if section in ("discovery", "events", "http") else f"{section}.{key}".lstrip("."))
+        keys.add(section if section in ("discovery", "login", "events", "http") else f"{section}.{key}".lstrip("."))
         return take(table, key, *args, **kwargs)
 
     monkeypatch.setattr(ConfigTable, "take", recording_take)

@@ -1,0 +1,78 @@
+"""The settings that change what an initiator sees: the login keys, and a volume's vendor, product and revision."""
+
+from dataclasses import replace
+
+import pytest
+
+from storage_model.errors import UserError
+from target.__main__ import load_configuration
+from target.configuration.config import parse_config, parse_document
+from target.configuration.document import config_document
+from target.configuration.login import override_login
+from target.configuration.reload import volume_changes
+from target.configuration.volumes import parse_volume_option
+from target.scsi.unit.logical_unit import UnitIdentity
+from target.units import make_identity
+
+CONFIG = """
+array = {serial = "30095"}
+volumes = [{name = "v", size = "1M", vendor = "ACME", product = "Big disk", revision = "1.0"}]
+login = {MaxBurstLength = 4096, HeaderDigest = "CRC32C", DefaultTime2Wait = 0}
+"""
+PAIR = """
+remote_copy = {listen = "a:1", peer = "b:1", peer_serial = "30096"}
+pairs = [{name = "p", volume = "v"}]
+"""
+
+
+def test_settings_survive_rendering_and_options_override_single_keys() -> None:
+    config = parse_config(CONFIG, "f")
+    assert config.volumes[0].inquiry_fields == {"vendor": "ACME", "product": "Big disk", "revision": "1.0"}
+    assert parse_document(config_document(config), "f") == config
+    login = override_login(config.login, ["MaxBurstLength=512"])
+    assert dict(login) == {"MaxBurstLength": "512", "HeaderDigest": "CRC32C", "DefaultTime2Wait": "0"}
+
+
+def test_vendor_and_product_do_not_change_the_wwid() -> None:
+    identity = make_identity(parse_volume_option("64M,vendor=ACME,product=LUN", 0), "30095-0")
+    assert (identity.vendor, identity.product, identity.revision) == ("ACME", "LUN", "0001")
+    assert identity.unit_designators() == UnitIdentity("30095-0").unit_designators()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--volume 1M,vendor=ACMECORP1", "vendor = 'ACMECORP1' must be 1 to 8 printable ASCII characters"),
+        ("--volume 1M,product=Größe", "product = 'Größe' must be 1 to 16 printable ASCII"),
+        ("--volume 1M,revision=\x7f", "must be 1 to 4 printable ASCII"),
+        ("--login MaxBurstLenght=512", "'MaxBurstLenght' is not one of HeaderDigest, "),
+        ("--login MaxBurstLength=511", "--login MaxBurstLength=511: the value must be a whole number from 512 to"),
+        ("--login MaxOutstandingR2T", "must be a whole number from 1 to 64"),
+        ("--login InitialR2T=True", "must be Yes or No"),
+        ("--login MaxBurstLength=512 --login FirstBurstLength=1024", "FirstBurstLength=1024 exceeds MaxBurstLength"),
+    ],
+)
+def test_invalid_option_is_rejected_with_the_valid_choices(arguments: str, message: str) -> None:
+    with pytest.raises(UserError, match=message):
+        load_configuration(["--volume", "1M", *arguments.split()])
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (CONFIG.replace("CRC32C", "MD5"), "f: login.HeaderDigest = MD5: the value must be CRC32C or None"),
+        (CONFIG.replace("ACME", ""), r"f: volumes\[0\].vendor = '' must be 1 to 8"),
+        (CONFIG + PAIR, r"f: pairs\[0\].volume = 'v' sets vendor, .* remove vendor"),
+    ],
+)
+def test_invalid_file_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(UserError, match=message):
+        parse_config(text, "f")
+
+
+def test_reload_cannot_change_the_settings() -> None:
+    config = parse_config(CONFIG, "f")
+    with pytest.raises(UserError, match=r"\[login\] cannot change while the array runs"):
+        volume_changes(config, replace(config, login=()))
+    with pytest.raises(UserError, match="vendor of volume v cannot change while the array runs"):
+        volume_changes(config, parse_config(CONFIG.replace("ACME", "OTHER"), "f"))
