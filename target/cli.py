@@ -1,11 +1,7 @@
 """The ``pairvol`` command, which sets up the state directories of two sites. [IO]"""
 
 import argparse
-import asyncio
-import importlib.util
 import json
-import os
-import re
 import shlex
 import signal
 import sys
@@ -16,16 +12,10 @@ from typing import NoReturn
 
 from storage_model import __version__
 from storage_model.errors import UserError
-from storage_model.options.address import ISCSI_PORT, is_host, is_wildcard_address
+from storage_model.options.address import ISCSI_PORT
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
-from target.configuration.credentials import load_witness_credentials
-from target.configuration.table import parse_address
-from target.configuration.volumes import check_name
-from target.configuration.witness import parse_witness
-from target.setup import commands
-from target.setup.bundle import Bundle
-from target.setup.token import JoinToken
+from target.setup.options import LINK_PORT, WITNESS_OPTIONS
 
 _EPILOG = """\
 example:
@@ -39,13 +29,6 @@ exit status:
   0  success; for join, also if the first site does not answer and the array will complete the join
   2  invalid arguments, or a refused token or state directory
 """
-_WITNESS_OPTIONS = {
-    "ca_file": ("--witness-ca", "FILE", "the CA certificate of the witness (default: the system's CAs)"),
-    "certificate_file": ("--witness-certificate", "FILE", "a client certificate for the witness"),
-    "private_key_file": ("--witness-key", "FILE", "the private key of the client certificate"),
-    "user": ("--witness-user", "NAME", "an etcd user"),
-    "password_file": ("--witness-password-file", "FILE", "the password of the etcd user"),
-}
 
 
 class _Parser(argparse.ArgumentParser):
@@ -75,7 +58,7 @@ def argument_parser() -> argparse.ArgumentParser:
     for verb in (init, join):
         _add_site_arguments(verb)
     init.add_argument("--witness", action="append", metavar="URL", help="a member of an etcd cluster; repeatable")
-    for key, (option, metavar, text) in _WITNESS_OPTIONS.items():
+    for key, (option, metavar, text) in WITNESS_OPTIONS.items():
         init.add_argument(option, dest=key, metavar=metavar, help=text)
     join.add_argument("token", metavar="TOKEN", help="the join token, or - to read it from standard input")
     join.add_argument(
@@ -101,7 +84,7 @@ def _add_site_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--iscsi-port", type=_parse_port, metavar="N", help=f"default: {ISCSI_PORT}")
     parser.add_argument(
-        "--link-port", type=_parse_port, metavar="N", help=f"for replication and joins (default: {commands.LINK_PORT})"
+        "--link-port", type=_parse_port, metavar="N", help=f"for replication and joins (default: {LINK_PORT})"
     )
     parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra")
 
@@ -112,60 +95,10 @@ def _parse_port(text: str) -> int:
     return int(text)
 
 
-def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
-    host = args.address.removeprefix("[").removesuffix("]")
-    if not is_host(host) or is_wildcard_address(host) or host.count(":") == 1 or "%" in host:
-        raise UserError(
-            f"--address {args.address}: give the address that the other site connects to, without a port, such as"
-            " 192.0.2.1; ports are set with --iscsi-port and --link-port"
-        )
-    http = None if args.http is None else parse_address(args.http, "--http")
-    if http is not None and importlib.util.find_spec("prometheus_client") is None:
-        raise UserError("--http needs the package prometheus_client: run pip install '.[web]' in the checkout")
-    return commands.SiteOptions(check_name(args.site, "SITE"), host, args.iscsi_port, args.link_port, http)
-
-
-def _read_witness(args: argparse.Namespace) -> Bundle:
-    """Validate the witness options, and return the drop-in with copies of its files. Raises UserError."""
-    bundle = Bundle()
-    table = {key: value for key in _WITNESS_OPTIONS if (value := getattr(args, key)) is not None}
-    if args.witness is None:
-        if table:
-            raise UserError(f"{_WITNESS_OPTIONS[next(iter(table))][0]} requires --witness URL")
-        return bundle
-    table = {"endpoints": args.witness, **table}
-    try:
-        load_witness_credentials(parse_witness("", table))
-    except UserError as error:
-        message = str(error).removeprefix(": witness.").replace("endpoints", "--witness", 1)
-        message = message.replace(" (password_file or password_env)", " (password_file)")
-        for key, (option, _, _) in _WITNESS_OPTIONS.items():
-            message = re.sub(rf"(?<![\w/.-]){key}\b(?![/.]|s\b)", option, message)
-        raise UserError(message) from None
-    bundle.add_witness(table)
-    return bundle
-
-
-def _parse_files(texts: list[str]) -> dict[str, str]:
-    files = {}
-    for text in texts:
-        name, _, path = text.partition("=")
-        if not path:
-            raise UserError(f"--file {text}: give VOLUME=PATH, such as db=/dev/vg0/db")
-        files[name] = path = os.path.abspath(path)
-        if os.path.isdir(path) or not os.path.exists(path if path.startswith("/dev/") else os.path.dirname(path)):
-            raise UserError(f"--file {text}: give a block device, or a file in an existing directory")
-    return files
-
-
 def _run(args: argparse.Namespace) -> JsonObject:
-    state_dir = default_state_dir() if args.state_dir is None else Path(os.path.abspath(args.state_dir))
-    if args.verb == "token":
-        return commands.issue_token(state_dir)
-    if args.verb == "init":
-        return commands.init(state_dir, _site_options(args), _read_witness(args))
-    token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
-    return asyncio.run(commands.join(state_dir, _site_options(args), token, _parse_files(args.file)))
+    from target.setup.command_line import run_command  # slow to import, and only the setup commands need it
+
+    return run_command(args)
 
 
 def _format_settings(result: JsonObject) -> Iterator[str]:

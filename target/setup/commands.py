@@ -29,11 +29,11 @@ from target.setup.documents import (
 )
 from target.setup.exchange import IssuerUnavailable
 from target.setup.joining import record_joined, redeem
+from target.setup.options import LINK_PORT
 from target.setup.site_directory import SetupRecord, SiteDirectory, digest
 from target.setup.token import JoinToken
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
-LINK_PORT = 3262
 ARRAY_JOIN_TIMEOUT_SECONDS = 60.0
 _POLL_SECONDS = 0.1
 
