@@ -20,7 +20,7 @@ from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import SessionError, access_rule_hint
 from initiator_shim.initiator.transport import discover
 from initiator_shim.portal import DecisionListener, ShimPortal
-from storage_model import __version__
+from storage_model import __version__, checksum
 from storage_model.errors import PairvolError, UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import Address
@@ -188,6 +188,7 @@ def main() -> int:
         try:
             config, quiet = parse_arguments()
             configure_logging("warning" if quiet else "info")
+            checksum.load()
             asyncio.run(run(config))
         except PairvolError as error:
             print(f"pairvol-shim: {error}", file=sys.stderr)

@@ -24,7 +24,6 @@ from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.volume import VolumeError
 from target.array import Array
-from target.check import check_start
 from target.configuration.access import check_luns, parse_access_option, parse_discovery_option
 from target.configuration.config import (
     DEFAULT_PORTAL,
@@ -46,9 +45,9 @@ from target.configuration.volume_files import make_paths_absolute
 from target.configuration.volumes import parse_volume_option
 from target.configuration.web import WebConfig, override_web
 from target.control_socket import send_command, serving_commands
+from target.deferred_imports import import_deferred_modules
 from target.fault_files import FaultFileWatcher, read_fault_files
 from target.management.context import Context
-from target.management.join_service import JoinService
 from target.management.service import ManagementService
 from target.reload import ConfigReader, Reloader
 from target.runtime.event_loop import new_event_loop
@@ -390,7 +389,6 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
         faults = FaultFileWatcher(array)
         reloader = Reloader(array, faults, reread)
         management = ManagementService(array, reloader)
-        joins = JoinService(management.new_context)
         await array.start()
         tune_gc()
         management.start()
@@ -398,8 +396,8 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
         try:
             await reloader.record_luns()
             faults.watch(config)
-            await joins.start()
             async with (
+                _serve_joins(management, config),
                 _serve_web_ui(management.new_context("the web UI"), config.web),
                 serving_commands(control_socket, {"reload": reloader.reload}),
             ):
@@ -409,12 +407,27 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
                 sd_notify("STOPPING=1")
         finally:
             faults.stop()
-            await joins.stop()
             await management.stop()
             reloading.cancel()
             await asyncio.gather(reloading, return_exceptions=True)
             # Only SIGTERM (a service stop) requests an initiator logout. Ctrl-C should return to the prompt at once.
             await array.stop(gracefully=stopped.done() and stopped.result() is signal.SIGTERM)
+
+
+@asynccontextmanager
+async def _serve_joins(management: ManagementService, config: ArrayConfig) -> AsyncIterator[None]:
+    """Take part in ``pairvol join``, which needs a state directory, until the block ends. Raises UserError."""
+    if config.state_dir is None:
+        yield
+        return
+    from target.management.join_service import JoinService  # see target.deferred_imports
+
+    joins = JoinService(management.new_context)
+    try:
+        await joins.start()
+        yield
+    finally:
+        await joins.stop()
 
 
 @asynccontextmanager
@@ -486,10 +499,14 @@ def _run(arguments: list[str] | None) -> int:
                 return _request_reload(options)
             config, log_level = load_configuration(arguments)
             if options.check:
+                from target.check import check_start  # imports the replication code
+
                 _check_config(config)
                 asyncio.run(check_start(config, options.control_socket))
                 print(f"{config.source}: configuration is valid")
                 return 0
+            if options.config or config.state_dir:
+                import_deferred_modules()
             configure_logging(log_level)
             _raise_descriptor_limit()
             tune_malloc()

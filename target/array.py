@@ -1,5 +1,7 @@
 """The composition root: builds an array from its configuration, starts it and stops it. [IO]"""
 
+from __future__ import annotations
+
 import asyncio
 import logging
 import os
@@ -10,7 +12,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from storage_model.errors import UserError
 from storage_model.health.report import Health
@@ -44,18 +46,10 @@ from target.iscsi.portal import IscsiPortal
 from target.link.certificates import list_expiry_dates
 from target.link.rpc import RpcHandler, reject_call
 from target.offline_volumes import OfflineSet, OfflineVolumes
-from target.pair_factory import PairFactory
-from target.pairs.control import PairControl
-from target.peer import Peer
-from target.remote_copy.paired_volume import PairedVolume
-from target.remote_copy.replica import Replica
 from target.remote_copy.status_report import build_pair_status
 from target.remote_copy.throttle import Throttle
 from target.scsi.device_server import DeviceServer
-from target.scsi.peer_commands import PeerCommands
-from target.scsi.unit.active_nexuses import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
-from target.scsi.unit.reservation_effects import LocalReservations
 from target.scsi.unit.task import ScsiTask, TaskResult
 from target.state.lun_identity_store import LunIdentityStore
 from target.state.metadata_store import MetadataStore, ServedFile, VolumeReservationStore
@@ -72,6 +66,10 @@ from target.witness.replaceable import ReplaceableWitness
 
 if TYPE_CHECKING:
     from target.event_bus import EventBus
+    from target.pair_factory import PairFactory
+    from target.pairs.control import PairControl
+    from target.peer import Peer
+    from target.remote_copy.replica import Replica
 
 log = logging.getLogger("pairvol.array")
 
@@ -107,7 +105,7 @@ class Array:
         self._visible_units: dict[int, LogicalUnit] = {}  # the same, without those of pending volumes
         self._volumes: dict[str, BackingStore] = {}
         self._backends = Backends()
-        self._pair_factory: PairFactory | None = None
+        self._pair_factory: PairFactory | None = None  # only an array with a state directory can have pairs
         self.reloading_pairs: frozenset[str] = frozenset()
         """The names of the pairs that a reload is changing. They report busy, so that they cannot be created."""
         self._store: MetadataStore | None = None
@@ -167,13 +165,8 @@ class Array:
                 if config.witness is not None:
                     self.set_witness(load_witness(config.witness, config.remote_copy.peer.host), config.witness)
             self._offline_changes = OfflineChangeDetector(self._store)
-            self._pair_factory = PairFactory(
-                self._store,
-                self._state_dir,
-                self._server,
-                on_changed=self._on_pair_changed,
-                is_reloading=lambda name: name in self.reloading_pairs,
-            )
+            if self._state_dir is not None:
+                self._create_pair_factory()
             await self._start_volumes()
             await self.flush_after_crash(self._volumes.keys())
             if self.peer is not None:
@@ -188,7 +181,20 @@ class Array:
             await self.stop()
             raise
 
+    def _create_pair_factory(self) -> None:
+        from target.pair_factory import PairFactory  # see target.deferred_imports
+
+        self._pair_factory = PairFactory(
+            self.metadata,
+            self._state_dir,
+            self._server,
+            on_changed=self._on_pair_changed,
+            is_reloading=lambda name: name in self.reloading_pairs,
+        )
+
     def _create_peer(self, config: RemoteCopyConfig, security: LinkSecurity) -> Peer:
+        from target.peer import Peer  # see target.deferred_imports
+
         assert self._store is not None
         ports = self._server.port_groups, self._server.peer_port_groups
         self.peer = Peer(self._config.serial, config, self._store, security, *ports, self.witness, self._rpc_handler)
@@ -258,13 +264,14 @@ class Array:
 
     async def _load_history(self, config: ArrayConfig) -> None:
         """Load the stored pairs, and find those whose files have changed since they were last served."""
-        assert self._store is not None and self._pair_factory is not None and self._offline_changes is not None
+        assert self._store is not None and self._offline_changes is not None
         files = paired_files(config)
         touched = {pair.name for pair in config.pairs if pair.volume in self._offline.touched}
         untouched = {name: file for name, file in files.items() if name not in touched}
         self._changed_offline = (self._changed_offline & touched) | await self._offline_changes.find_changed(untouched)
         self._stored_pairs = self._store.load_known_pairs()
-        self._pair_factory.set_history(self._stored_pairs, self._changed_offline)
+        if self._pair_factory is not None:
+            self._pair_factory.set_history(self._stored_pairs, self._changed_offline)
 
     async def probe_offline(self, config: ArrayConfig) -> OfflineSet:
         """Try the offline volumes again for a reload, and return the part of ``config`` that stays offline.
@@ -363,17 +370,10 @@ class Array:
         """Create the pair's local replica on the LU's volume, and route the LU's I/O and reservations through it."""
         assert self.peer is not None and self._pair_factory is not None
         volume, throttle = self._volumes[config.name], self._select_throttle(pair.copy_rate)
-        control, reservations = self._pair_factory.build(
+        control = self._pair_factory.attach(
             self._config, config, pair, unit=unit, volume=volume, peer=self.peer, throttle=throttle
         )
-        replica = control.replica
-        set_paired(replica.volume, True)
-        unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
-        unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
-        replica.owner.attach(ActiveNexuses(self._server, unit))
-        reservations.attach(LocalReservations(self._server, unit))
-        control.attach(PeerCommands(self._server, unit))
-        unit.set_offline(self._find_hold(replica))
+        unit.set_offline(self._find_hold(control.replica))
         self.peer.add(control)
 
     def detach_pair(self, unit: LogicalUnit, pair: PairConfig) -> None:
@@ -398,8 +398,8 @@ class Array:
 
     async def open_volume(self, config: VolumeConfig, array: ArrayConfig) -> BackingStore:
         """Open a backing store, and check it against the stored pairs. Raises UserError, VolumeError or OSError."""
-        assert self._pair_factory is not None
         for pair in (pair for pair in array.pairs if pair.volume == config.name):
+            assert self._pair_factory is not None
             self._pair_factory.check_file(array, config, pair)
         self.served_files.check(config, self._config.volumes)
         volume = await self._backends.open(config, array, self.served_files.size_before_growth(config))
@@ -413,9 +413,9 @@ class Array:
     async def grow_volume(self, config: VolumeConfig, size_bytes: int) -> None:
         """Enlarge a served volume. If it is paired, the pair follows once both volumes have grown. Raises UserError."""
         unit, volume = self.units[config.lun], self._volumes[config.name]
-        if isinstance(unit.pair, PairControl):
+        if unit.pair is not None:
             assert self.peer is not None and self._pair_factory is not None
-            await self._pair_factory.grow(unit.pair, volume, size_bytes)
+            await self._pair_factory.grow(cast("PairControl", unit.pair), volume, size_bytes)
             self.peer.advertise((), ())
         else:
             await volume.grow(size_bytes)
@@ -497,7 +497,7 @@ class Array:
 
         ``retained_sizes`` gives the new size in bytes of every other volume, by name. Raises UserError.
         """
-        assert self._store is not None and self._pair_factory is not None
+        assert self._store is not None
         opened: dict[str, BackingStore] = {}
         try:
             for volume in added:
@@ -505,7 +505,8 @@ class Array:
             check_unique_wwids((*self._volumes.values(), *opened.values()), self._store)
             sizes = {**retained_sizes, **{name: volume.size_bytes for name, volume in opened.items()}}
             check_sizes(config, sizes)
-            await self._pair_factory.create_bitmaps(config.pairs, sizes)
+            if self._pair_factory is not None:
+                await self._pair_factory.create_bitmaps(config.pairs, sizes)
             ids = {name: get_volume_id(volume) for name, volume in opened.items()}
             staged = [
                 StagedVolume(volume, self._make_unit(volume, opened[volume.name], ids[volume.name]), ids[volume.name])
@@ -532,8 +533,8 @@ class Array:
 
     def attach_pairs(self, pairs: Sequence[PairConfig], units: Mapping[str, LogicalUnit]) -> None:
         """Attach all of ``pairs`` to their ``units`` (by volume name), or none. Raises UserError."""
-        assert self._store is not None and self._pair_factory is not None
-        self._pair_factory.set_history(self._store.load_known_pairs(), self._changed_offline)
+        if self._pair_factory is not None:
+            self._pair_factory.set_history(self.metadata.load_known_pairs(), self._changed_offline)
         volumes = {volume.name: volume for volume in self._config.volumes}
         attached: list[PairConfig] = []
         try:

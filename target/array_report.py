@@ -1,8 +1,11 @@
 """Construction of the array status report (LUs, sessions, problems), filtered by the requester's LUN mask. [IO]"""
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from storage_model import __version__
 from storage_model.health.report import Health
@@ -10,11 +13,13 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport, SessionReport, UnitReport
 from target.configuration.config import ArrayConfig
 from target.iscsi.portal import IscsiPortal
-from target.peer import Peer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_mask import Privilege
+
+if TYPE_CHECKING:
+    from target.peer import Peer
 
 
 def build_array_report(

@@ -1,18 +1,15 @@
 """Opening of backing stores (memory, file, block device, NBD, Ceph RBD), and operations common to all of them. [IO]"""
 
+from __future__ import annotations
+
 import asyncio
 import logging
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, Volume
-from target.ceph.gateway import Gateway
-from target.ceph.gateway_unit import GatewayUnit
-from target.ceph.rbd_image import ImageName
-from target.ceph.rbd_volume import RbdVolume
-from target.ceph.record import Member
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
@@ -29,9 +26,13 @@ from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, NetworkVolume
 from target.volumes.unflushed_writes import UnflushedWrites
 from target.volumes.volume_identity import generate_volume_id
 
+if TYPE_CHECKING:
+    from target.ceph.gateway import Gateway
+    from target.ceph.rbd_volume import RbdVolume
+
 log = logging.getLogger("pairvol.array")
 
-BackingStore: TypeAlias = FileVolume | MemoryVolume | NbdVolume | RbdVolume
+BackingStore: TypeAlias = "FileVolume | MemoryVolume | NbdVolume | RbdVolume"
 
 
 class Backends:
@@ -102,6 +103,10 @@ class Backends:
         return volume
 
     async def _open_image(self, config: VolumeConfig, array: ArrayConfig) -> RbdVolume:
+        from target.ceph.gateway import Gateway  # see target.deferred_imports
+        from target.ceph.rbd_image import ImageName
+        from target.ceph.record import Member
+
         assert config.rbd is not None
         name = ImageName(
             config.rbd, config.ceph_conf and str(Path(array.source).parent / config.ceph_conf), config.ceph_user
@@ -124,6 +129,8 @@ class Backends:
         The unit then shares its reservations and other SCSI state with the other arrays that serve the image.
         """
         if gateway := self._gateways.pop(store, None):
+            from target.ceph.gateway_unit import GatewayUnit  # see target.deferred_imports
+
             GatewayUnit(gateway, server, unit)
 
     def wrap_volume(self, name: str, store: Volume, *, encrypted: bool = False) -> Volume:

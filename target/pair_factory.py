@@ -19,6 +19,7 @@ from target.backends import (
     BackingStore,
     has_atomic_writes,
     persistent_volume_id,
+    set_paired,
 )
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import (
@@ -34,11 +35,15 @@ from target.pairs.group import PairGroup
 from target.pairs.reservations import PairReservations
 from target.peer import Peer
 from target.remote_copy.dirty_regions import DirtyRegions
+from target.remote_copy.paired_volume import PairedVolume
 from target.remote_copy.replica import Replica, ReplicaHooks
 from target.remote_copy.throttle import Throttle
 from target.scsi.device_server import DeviceServer
+from target.scsi.peer_commands import PeerCommands
+from target.scsi.unit.active_nexuses import ActiveNexuses
 from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.reservation_effects import LocalReservations
 from target.state.metadata_store import MetadataStore
 from target.state.wwid_store import reset_if_other_volume
 from target.volumes.bitmap_file import BitmapFile
@@ -130,14 +135,14 @@ class PairFactory:
         self._changed_offline: frozenset[str] = frozenset()
 
     def set_history(self, stored_pairs: Mapping[str, StoredPair], changed_offline: frozenset[str]) -> None:
-        """Set the stored pairs, by name, against which :meth:`check_file` and :meth:`build` check backing stores.
+        """Set the stored pairs, by name, against which :meth:`check_file` and :meth:`attach` check backing stores.
 
         ``changed_offline`` names the pairs whose files were modified while the array was stopped.
         """
         self._stored_pairs, self._changed_offline = stored_pairs, changed_offline
 
     async def create_bitmaps(self, pairs: Iterable[PairConfig], sizes: Mapping[str, int]) -> None:
-        """Create the bitmap files of new, unpaired ``pairs`` in a thread, so that :meth:`build` need not sync them.
+        """Create the bitmap files of new, unpaired ``pairs`` in a thread, so that :meth:`attach` need not sync them.
 
         ``sizes`` has the size in bytes of each volume, by name. Raises UserError.
         """
@@ -185,7 +190,7 @@ class PairFactory:
             f" {_replace_command(array, pair)}"
         )
 
-    def build(
+    def attach(
         self,
         array: ArrayConfig,
         config: VolumeConfig,
@@ -195,11 +200,11 @@ class PairFactory:
         volume: BackingStore,
         peer: Peer,
         throttle: Throttle,
-    ) -> tuple[PairControl, PairReservations]:
+    ) -> PairControl:
         """Build the pair's local replica on ``volume``, the backing store of ``unit``, from the persisted state.
 
-        Returns the pair's control and reservations, which the caller attaches to ``unit`` and ``peer``. Raises
-        UserError if the backing store cannot be used.
+        Routes the I/O and reservations of ``unit`` through the replica, and returns the pair's control, which the
+        caller adds to ``peer``. Raises UserError if the backing store cannot be used.
         """
         wwid = unit.identity.serial
         assert self._state_dir
@@ -240,8 +245,18 @@ class PairFactory:
             throttle=throttle,
             grace_seconds=RECONNECT_GRACE_SECONDS,
         )
-        reservations = PairReservations(replica, self._store.load_pair_reservation(pair.name), self._store)
-        return PairControl(replica, group, reservations), reservations
+        return self._connect(unit, replica, group)
+
+    def _connect(self, unit: LogicalUnit, replica: Replica, group: PairGroup) -> PairControl:
+        reservations = PairReservations(replica, self._store.load_pair_reservation(replica.identity.name), self._store)
+        control = PairControl(replica, group, reservations)
+        set_paired(replica.volume, True)
+        unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
+        unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
+        replica.owner.attach(ActiveNexuses(self._server, unit))
+        reservations.attach(LocalReservations(self._server, unit))
+        control.attach(PeerCommands(self._server, unit))
+        return control
 
     def _announce_wwid(self, unit: LogicalUnit, replica: Replica) -> None:
         is_rebuilt = replica.record.committed.empty_at == replica.identity.serial

@@ -7,6 +7,8 @@ then does it remove and add LUNs and apply the remaining settings.
 An offline volume is not part of the configuration in effect, so a reload that finds it usable adds it like a new one.
 """
 
+from __future__ import annotations
+
 import asyncio
 import copy
 import logging
@@ -14,6 +16,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
@@ -31,12 +34,14 @@ from target.configuration.secret_digests import changed_secrets
 from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
 from target.fault_files import FaultFileWatcher, read_fault_files
-from target.pairs.control import PairControl
 from target.reload_connections import changing_connections
 from target.runtime.background_tasks import gather_all
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.state.drop_in_store import DropInChanges, DropInStore
 from target.volumes.worker_threads import WorkerThreads
+
+if TYPE_CHECKING:
+    from target.pairs.control import PairControl
 
 log = logging.getLogger("pairvol.array")
 

@@ -1,12 +1,18 @@
 """Construction of an array's logical units, and the hold that keeps a new replica's LU offline. [IO]"""
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Volume
 from target.configuration.volumes import VolumeConfig
 from target.pairs.first_contact import FirstContact, Hold
-from target.remote_copy.replica import Replica
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.state.metadata_store import MetadataStore, VolumeReservationStore
+
+if TYPE_CHECKING:
+    from target.remote_copy.replica import Replica
 
 
 def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:

@@ -19,8 +19,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum, IntFlag
 from typing import Any
 
-import crc32c
-
+from storage_model import checksum
 from storage_model.errors import RemoteProtocolError
 from storage_model.volume import Buffer
 
@@ -364,9 +363,9 @@ class Frame:
             self.offset_bytes,
             self.length_bytes,
             length,
-            crc32c.crc32c(payload) if length else 0,
+            checksum.crc32c(payload) if length else 0,
         )
-        header += crc32c.crc32c(header).to_bytes(4, "big")
+        header += checksum.crc32c(header).to_bytes(4, "big")
         return [header, payload] if length else [header]
 
 
@@ -419,7 +418,7 @@ class _LargeFrame:
     def advance(self, count: int) -> None:
         """Account for ``count`` more payload bytes, updating the CRC while they are still in the CPU cache."""
         start, self.filled = self.filled, self.filled + count
-        self.crc = crc32c.crc32c(self.payload[start : self.filled], self.crc)
+        self.crc = checksum.crc32c(self.payload[start : self.filled], self.crc)
 
 
 class FrameStream:
@@ -535,7 +534,7 @@ class FrameStream:
         else:
             if payload_length:
                 frame.payload = payload = bytes(view[data_start:data_end])
-                self._check_crc(frame, crc32c.crc32c(payload) == crc)
+                self._check_crc(frame, checksum.crc32c(payload) == crc)
             if tag_length:
                 self._check_tag(frame, header, view[data_end : data_end + tag_length])
         return None if missing > 0 else frame, data_end + tag_length - start
@@ -553,7 +552,7 @@ class FrameStream:
 
     def _parse_header(self, header: bytes) -> tuple[Frame, int, int]:
         kind, flags, pair, request, epoch, offset, length, payload_length, payload_crc = _HEADER.unpack_from(header)
-        if crc32c.crc32c(header[: _HEADER.size]).to_bytes(4, "big") != header[_HEADER.size :]:
+        if checksum.crc32c(header[: _HEADER.size]).to_bytes(4, "big") != header[_HEADER.size :]:
             raise RemoteProtocolError("not a remote-copy frame: header CRC32C does not match", 0)
         frame_type = _TYPES.get(kind)
         if frame_type is None:

@@ -7,14 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-import crc32c as castagnoli
-
+from storage_model import checksum
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import BHS_LENGTH, RejectReason
 from storage_model.volume import Buffer
 
 DIGEST_LENGTH: Final = 4
-_checksum: Final = castagnoli.crc32c
 PADS: Final = (b"", b"\0\0\0", b"\0\0", b"\0")
 """The padding that aligns a data segment to four bytes, indexed by its length modulo 4 (§11.2.3)."""
 _NO_DATA: Final = memoryview(b"")
@@ -65,7 +63,7 @@ def crc32c(*parts: Buffer) -> bytes:
     crc = 0
     for part in parts:
         if part:
-            crc = _checksum(part, crc)
+            crc = checksum.crc32c(part, crc)
     return crc.to_bytes(4, "little")
 
 

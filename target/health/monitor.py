@@ -3,6 +3,8 @@
 A report uses only what is in memory, so it waits for neither a disk nor the peer.
 """
 
+from __future__ import annotations
+
 import asyncio
 import json
 import logging
@@ -12,7 +14,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from storage_model.health.evaluate import evaluate_health
 from storage_model.health.facts import (
@@ -39,15 +41,17 @@ from target.configuration.volumes import VolumeConfig
 from target.health.file_systems import measure_file_systems
 from target.health.history import History
 from target.offline_volumes import OfflineSet
-from target.pairs.control import PairControl
-from target.peer import Peer
-from target.remote_copy.replica import Replica
 from target.remote_copy.status_report import build_pair_status, get_host_service
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.file_volume import FileVolume
 from target.volumes.worker_threads import WorkerThreads
 from target.witness.registers import WitnessClient
+
+if TYPE_CHECKING:
+    from target.pairs.control import PairControl
+    from target.peer import Peer
+    from target.remote_copy.replica import Replica
 
 log = logging.getLogger("pairvol.array")
 

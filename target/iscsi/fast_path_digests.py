@@ -4,8 +4,7 @@ from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Final
 
-from crc32c import crc32c
-
+from storage_model import checksum
 from storage_model.standards.iscsi_codes import BHS_LENGTH, Opcode
 from storage_model.standards.iscsi_stream import DIGEST_LENGTH
 from storage_model.volume import Buffer
@@ -77,7 +76,10 @@ class DigestFastPath:
                 self.partial_pdu_bytes = header_length
                 break
             header = received[position : position + BHS_LENGTH]
-            if self._header_digest_bytes and crc32c(header) != _unpack_digest(received, position + BHS_LENGTH)[0]:
+            if (
+                self._header_digest_bytes
+                and checksum.crc32c(header) != _unpack_digest(received, position + BHS_LENGTH)[0]
+            ):
                 break  # no field of a damaged header can be trusted
             (length,) = _unpack_lengths(header)  # exceeds any data segment length if there is an AHS
             pdu_end = data + length + (self._data_digest_bytes if length else 0)
@@ -89,7 +91,7 @@ class DigestFastPath:
             parts.append(header)
             if length:
                 segment = received[data : data + length]
-                if self._data_digest_bytes and crc32c(segment) != _unpack_digest(received, data + length)[0]:
+                if self._data_digest_bytes and checksum.crc32c(segment) != _unpack_digest(received, data + length)[0]:
                     break
                 parts.append(segment)
             position, stripped_bytes = pdu_end, stripped_bytes + BHS_LENGTH + length
@@ -105,11 +107,11 @@ class DigestFastPath:
                 header, data = pdus[position : position + BHS_LENGTH], position + BHS_LENGTH
                 buffers.append(header)
                 if self._header_digest_bytes:
-                    buffers.append(crc32c(header).to_bytes(DIGEST_LENGTH, "little"))
+                    buffers.append(checksum.crc32c(header).to_bytes(DIGEST_LENGTH, "little"))
                 position = data + length
                 if length:
                     segment = pdus[data:position]
                     buffers.append(segment)
                     if self._data_digest_bytes:
-                        buffers.append(crc32c(segment).to_bytes(DIGEST_LENGTH, "little"))
+                        buffers.append(checksum.crc32c(segment).to_bytes(DIGEST_LENGTH, "little"))
         return buffers

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -31,7 +31,6 @@ from target.iscsi.transport import PortalConnection
 from target.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.management.context import LOCK, UNLOCK, Arguments, Command, Context, require_trusted_link
 from target.management.monitoring import keep_peer_events, record_health_changes
-from target.management.table import COMMANDS, PEER_STEPS
 from target.reload import Reloader
 from target.runtime.machine_identity import is_this_machine
 from target.scsi.check_condition import build_check_condition
@@ -177,7 +176,8 @@ class ManagementService:
 
     def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Command:
         """Return the requested command if the session may run it. Otherwise log the attempt and raise UserError."""
-        name, command = request.command, COMMANDS.get(request.command)
+        commands, _ = _load_tables()
+        name, command = request.command, commands.get(request.command)
         if command is None:
             raise UserError(f"the array has no command {name[:40]!r}; use the pairctl of the array's version")
         if not connection.mask.permits(Privilege.MONITOR if command.is_read_only else Privilege.MANAGE):
@@ -200,7 +200,8 @@ class ManagementService:
         await self._is_started.wait()
         level = logging.DEBUG if command.is_read_only else logging.INFO
         label = describe_command(name, arguments)
-        if name not in COMMANDS:
+        commands, _ = _load_tables()
+        if name not in commands:
             label = f"step {label} of a command"
         try:
             result = await command.handler(context, Arguments(name, arguments))
@@ -231,7 +232,8 @@ class ManagementService:
                 lock.is_released.set()
             return {}
         name, arguments, site = str(message.get("step")), message.get("arguments"), self._array.config.site_name
-        step = PEER_STEPS.get(name)
+        _, steps = _load_tables()
+        step = steps.get(name)
         if step is None or not isinstance(arguments, dict) or not (step.is_read_only or lock is not None):
             raise UserError(f"{site} cannot run step {name[:40]!r}; upgrade both arrays to the same version")
         if not step.is_read_only:
@@ -256,6 +258,13 @@ class ManagementService:
             self._peer_locks.pop(lock_id, None)
             for end in ends:
                 end.cancel()
+
+
+def _load_tables() -> tuple[Mapping[str, Command], Mapping[str, Command]]:
+    """Return the commands, and the steps that the peer may run, by name."""
+    from target.management.table import COMMANDS, PEER_STEPS  # see target.deferred_imports
+
+    return COMMANDS, PEER_STEPS
 
 
 def _illegal_request(code: AscAscq) -> TaskOutcome:

@@ -7,12 +7,14 @@ A read returns only data that both replicas have. The P-VOL is read under the ra
 of the S-VOL only after overlapping writes have completed.
 """
 
+from __future__ import annotations
+
 from asyncio import Future
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
@@ -20,7 +22,9 @@ from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS, decode_ex
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, confirm_refusal_frame
 from storage_model.volume import MediumFailure
 from target.link.interface import LinkDown
-from target.remote_copy.replica import Replica
+
+if TYPE_CHECKING:
+    from target.remote_copy.replica import Replica
 
 _MAX_CONFIRM_ATTEMPTS = 4
 """How often :func:`check_up_to_date` queries the peer before it fails. It retries if the pair changes meanwhile."""
@@ -149,7 +153,7 @@ class ConfirmedReads:
         self._send_queued()
 
 
-def _resolve_future(future: "Future[Frame | LinkDown]", reply: Frame | LinkDown) -> None:
+def _resolve_future(future: Future[Frame | LinkDown], reply: Frame | LinkDown) -> None:
     if not future.done():  # the reader may have been cancelled
         future.set_result(reply)
 

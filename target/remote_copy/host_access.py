@@ -9,9 +9,11 @@ command at once, and dm-multipath retries it on another path. Linux retries 04/0
 RESERVATION CONFLICT and DATA PROTECT to the application.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from enum import Enum
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
@@ -22,8 +24,10 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import HoldTimedOut, InTransition, NotReady, ReplicationRefused
 from target.remote_copy.confirmed_reads import check_up_to_date
-from target.remote_copy.replica import Replica
 from target.scsi.unit.command_row import MediumAccess
+
+if TYPE_CHECKING:
+    from target.remote_copy.replica import Replica
 
 _GOOD = ScsiStatus.GOOD
 _STANDBY = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE

@@ -1,6 +1,8 @@
 """The REPORT PAIR STATUS data of a replica. [C]"""
 
-from typing import TypedDict
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypedDict
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import count_bytes
@@ -9,7 +11,9 @@ from storage_model.pair.states import Arbiter, PairRole, PairState, Side
 from storage_model.protocol.copy_report import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
 from target.remote_copy.host_access import ACCESS_TABLE, Verdict, classify_access
-from target.remote_copy.replica import Replica
+
+if TYPE_CHECKING:
+    from target.remote_copy.replica import Replica
 
 
 class _ProgressFields(TypedDict, total=False):

@@ -4,15 +4,20 @@ The last P-VOL keeps the WWID that hosts know, on whichever array it is. ``Metad
 WWID of each volume.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairRole, PairState
-from target.remote_copy.replica import Replica
 from target.state.metadata_store import MetadataStore
 from target.volumes.file_volume import FileVolume
 from target.volumes.volume_identity import check_unique_volume_ids
+
+if TYPE_CHECKING:
+    from target.remote_copy.replica import Replica
 
 
 def check_unique_wwids(volumes: Iterable[object], store: MetadataStore) -> None:

@@ -1,0 +1,13 @@
+"""The entry point of ``pairvol-array``, which imports the command without garbage collection. [IO]"""
+
+import gc
+
+
+def main() -> int:
+    """Run ``pairvol-array`` and return its exit status."""
+    gc.disable()  # imports create many objects and hardly any garbage, so collections would only delay the start
+    from target.__main__ import main as run_array
+
+    gc.freeze()
+    gc.enable()
+    return run_array()

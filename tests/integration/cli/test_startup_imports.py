@@ -1,0 +1,64 @@
+"""The modules that each command imports at startup, which account for most of its start time."""
+
+import ast
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.processes import ROOT
+
+NOT_FOR_SCRATCH_ARRAYS = """
+    aiomqtt cryptography crc32c importlib.metadata target.ceph target.check target.failover target.link.transport
+    target.management.table target.pairs.control target.peer target.remote_copy.replica target.setup
+""".split()
+LOADED_BY_CONFIGURATION = {
+    f"target.{name}" for name in "check event_bus iscsi.tracing web.server witness.etcd witness.member".split()
+}
+"""Modules that an option or a setting loads when it takes effect."""
+
+_PRINT_MODULES_WHEN_READY = """
+import gc, os, sys
+import storage_model.process.service as service
+
+def report(state):
+    assert gc.isenabled()
+    os.write(1, " ".join(["", *sys.modules]).encode())
+    os._exit(0)
+
+service.sd_notify = report
+from target.launcher import main
+main()
+"""
+
+
+def list_modules(program: str, *arguments: str) -> set[str]:
+    output = subprocess.check_output([sys.executable, "-c", program, *arguments], cwd=ROOT, text=True, timeout=60)
+    return set(output.split())
+
+
+def list_array_modules(*arguments: str) -> set[str]:
+    return list_modules(_PRINT_MODULES_WHEN_READY, "--portal", "127.0.0.1:0", *arguments)
+
+
+def test_scratch_array_imports_neither_replication_nor_management_commands() -> None:
+    modules = list_array_modules("--volume", "1M")
+    assert "target.iscsi.portal" in modules and modules.intersection(NOT_FOR_SCRATCH_ARRAYS) == set()
+
+
+@pytest.mark.parametrize("option", ["--config", "--state-dir"])
+def test_other_arrays_leave_no_import_for_later(option: str, tmp_path: Path) -> None:
+    (file := tmp_path / "a.toml").write_text('array = {}\nvolumes = [{name = "v", size = "1M"}]')
+    arguments = [str(file)] if option == "--config" else [str(tmp_path / "state"), "--volume", "1M"]
+    modules = list_array_modules(option, *arguments)
+    files = [ROOT / f"{name.replace('.', '/')}.py" for name in modules if name.startswith("target.")]
+    nodes = (node for file in files if file.exists() for node in ast.walk(ast.parse(file.read_text())))
+    imported = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module}
+    assert {name for name in imported if name.startswith("target.")} - modules <= LOADED_BY_CONFIGURATION
+    assert "crc32c" in modules
+
+
+def test_pairvol_parses_its_arguments_without_the_setup_code() -> None:
+    modules = list_modules("import sys, target.cli; target.cli.argument_parser(); print(*sys.modules)")
+    assert modules.isdisjoint({"cryptography", "target.setup.commands", "target.array"})
