@@ -8,7 +8,7 @@ Unlike pyscsi's ISCSIDevice, it returns sense data to the caller.
 """
 
 import secrets
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import pyscsi.pyscsi.scsi_enum_command as scsi_enum_command
 from pyscsi.pyscsi.scsi_exception import SCSIDeviceCommandExceptionMeta
@@ -17,6 +17,7 @@ from pyscsi.pyscsi.scsi_sense import SCSICheckCondition
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import MAX_UNIT_ATTENTIONS
+from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession
 from storage_model.errors import UserError
@@ -61,6 +62,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
         isid: bytes | None = None,
         timeout: float = 30.0,
         chap: ChapCredentials | None = None,
+        digests: bool = False,
     ) -> None:
         unit = parse_unit_url(device, "device")
         if unit.target_name is None or unit.lun is None:
@@ -69,7 +71,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
         self._opcodes = scsi_enum_command.spc
         self._devicetype: int | None = None
         self._lun = unit.lun
-        self._timeout = timeout
+        self._timeout, self._requires_digests = timeout, digests
         self._address, self._target_name, self._chap = unit.address, unit.target_name, chap
         self._loop: LoopThread | None = None
         self.initiator_name = initiator_name
@@ -90,6 +92,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
                     self.initiator_name,
                     self.isid,
                     self._timeout,
+                    digests=self._requires_digests,
                     chap=self._chap,
                 )
             )
@@ -99,7 +102,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
             self._loop = None
             raise
 
-    def __enter__(self) -> "PyscsiDevice":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -136,8 +139,13 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
 
     def task_management(self, function: TaskFunction) -> int:
         """Send a task management function, such as LOGICAL_UNIT_RESET. Returns the response (RFC 7143 §11.6.1)."""
-        assert self._loop is not None, "the device is closed"
-        return self._loop.run(self._session.task_management(function, self._lun, timeout=self._timeout))
+        return self._thread.run(self._session.task_management(function, self._lun, timeout=self._timeout))
+
+    @property
+    def _thread(self) -> LoopThread:
+        if self._loop is None:
+            raise SessionLost("the device is closed")
+        return self._loop
 
     @property
     def opcodes(self) -> Any:
@@ -156,8 +164,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
         self._devicetype = value
 
     def _run_cdb(self, cdb: bytes, data_out: bytes, data_in_length: int) -> ScsiOutcome:
-        assert self._loop is not None, "the device is closed"
-        return self._loop.run(self._session.execute(self._lun, cdb, data_out, data_in_length, self._timeout))
+        return self._thread.run(self._session.execute(self._lun, cdb, data_out, data_in_length, self._timeout))
 
     def _clear_unit_attentions(self) -> None:
         """Clear pending unit attentions, as libiscsi does when it connects, because scripts do not expect any."""

@@ -8,14 +8,15 @@ import resource
 import signal
 import sys
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from dataclasses import replace
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
 from storage_model import __version__
 from storage_model.errors import UserError
+from storage_model.options.address import Address, is_loopback
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
 from storage_model.options.suggestion import did_you_mean
 from storage_model.process.accepting import log_accept_failures
@@ -46,15 +47,16 @@ from target.configuration.volumes import parse_volume_option
 from target.configuration.web import WebConfig, override_web
 from target.control_socket import send_command, serving_commands
 from target.deferred_imports import import_deferred_modules
-from target.fault_files import FaultFileWatcher, read_fault_files
 from target.management.context import Context
 from target.management.service import ManagementService
-from target.reload import ConfigReader, Reloader
+from target.reload import Reloader
 from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import tune_gc, tune_malloc
 from target.runtime.signals import handle_signals
 from target.runtime.site_log import log_site_names
 from target.state.drop_in_store import DropInStore
+from target.testbed.control import Testbed
+from target.testbed.fault_files import FaultFileWatcher, read_fault_files
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 
 log = logging.getLogger("pairvol.array")
@@ -86,9 +88,8 @@ volume settings for --volume (a [[volumes]] section has equivalent keys):
   name=NAME        the volume's name (default: volume0, volume1, ...)
   vendor=TEXT      the vendor in the INQUIRY data (default: PAIRVOL); likewise product=TEXT and revision=TEXT
   quorum           mark the volume as a cluster's quorum disk
-  faults=PATH      inject the faults in this file, which is read again when it changes. Each line is fail, full,
-                   busy or delay=SECONDS, then optionally on=read|write|flush, lba=N, blocks=N,
-                   sense=KEY/ASC/ASCQ and times=N, separated by commas
+  faults=PATH      inject the faults in this file, which is read again when it changes. Each line is one fault,
+                   such as fail,on=read,lba=100; pairctl fault --help lists the syntax
 
 access rule settings for --access (an [[access]] section uses '_' for '-', and the lists addresses, luns and volumes):
   initiator=PATTERN        match this iSCSI name or shell pattern (default: *)
@@ -111,7 +112,7 @@ login keys for --login and the [login] section (RFC 7143; discovery sessions kee
   MaxBurstLength, FirstBurstLength, MaxRecvDataSegmentLength (bytes), MaxOutstandingR2T, DefaultTime2Wait (seconds)
 
 output:
-  one iscsi:// URL per LUN and portal, then the line "ready"
+  one iscsi:// URL per LUN and portal, the http:// URL of --fault-control, then the line "ready"
 
 signals:
   SIGINT   stop
@@ -143,10 +144,10 @@ def find_examples() -> dict[str, Path]:
     return {file.stem: file for file in folder.glob("*.toml")}
 
 
-def argument_parser() -> argparse.ArgumentParser:
+def argument_parser(program: str = "pairvol-array") -> argparse.ArgumentParser:
     """Build the argument parser, which is also the source of the manual page and the shell completion."""
     parser = _Parser(
-        "pairvol-array",
+        program,
         allow_abbrev=False,
         description="A user-space iSCSI target with optional synchronous replication to a second array.",
         epilog=_EPILOG,
@@ -206,11 +207,20 @@ def argument_parser() -> argparse.ArgumentParser:
         metavar="SIZE",
         help="bytes per second that SANITIZE and FORMAT UNIT may write; at least 1MiB (default: 128MiB)",
     )
+    _add_fault_arguments(parser)
+    _add_operation_arguments(parser)
+    return parser
+
+
+def _add_fault_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--allow-faults", action="store_true", help="let initiators inject faults with pairctl fault; for tests only"
     )
-    _add_operation_arguments(parser)
-    return parser
+    parser.add_argument(
+        "--fault-control",
+        metavar="HOST:PORT",
+        help="with --allow-faults: record requests, and serve the HTTP control interface at this loopback address",
+    )
 
 
 def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
@@ -252,11 +262,16 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
 def load_configuration(
     arguments: list[str] | None, drop_ins: Mapping[str, Document] | None = None
 ) -> tuple[ArrayConfig, str]:
-    """Return the configuration and the log level for these arguments (None: ``sys.argv``). Raises UserError.
+    """Return the configuration and the log level for these arguments (None: ``sys.argv``). Raises UserError."""
+    options = argument_parser().parse_args(arguments)
+    return build_configuration(options, drop_ins), options.log_level
+
+
+def build_configuration(options: argparse.Namespace, drop_ins: Mapping[str, Document] | None = None) -> ArrayConfig:
+    """Return the configuration for the parsed arguments. Raises UserError.
 
     The ``drop_ins`` (None: those in the state directory) override the ``--config`` file, and options override both.
     """
-    options = argument_parser().parse_args(arguments)
     if options.config and options.volume:
         raise UserError("--volume: volumes come from the file when --config is given")
     config = _read_files(options, drop_ins)
@@ -291,7 +306,7 @@ def load_configuration(
         config = replace(config, remote_copy=replace(config.remote_copy, listen=parse_address(listen, "--copy-listen")))
     if config.remote_copy is not None and peer:
         config = replace(config, remote_copy=replace(config.remote_copy, peer=parse_address(peer, "--copy-peer")))
-    return config, options.log_level
+    return config
 
 
 def _override_portals(config: ArrayConfig, options: argparse.Namespace) -> ArrayConfig:
@@ -373,7 +388,56 @@ def _check_config(config: ArrayConfig) -> None:
     read_fault_files(config)
 
 
-async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str | None) -> None:
+@dataclass
+class RunningArray:
+    """An array that serves. ``control_url`` is the URL of ``--fault-control``, or empty."""
+
+    array: Array
+    testbed: Testbed
+    control_url: str
+    stops_gracefully: bool = False
+    """Whether initiators get a logout request when the array stops."""
+
+
+@asynccontextmanager
+async def running_array(
+    options: argparse.Namespace, config: ArrayConfig, hang_up: asyncio.Event
+) -> AsyncIterator[RunningArray]:
+    """Run an array and its services until the block ends. ``hang_up`` triggers a reload. Raises UserError."""
+    control_address = _parse_fault_control(options, config)
+    log_accept_failures(log)
+    read_fault_files(config)  # validate before any file is created
+    running = RunningArray(array := Array(config), testbed := Testbed(records=control_address is not None), "")
+    testbed.attach(array)
+    faults = FaultFileWatcher(array)
+    reloader = Reloader(array, faults, partial(build_configuration, options))
+    management = ManagementService(array, reloader)
+    with log_site_names(lambda: array.config.site_names):
+        await array.start()
+        tune_gc()
+        management.start()
+        reloading = asyncio.create_task(reloader.reload_on(hang_up))
+        try:
+            testbed.start()
+            faults.start(config)
+            await reloader.record_luns()
+            async with (
+                _serve_joins(management, config),
+                _serve_web_ui(management.new_context("the web UI"), config.web),
+                serving_commands(options.control_socket, {"reload": reloader.reload}),
+                _serve_fault_control(testbed, control_address) as running.control_url,
+            ):
+                yield running
+        finally:
+            faults.stop()
+            await testbed.stop()
+            await management.stop()
+            reloading.cancel()
+            await asyncio.gather(reloading, return_exceptions=True)
+            await array.stop(gracefully=running.stops_gracefully)
+
+
+async def _serve(options: argparse.Namespace, config: ArrayConfig) -> None:
     stopped: asyncio.Future[signal.Signals] = asyncio.get_running_loop().create_future()
     hang_up = asyncio.Event()
 
@@ -382,36 +446,35 @@ async def _serve(config: ArrayConfig, reread: ConfigReader, control_socket: str 
             stopped.set_result(number)
 
     stop_handlers = {number: partial(stop, number) for number in (signal.SIGINT, signal.SIGTERM)}
-    array = Array(config)
-    with handle_signals({**stop_handlers, signal.SIGHUP: hang_up.set}), log_site_names(lambda: array.config.site_names):
-        log_accept_failures(log)
-        read_fault_files(config)  # validate before any file is created
-        faults = FaultFileWatcher(array)
-        reloader = Reloader(array, faults, reread)
-        management = ManagementService(array, reloader)
-        await array.start()
-        tune_gc()
-        management.start()
-        reloading = asyncio.create_task(reloader.reload_on(hang_up))
-        try:
-            await reloader.record_luns()
-            faults.watch(config)
-            async with (
-                _serve_joins(management, config),
-                _serve_web_ui(management.new_context("the web UI"), config.web),
-                serving_commands(control_socket, {"reload": reloader.reload}),
-            ):
-                print_checked(*array.urls, "ready")
-                sd_notify("READY=1")
-                await stopped
-                sd_notify("STOPPING=1")
-        finally:
-            faults.stop()
-            await management.stop()
-            reloading.cancel()
-            await asyncio.gather(reloading, return_exceptions=True)
+    with handle_signals({**stop_handlers, signal.SIGHUP: hang_up.set}):
+        async with running_array(options, config, hang_up) as running:
+            print_checked(*running.array.urls, *filter(None, [running.control_url]), "ready")
+            sd_notify("READY=1")
             # Only SIGTERM (a service stop) requests an initiator logout. Ctrl-C should return to the prompt at once.
-            await array.stop(gracefully=stopped.done() and stopped.result() is signal.SIGTERM)
+            running.stops_gracefully = await stopped is signal.SIGTERM
+            sd_notify("STOPPING=1")
+
+
+def _parse_fault_control(options: argparse.Namespace, config: ArrayConfig) -> Address | None:
+    if options.fault_control is None:
+        return None
+    if not config.allow_faults:
+        raise UserError("--fault-control requires --allow-faults")
+    address = parse_address(options.fault_control, "--fault-control")
+    if address.host != "localhost" and not is_loopback(address.host):
+        raise UserError(
+            f"--fault-control {options.fault_control}: the interface has no authentication; use a loopback address,"
+            " such as 127.0.0.1:0"
+        )
+    return address
+
+
+def _serve_fault_control(testbed: Testbed, address: Address | None) -> AbstractAsyncContextManager[str]:
+    if address is None:
+        return nullcontext("")
+    from target.testbed.http_control import serving_http_control  # imported lazily: aiohttp is slow to import
+
+    return serving_http_control(testbed, address)
 
 
 @asynccontextmanager
@@ -497,23 +560,22 @@ def _run(arguments: list[str] | None) -> int:
                 return 0
             if options.reload:
                 return _request_reload(options)
-            config, log_level = load_configuration(arguments)
+            config = build_configuration(options)
             if options.check:
                 from target.check import check_start  # imports the replication code
 
+                _parse_fault_control(options, config)
                 _check_config(config)
                 asyncio.run(check_start(config, options.control_socket))
                 print(f"{config.source}: configuration is valid")
                 return 0
             if options.config or config.state_dir:
                 import_deferred_modules()
-            configure_logging(log_level)
+            configure_logging(options.log_level)
             _raise_descriptor_limit()
             tune_malloc()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
-                runner.run(
-                    _serve(config, lambda drop_ins: load_configuration(arguments, drop_ins)[0], options.control_socket)
-                )
+                runner.run(_serve(options, config))
         except (UserError, VolumeError, OSError) as error:  # including backing store errors at start or stop
             print(f"pairvol-array: {error}", file=sys.stderr)
             return 2

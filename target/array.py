@@ -152,7 +152,6 @@ class Array:
             config = self._config  # now includes the serial number and IQN
             self.history.open(self._state_dir, config.site_name)
             self._server.target_iqn = config.iqn
-            self._server.fault_timer = asyncio.get_running_loop().call_later if config.allow_faults else None
             assert self._store is not None
             check_state_directory(config)
             if config.broker is not None:
@@ -431,7 +430,9 @@ class Array:
         if self._state_dir is not None and self._store is not None:
             self._lun_identity_store = LunIdentityStore(self._store, self._server.lun_identities)
         target = TargetDescription(config.iqn, login=config.login)
-        self.portal = IscsiPortal(target, self._server, access=self._access, trace=config.trace)
+        self.portal = IscsiPortal(
+            target, self._server, access=self._access, trace=config.trace, faults=self._server.faults
+        )
         self._started_at, self._server.build_report = time.time(), self.report
         self._server.get_site_names = lambda: self._config.site_names
         self._server.transports.append(self.portal)
@@ -462,6 +463,10 @@ class Array:
     def config(self) -> ArrayConfig:
         """The configuration in effect."""
         return self._config
+
+    @property
+    def server(self) -> DeviceServer:
+        return self._server
 
     @property
     def volumes(self) -> Mapping[str, BackingStore]:

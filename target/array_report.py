@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 from storage_model import __version__
 from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
-from storage_model.protocol.array_report import ArrayReport, SessionReport, UnitReport
+from storage_model.protocol.array_report import ArrayReport, FaultReport, SessionReport, UnitReport
 from target.configuration.config import ArrayConfig
+from target.faults.injector import FaultInjector
 from target.iscsi.portal import IscsiPortal
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
@@ -56,7 +57,7 @@ def build_array_report(
         since,
         time.time(),
         tuple(
-            _build_unit_report(unit, volumes[lun].name, "hidden" if is_host else locations[lun])
+            _build_unit_report(unit, volumes[lun].name, "hidden" if is_host else locations[lun], server.faults)
             for lun, unit in sorted(visible.items())
             if lun in volumes
         ),
@@ -79,7 +80,7 @@ def build_array_report(
     )
 
 
-def _build_unit_report(unit: LogicalUnit, name: str, location: str) -> UnitReport:
+def _build_unit_report(unit: LogicalUnit, name: str, location: str, faults: FaultInjector) -> UnitReport:
     if unit.io_stats is None:
         unit.io_stats = IoStatistics(time.monotonic)
     statistics, reservation = unit.io_stats, unit.reservation
@@ -98,4 +99,9 @@ def _build_unit_report(unit: LogicalUnit, name: str, location: str) -> UnitRepor
         statistics.reads.total_bytes,
         statistics.writes.commands,
         statistics.writes.total_bytes,
+        tuple(
+            FaultReport(str(each.fault), each.hits, each.is_active)
+            for each in faults.faults
+            if each.fault.match.lun in (None, unit.lun)
+        ),
     )

@@ -1,4 +1,4 @@
-"""The ``pairvol`` command, which sets up the state directories of two sites. [IO]"""
+"""The ``pairvol`` command, which sets up two sites, or runs a command against a temporary array. [IO]"""
 
 import argparse
 import json
@@ -6,7 +6,7 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NoReturn
 
@@ -15,6 +15,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
+from storage_model.volume import VolumeError
 from target.setup.options import LINK_PORT, WITNESS_OPTIONS
 
 _EPILOG = """\
@@ -23,11 +24,30 @@ example:
   b$ pairvol join paris --address 192.0.2.2 TOKEN
   Then start pairvol-array at both sites, and add volumes and hosts with pairctl.
 
-Every command can be repeated. A token works once, and expires after 24 hours.
+init, join and token can be repeated. A token works once, and expires after 24 hours.
 
 exit status:
   0  success; for join, also if the first site does not answer and the array will complete the join
   2  invalid arguments, or a refused token or state directory
+"""
+_RUN_EPILOG = """\
+OPTION is any option of pairvol-array. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level error.
+
+example:
+  pairvol run --volume 64M -- sh -c 'curl -d fail,on=read,lba=100 "$PAIRVOL_CONTROL/faults" && make test'
+
+environment of COMMAND:
+  ISCSI_URL        the first LUN at the first portal, as iscsi://HOST:PORT/TARGET/LUN
+  ISCSI_URLS       every LUN at every portal, separated by spaces
+  ISCSI_PORTAL     HOST:PORT of the first portal
+  ISCSI_TARGET     the target name
+  PAIRVOL_CONTROL  the URL of the HTTP control interface; a GET request lists its resources
+
+exit status:
+  that of COMMAND, or 128 plus the number of the signal that ended it
+  2    invalid options, or the array did not start
+  126  COMMAND cannot be executed
+  127  COMMAND was not found
 """
 
 
@@ -43,7 +63,7 @@ def argument_parser() -> argparse.ArgumentParser:
     parser = _Parser(
         "pairvol",
         allow_abbrev=False,
-        description="Set up two replicating sites: configuration, identities and certificates.",
+        description="Set up two replicating sites, or run a command against a temporary array.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -74,7 +94,32 @@ def argument_parser() -> argparse.ArgumentParser:
             "--state-dir", metavar="DIR", help="default: /var/lib/pairvol for root, else ~/.local/state/pairvol"
         )
         verb.add_argument("--json", action="store_true", help="print the result as a JSON object")
+    _add_run_verb(verbs.add_parser)
     return parser
+
+
+def _add_run_verb(add_parser: Callable[..., argparse.ArgumentParser]) -> None:
+    """Add ``run`` for the help text. ``main`` splits its arguments, which belong to the array and to the command."""
+    add_parser(
+        "run",
+        help="run a command against a temporary array with fault injection",
+        usage="pairvol run [OPTION ...] -- COMMAND [ARGUMENT ...]",
+        description="Start an array with fault injection, run COMMAND, and stop the array.",
+        epilog=_RUN_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+
+
+def _run_command(arguments: list[str]) -> int:
+    """Execute ``pairvol run`` with the arguments after the verb, and return the exit status. Raises UserError."""
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    if {"-h", "--help"}.intersection(arguments[:end]):
+        argument_parser().parse_args(["run", "--help"])
+    if not arguments[end + 1 :]:
+        raise UserError("run: give the command after --, as in pairvol run --volume 64M -- make test")
+    from target.run import run  # imported lazily, because the other verbs need no array
+
+    return run(arguments[:end], arguments[end + 1 :])
 
 
 def _add_site_arguments(parser: argparse.ArgumentParser) -> None:
@@ -143,11 +188,14 @@ def _format_result(result: JsonObject) -> Iterator[str]:
 
 def main(arguments: list[str] | None = None) -> int:
     """Run ``pairvol`` with these arguments (None: ``sys.argv``) and return its exit status."""
+    arguments = sys.argv[1:] if arguments is None else arguments
     try:
+        if arguments[:1] == ["run"]:
+            return _run_command(arguments[1:])
         args = argument_parser().parse_args(arguments)
         result = _run(args)
         print(json.dumps(result, indent=2) if args.json else "\n".join(_format_result(result)))
-    except (UserError, OSError) as error:
+    except (UserError, VolumeError, OSError) as error:
         print(f"pairvol: {error}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:

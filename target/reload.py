@@ -33,11 +33,11 @@ from target.configuration.reload import PairChanges, check_new_size, pair_change
 from target.configuration.secret_digests import changed_secrets
 from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
-from target.fault_files import FaultFileWatcher, read_fault_files
 from target.reload_connections import changing_connections
 from target.runtime.background_tasks import gather_all
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.state.drop_in_store import DropInChanges, DropInStore
+from target.testbed.fault_files import FaultFileWatcher, read_fault_files
 from target.volumes.worker_threads import WorkerThreads
 
 if TYPE_CHECKING:

@@ -64,7 +64,7 @@ from initiator_shim.pairctl.progress import (
 from initiator_shim.pairctl.takeover import format_takeover_outcomes
 from initiator_shim.pairctl.verify_and_rate import is_verifying, set_copy_rate, start_verify, verify_outcome
 from storage_model.errors import PairvolError, UserError
-from storage_model.fault import parse_fault
+from storage_model.faults.syntax import parse_fault
 from storage_model.health.evaluate import select_pairs
 from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
@@ -358,10 +358,12 @@ async def _cmd_rate(session: IscsiSession, args: argparse.Namespace) -> int:
 def _encode_faults(args: argparse.Namespace) -> bytes:
     """Encode the faults to inject as the parameter list of SET FAULTS. Raises UserError for an invalid fault."""
     specs = [] if args.faults == ["none"] else args.faults
-    return "".join(f"{parse_fault(each, 'FAULT')}\n" for each in specs).encode()
+    return "".join(f"{parse_fault(each, 'FAULT', args.lun)}\n" for each in specs).encode()
 
 
 async def _cmd_fault(session: IscsiSession, args: argparse.Namespace) -> int:
+    if not args.faults:
+        return await _list_faults(session, args)
     faults = _encode_faults(args)
     command = PairControlOut(PairOut.SET_FAULTS, parameter_list_length=len(faults))
     try:
@@ -369,9 +371,29 @@ async def _cmd_fault(session: IscsiSession, args: argparse.Namespace) -> int:
     except PairRefused as refused:
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
             raise UserError("fault: fault injection is disabled; start the array with --allow-faults") from None
+        if refused.sense is not None and refused.sense.asc_ascq == AscAscq.INVALID_FIELD_IN_PARAMETER_LIST:
+            raise UserError(
+                f"fault {args.lun}: the array refused a fault that could never fire there; check lba and port, and do"
+                " not use power-cut with pairs. The array's log has the reason"
+            ) from None
         raise UserError(f"fault {args.lun}: {refused}{general_hint(refused.refusal)}") from None
     if args.json:
         print(json.dumps({"lun": args.lun, "faults": faults.decode().splitlines()}, indent=2))
+    return OK
+
+
+async def _list_faults(session: IscsiSession, args: argparse.Namespace) -> int:
+    lun = min(await report_luns(session, args.timeout_seconds), default=0)
+    units = {unit.lun: unit for unit in (await report_array(session, lun, args.timeout_seconds)).units}
+    if args.lun not in units:
+        raise UserError(f"fault {args.lun}: no such LUN; pairctl array lists the LUNs")
+    faults = units[args.lun].faults
+    if args.json:
+        listed = {"faults": [each.fault for each in faults], "hits": [each.hits for each in faults]}
+        print(json.dumps({"lun": args.lun, **listed}, indent=2))
+    else:
+        lines = (f"{each.fault}: {each.hits} hits{'' if each.is_active else ', ended'}" for each in faults)
+        print("\n".join(lines) or "none")
     return OK
 
 

@@ -136,11 +136,26 @@ The limit is set on the --array only, and applies while that array has the P-VOL
 reloads a different copy_rate for the pair from its configuration (SIGHUP).
 """
 _FAULT_EPILOG = """\
-FAULT is KIND[,on=read|write|flush][,lba=N][,blocks=N][,sense=KEY/ASC/ASCQ][,times=N], where KIND is one of
-  fail           fail with MEDIUM ERROR and the block's LBA, or with the given sense code
-  full           fail writes as if the disk were full
-  busy           return BUSY status
-  delay=SECONDS  delay the command
+FAULT is EFFECT[,OPTION...], such as fail,on=read,lba=100 or 'hang,on=TEST UNIT READY,times=1'.
+
+effects:
+  fail                       fail with MEDIUM ERROR, or with sense=KEY/ASC/ASCQ or status=NAME
+  full, busy                 fail writes as if the disk were full; return BUSY status
+  delay=SECONDS, hang        start the request late; start it when the fault is removed
+  ignore, lose-reply         neither execute nor answer the request; execute it without an answer
+  short=BYTES, corrupt       transfer less data; return or store wrong data
+  disconnect[=before|after]  reset the TCP connection before or after the execution
+  bad-digest=header|data     answer with a wrong digest
+  redirect=HOST:PORT         redirect the login
+  power-cut[=SECONDS]        lose sessions, reservations and unflushed writes
+
+options that select requests:
+  on=NAME[+NAME...]          read, write, flush, any, a command, an operation code, a task management function,
+                             login, discovery, nop or logout (default: read+write)
+  lba=N, blocks=N, host=NAME, port=N
+
+options that schedule the fault:
+  times=N, after=N, every=N, duration=SECONDS, probability=P, seed=N
 """
 
 
@@ -338,14 +353,14 @@ def _add_array_verbs(verbs: Subparsers) -> None:
     """Add the verbs fault, array and activate."""
     fault = verbs.add_parser(
         "fault",
-        help="inject I/O faults (the array must run with --allow-faults)",
-        description="Inject faults into the commands of a LUN, replacing any faults set earlier.",
+        help="inject or list faults (the array must run with --allow-faults)",
+        description="Replace the injected faults of a LUN. Without FAULT, list them with their hits.",
         epilog=_FAULT_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     fault.add_argument("lun", type=int, metavar="LUN", help="LUN of the volume, paired or not")
     fault.add_argument(
-        "faults", nargs="+", metavar="FAULT", help="for example fail,on=read,lba=100; none clears all faults"
+        "faults", nargs="*", metavar="FAULT", help="for example fail,on=read,lba=100; none clears all faults"
     )
     array = verbs.add_parser(
         "array",

@@ -13,6 +13,15 @@ MAX_REPORT_BYTES = 8 << 20
 
 
 @dataclass(frozen=True, slots=True)
+class FaultReport:
+    """One injected fault, in its text form. ``is_active`` is False once its schedule has ended."""
+
+    fault: str
+    hits: int
+    is_active: bool
+
+
+@dataclass(frozen=True, slots=True)
 class UnitReport:
     """One volume in the report.
 
@@ -32,6 +41,7 @@ class UnitReport:
     read_bytes: int
     writes: int
     written_bytes: int
+    faults: tuple[FaultReport, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -93,6 +93,35 @@ class SenseData:
         return f"{self.sense_key:X}h {self.asc:02X}h/{self.ascq:02X}h"
 
 
+class Sense(str):
+    """Sense data as a test sees it: the string ``KEY/ASC/ASCQ`` in upper-case hexadecimal, such as ``"2/04/01"``.
+
+    ``key``, ``asc``, ``ascq`` and ``information`` are the decoded fields, and ``raw`` is the data as received. Raises
+    ``ValueError`` if ``raw`` is not sense data.
+    """
+
+    raw: bytes
+    key: int
+    asc: int
+    ascq: int
+    information: int | None
+
+    def __new__(cls, raw: bytes) -> "Sense":
+        data = decode_sense(raw)
+        sense = super().__new__(cls, f"{data.sense_key:X}/{data.asc:02X}/{data.ascq:02X}")
+        sense.raw, sense.information = bytes(raw), data.information
+        sense.key, sense.asc, sense.ascq = data.sense_key, data.asc, data.ascq
+        return sense
+
+    def __getnewargs__(self) -> tuple[bytes]:  # type: ignore[override]  # copy and pickle pass this to __new__
+        return (self.raw,)
+
+    @property
+    def description(self) -> str:
+        """The code by name and number: ``NOT READY, becoming ready (2/04/01)``."""
+        return format_sense(self.key, self.asc << 8 | self.ascq)
+
+
 def to_sense_data(error: CheckCondition) -> SenseData:
     """Return the sense data for a ``CheckCondition``."""
     return SenseData(

@@ -59,7 +59,9 @@ EXTENDED_HEADER = 1
 """PARAMETER DATA FORMAT (SPC-4 table 307)."""
 
 _SUPPORTED_STATES = 0x0F
-"""U_SUP, S_SUP, AN_SUP, AO_SUP; T_SUP, O_SUP and LBD_SUP are 0 (SPC-4 table 310)."""
+"""U_SUP, S_SUP, AN_SUP, AO_SUP; O_SUP and LBD_SUP are 0 (SPC-4 table 310)."""
+_T_SUP = 0x80
+"""Reported only while a test holds a group in the transitioning state."""
 _PREF = 0x80
 _EXTENDED_FORMAT_TYPE = 0x10
 
@@ -95,7 +97,7 @@ def encode_target_port_groups(groups: Iterable[TargetPortGroup], *, extended_hea
         _GROUP.build(
             {
                 "state": group.state | (_PREF if group.preferred else 0),
-                "supported_states": _SUPPORTED_STATES,
+                "supported_states": _SUPPORTED_STATES | (_T_SUP if group.state is AccessState.TRANSITIONING else 0),
                 "group": group.group,
                 "status_code": group.status,
                 "ports": [{"relative_target_port": port} for port in group.relative_target_ports],

@@ -6,7 +6,7 @@ is empty, and writes :meth:`Connection.data_to_send` to the socket.
 """
 
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -43,6 +43,7 @@ from target.iscsi.events import (
     LogoutReceived,
     PduRejected,
     PingAnswered,
+    RequestFilter,
     TargetDescription,
     TaskManagementReceived,
 )
@@ -58,7 +59,7 @@ from target.iscsi.text_phase import TextPhase
 from target.runtime.completion import Completion
 from target.runtime.sendable import Sendable
 from target.scsi.unit.lun_mask import LunMask
-from target.scsi.unit.task import OUTCOME_UNKNOWN, ScsiTask, TaskOutcome, TaskResult
+from target.scsi.unit.task import OUTCOME_UNKNOWN, InjectedOutcome, ScsiTask, TaskOutcome, TaskResult
 
 Event: TypeAlias = (
     Command | TaskManagementReceived | LoginCompleted | LogoutReceived | PingAnswered | ConnectionEnded | PduRejected
@@ -78,6 +79,7 @@ _CMD_SN_OPCODES = frozenset(
         Opcode.LOGOUT_REQUEST,
     }
 )
+_DATA_PATH_OPCODES = frozenset({Opcode.SCSI_COMMAND, Opcode.DATA_OUT})
 _REJECT_REASONS: dict[int, RejectReason] = {
     Opcode.SNACK_REQUEST: RejectReason.SNACK_REJECT,
     Opcode.LOGIN_REQUEST: RejectReason.PROTOCOL_ERROR,
@@ -135,12 +137,14 @@ class Connection:
         self.fast_path: FastPath | DigestFastPath | None = None
         self.current_command: Command | None = None
         """The command that :meth:`run_commands` is starting right now, which may block on disk I/O."""
+        self.request_filter: RequestFilter | None = None
+        self._login_itt = RESERVED_TAG
         self._text: TextPhase | None = None
         self._task_management = TaskManagementRequests(self._window, self._limits.task_management_requests)
         self._logout_itt = RESERVED_TAG
         self._has_session_ended = False  # by a logout whose response is still pending
         self._logout_deadline: float | None = None  # set when the target has requested a logout
-        self._login_deadline = now + self._limits.login_timeout
+        self._login_deadline: float | None = now + self._limits.login_timeout
         self._last_received = now
         self._pinged_at: float | None = None
         self._ping_timeout = self._limits.nop_timeout
@@ -279,10 +283,20 @@ class Connection:
             self._login.close()
             if self._tasks is not None:
                 self._tasks.close()
+            self._report_response(self._login_itt, self._login_phase.status)
+            if self.request_filter is not None:
+                self.request_filter.close()
+                self.request_filter = None  # breaks a reference cycle
             self._events.append(ConnectionEnded(reason, expected))
 
-    def _end_with(self, on_command_done: ConnectionEnded) -> None:
-        self.end(on_command_done.reason, expected=on_command_done.is_expected)
+    def reset(self, reason: str) -> None:
+        """End the connection at once. Unlike :meth:`end`, this also stops commands that were already reported."""
+        if self._tasks is not None:
+            self._tasks.flag_all_aborted()
+        self.end(reason, expected=True)
+
+    def _end_with(self, event: ConnectionEnded) -> None:
+        self.end(event.reason, expected=event.is_expected)
 
     def drop(self, reason: str, event: AsyncEvent) -> None:
         """End the connection, first sending an Async Message if in full feature phase (§11.9.1, events 2 and 3)."""
@@ -315,7 +329,7 @@ class Connection:
         )
 
     def next_deadline(self) -> float | None:
-        """Return the monotonic time at which :meth:`handle_deadline` is due, or None once the connection has ended."""
+        """Return the monotonic time at which :meth:`handle_deadline` is due, or None if there is no deadline."""
         if self.phase is Phase.ENDED:
             return None
         if self.phase is not Phase.FULL_FEATURE:
@@ -345,6 +359,14 @@ class Connection:
             self._pinged_at = now
             self.send_ping()
 
+    def set_login_deadline(self, now: float | None) -> None:
+        """Restart the login timeout at ``now``. None suspends it, because the target itself is holding the login."""
+        self._login_deadline = None if now is None else now + self._limits.login_timeout
+
+    def redirect_login(self, address: str) -> None:
+        """Redirect this connection's login to ``host:port``."""
+        self._login.set_redirection(address)
+
     def send_ping(self) -> None:
         """Send a NOP-In that asks for a reply, which is reported as ``PingAnswered``."""
         if self.phase is Phase.FULL_FEATURE:
@@ -370,6 +392,8 @@ class Connection:
         if self.phase is not Phase.ESTABLISHING:
             return
         self._login_phase.accept(tsih)
+        self._report_response(self._login_itt, self._login_phase.status)
+        self._login_itt = RESERVED_TAG
         parameters = self._login.parameters
         self._stream.max_data_segment_length = parameters.max_recv_data_segment_length
         self._stream.header_digest = self._outgoing.header_digest = parameters.header_digest
@@ -405,6 +429,9 @@ class Connection:
         assert self._tasks is not None
         if command.task.is_aborted or self.phase is not _FULL_FEATURE:
             self._tasks.drop(command)
+        elif type(outcome) is InjectedOutcome:
+            with self._outgoing.falsifying(outcome.bad_digest):
+                self._tasks.complete(command, outcome)
         elif outcome.status is OUTCOME_UNKNOWN:
             self._tasks.drop(command)
             reason = f"LUN {command.lun}: a failure of replication has left the outcome of a command unknown"
@@ -427,6 +454,7 @@ class Connection:
 
     def complete_task_management(self, itt: int, response: TaskFunctionResponse) -> None:
         self._task_management.complete(itt)
+        self._report_response(itt, response)
         if self._tasks is not None:
             self._tasks.drop_aborted()
         if self.phase in (Phase.FULL_FEATURE, Phase.LOGGING_OUT):  # a pending Logout Response follows this one
@@ -460,7 +488,9 @@ class Connection:
             except RemoteProtocolError as error:
                 self._reject(raw, error)
         elif self.phase is Phase.LOGIN:
-            self._receive_login(raw)
+            if self._login_itt == RESERVED_TAG:
+                self._login_itt = raw.itt
+            self._deliver(raw)
         elif self.phase is Phase.ESTABLISHING:
             raise RemoteProtocolError("PDU received before the final Login Response", RejectReason.PROTOCOL_ERROR)
         elif self.phase is not Phase.FULL_FEATURE:
@@ -473,8 +503,8 @@ class Connection:
             for ready in self._window.receive(int.from_bytes(raw.bhs[24:28]), raw):
                 self._deliver(ready)
 
-    def _receive_login(self, raw: RawPdu) -> None:
-        event = self._login_phase.receive(raw)
+    def _receive_login(self, raw: RawPdu, refusal: RemoteProtocolError | None) -> None:
+        event = self._login_phase.receive(raw, refusal)
         if isinstance(event, LoginCompleted):
             self.phase = Phase.ESTABLISHING
             self._events.append(event)
@@ -482,6 +512,14 @@ class Connection:
             self._end_with(event)
 
     def _deliver(self, raw: RawPdu) -> None:
+        if raw.opcode in _DATA_PATH_OPCODES or self.request_filter is None or not self.request_filter.intercept(raw):
+            self.process(raw)
+
+    def process(self, raw: RawPdu, refusal: RemoteProtocolError | None = None) -> None:
+        """Process a PDU that has passed the CmdSN window and the request filter. ``refusal`` fails a Login Request."""
+        if self.phase is Phase.LOGIN:
+            self._receive_login(raw, refusal)
+            return
         if self.phase is not Phase.FULL_FEATURE:
             return
         handler = _HANDLERS.get(raw.opcode)
@@ -493,7 +531,12 @@ class Connection:
         except RemoteProtocolError as error:
             self._reject(raw, error)
 
+    def _report_response(self, itt: int, status: IntEnum | None) -> None:
+        if self.request_filter is not None:
+            self.request_filter.on_ended(itt, status)
+
     def _reject(self, raw: RawPdu, error: RemoteProtocolError) -> None:
+        self._report_response(raw.itt, None)
         self._events.append(PduRejected(raw.opcode, error.reason, str(error)))
         stat_sn = self._outgoing.take_stat_sn()
         self._outgoing.send(RejectPdu(error.reason, RESERVED_TAG, stat_sn, *self._cmd_sn_window, data=raw.bhs))
@@ -524,6 +567,7 @@ class Connection:
         data = pdu.data[: self.parameters.initiator_max_recv_data_segment_length]
         stat_sn = self._outgoing.take_stat_sn()
         self._outgoing.send(NopInPdu(NO_LUN, pdu.itt, RESERVED_TAG, stat_sn, *self._cmd_sn_window, data=data))
+        self._report_response(pdu.itt, None)
 
     def _on_text_request(self, raw: RawPdu) -> None:
         pdu = TextRequestPdu.decode(raw.bhs, b"", raw.data)
@@ -547,7 +591,8 @@ class Connection:
             self._login_deadline = self._last_received + self._limits.login_timeout
             self._events.append(LogoutReceived(is_requested=self._logout_deadline is not None))
 
-    def _send_logout_response(self, response: int, itt: int) -> None:
+    def _send_logout_response(self, response: LogoutResponse, itt: int) -> None:
+        self._report_response(itt, response)
         self._outgoing.send(LogoutResponsePdu(response, itt, self._outgoing.take_stat_sn(), *self._cmd_sn_window))
 
     def _on_task_management(self, raw: RawPdu) -> None:

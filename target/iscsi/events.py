@@ -2,11 +2,13 @@
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import Protocol
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import LoginStatus
+from storage_model.standards.iscsi_stream import RawPdu
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.iscsi.access import ALLOW_ALL, AccessRule
 from target.scsi.fast_path_unit import FastPathUnit
@@ -29,6 +31,12 @@ class TargetDescription:
     portals: tuple[tuple[str, int], ...] = ()
     tpgt: int = 1
     redirect: str = ""
+    other_names: frozenset[str] = frozenset()
+    """Further target names that a login may ask for. Discovery does not report them."""
+
+    def has_name(self, name: str) -> bool:
+        return any(name.lower() == each.lower() for each in (self.iqn, *self.other_names))
+
     login: tuple[tuple[str, str], ...] = ()
 
 
@@ -117,6 +125,22 @@ class ScsiTarget(Protocol):
 
         ``logged_out`` means that the initiator logged out on its own initiative and has discarded its devices.
         """
+        ...
+
+
+class RequestFilter(Protocol):
+    """An observer of the requests other than SCSI commands, which may take them over to inject a fault."""
+
+    def intercept(self, raw: RawPdu) -> bool:
+        """Return True if the connection must not process this PDU. ``Connection.process`` can do that later."""
+        ...
+
+    def on_ended(self, itt: int, status: IntEnum | None) -> None:
+        """Note the final response to a request."""
+        ...
+
+    def close(self) -> None:
+        """Note the end of the connection."""
         ...
 
 

@@ -181,6 +181,10 @@ class LoginNegotiation:
         """The I_T nexus of the session that the login opens; None for a discovery session."""
         return None if self.is_discovery else ITNexus(self.initiator_name, self.isid, self._target.tpgt)
 
+    def set_redirection(self, address: str) -> None:
+        """Redirect this login to ``host:port``, whatever the setting of its portal group."""
+        self._target = replace(self._target, redirect=address)
+
     def _redirect(self, stage: Stage) -> None:
         """Raise LoginRedirected to send the initiator to another portal, unless CHAP must finish first.
 
@@ -293,7 +297,7 @@ class LoginNegotiation:
         target_name = pairs.get("TargetName")
         if target_name is None and not self.is_discovery:
             raise RemoteProtocolError("Login Request has no TargetName", LoginStatus.MISSING_PARAMETER)
-        if target_name is not None and target_name.lower() != self._target.iqn.lower():
+        if target_name is not None and not self._target.has_name(target_name):
             raise RemoteProtocolError(f"unknown target name {target_name!r}", LoginStatus.NOT_FOUND)
         rule = self._find_rule()
         if rule is None:

@@ -18,10 +18,14 @@ class LoginPhase:
         self._negotiation = negotiation
         self._outgoing = outgoing
         self._is_first_request = True
+        self.status: LoginStatus | None = None
+        """The status of the final Login Response, once that has been sent."""
         self._last_response: LoginResponsePdu | None = None
 
-    def receive(self, raw: RawPdu) -> LoginCompleted | ConnectionEnded | None:
-        """Process one PDU. Return the event that ends the login, or None while negotiation continues."""
+    def receive(
+        self, raw: RawPdu, refusal: RemoteProtocolError | None = None
+    ) -> LoginCompleted | ConnectionEnded | None:
+        """Process one PDU, or answer it with ``refusal``. Return the event that ends the login, if any."""
         if raw.opcode != Opcode.LOGIN_REQUEST:
             error = RemoteProtocolError("PDU other than Login during login", LoginStatus.INVALID_DURING_LOGIN)
             return self._fail(LoginResponsePdu(itt=raw.itt), error)
@@ -32,6 +36,8 @@ class LoginPhase:
             self._outgoing.window.exp_cmd_sn = request.cmd_sn
         login = self._negotiation
         try:
+            if refusal is not None:
+                raise refusal
             response = login.receive(request)
         except RemoteProtocolError as error:
             refused = LoginResponsePdu(csg=request.csg, isid=request.isid, tsih=request.tsih, itt=request.itt)
@@ -46,7 +52,7 @@ class LoginPhase:
         """Send the final Login Response with the new session's TSIH."""
         assert self._last_response is not None
         self._send(self._last_response, tsih)
-        self._last_response = None
+        self._last_response, self.status = None, LoginStatus.SUCCESS
 
     def reject(self, status: int, reason: str) -> ConnectionEnded:
         """Fail a fully negotiated login with ``status`` (a LoginStatus) and return the resulting event."""
@@ -72,6 +78,7 @@ class LoginPhase:
         )
 
     def _fail(self, response: LoginResponsePdu, error: RemoteProtocolError) -> ConnectionEnded:
+        self.status = LoginStatus(error.reason)
         moved_to = error.address if isinstance(error, LoginRedirected) else ""
         # No portal group tag here, because TargetAddress carries one only in SendTargets responses (§13.8).
         data = format_text({"TargetAddress": moved_to}) if moved_to else b""

@@ -514,6 +514,11 @@ class OutstandingCommands:
         """End an aborted command without sending status (SAM-5 5.3.1, RFC 7143 §11.5.1)."""
         self._end(command)
 
+    def flag_all_aborted(self) -> None:
+        """Prevent every command from starting or responding. Running ones end when the nexus loss aborts them."""
+        for command in self._commands.values():
+            command.task.is_aborted = True
+
     def drop_aborted(self) -> None:
         """Free the ITTs of aborted tasks, which the initiator may reuse once it has the task management response."""
         for command in [command for command in self._commands.values() if command.task.is_aborted]:

@@ -16,6 +16,7 @@ from storage_model.options.address import split_address
 from storage_model.process.accepting import listen
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
+from target.faults.injector import FaultInjector
 from target.iscsi.access import AccessControl
 from target.iscsi.admin_socket import AdminConnection, bind_admin_socket
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
@@ -65,8 +66,12 @@ class IscsiPortal:
         limits: Limits | None = None,
         access: AccessControl | None = None,
         trace: Sequence[str] = (),
+        faults: FaultInjector | None = None,
     ) -> None:
-        self._trace = _open_trace(trace) if trace else None
+        self.faults = faults or FaultInjector()
+        self._trace = _open_trace(trace) if trace or self.faults.history is not None else None
+        self.down_groups: set[int] = set()
+        """The tags of the portal groups that reset every new connection, to simulate an outage."""
         self.target = target
         self.scsi_target = scsi_target
         self.limits = limits or Limits()
@@ -225,8 +230,8 @@ class IscsiPortal:
             await asyncio.wait(waiting, timeout=seconds)
 
     def admit(self, connection: PortalConnection) -> bool:
-        """Register a new TCP connection, which may evict an older one. Return False if the portal is stopping."""
-        if self._is_stopping:
+        """Register a new TCP connection, which may evict an older one. Return False if its portal is down."""
+        if self._is_stopping or (connection.portal_group_tag in self.down_groups and connection.local_user is None):
             return False
         self._connections.add(connection)
         self._connection_limits.admit(connection.host, connection)
@@ -304,6 +309,13 @@ class IscsiPortal:
 
     def find_session(self, nexus: ITNexus) -> PortalConnection | None:
         return self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
+
+    def reset_connections(self, tags: Collection[int], reason: str) -> list[PortalConnection]:
+        """Reset and return the TCP connections of these portal groups. ``reason`` is for the log."""
+        found = [each for each in self._connections if each.portal_group_tag in tags and each.local_user is None]
+        for connection in found:
+            connection.reset(reason)
+        return found
 
     def drop_all(self, reason: str) -> None:
         """End every connection, with ``reason`` for the log."""

@@ -1,6 +1,6 @@
-"""Connection tracing: one log line per SCSI command, a pcapng capture of all traffic, or both. [IO]
+"""Connection tracing: a log line and a history record per SCSI command, and a pcapng capture of all traffic. [IO]
 
-Command logging disables the fast path so that no command is missed. Untraced connections run none of this code.
+The log and the history disable the fast path so that no command is missed. Untraced connections run none of this code.
 """
 
 import asyncio
@@ -13,21 +13,21 @@ from typing import BinaryIO
 from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT
 from storage_model.standards.pcapng import TcpConversation, file_header, packet_block
-from storage_model.standards.scsi_cdb import cdb_length, decode_block_cdb
-from storage_model.standards.scsi_sense import decode_sense, format_sense
-from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.standards.scsi_cdb import cdb_length
+from target.faults.history import RequestHistory, RequestRecord
 from target.iscsi.connection import Connection
 from target.iscsi.transport import ConnectionOwner, PortalConnection
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges
-from target.scsi.commands.table import ROWS_BY_OPCODE
-from target.scsi.unit.command_row import CommandRow
-from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
+from target.scsi.fault_effects import describe_command
+from target.scsi.unit.task import OUTCOME_UNKNOWN, InjectedOutcome, ScsiTask, TaskOutcome, TaskResult
 
 log = logging.getLogger("pairvol.trace")
 
 TRACE_CDB = "cdb"
 """The trace destination that logs one line per command. Any other destination is the path of a capture file."""
+_UNKEPT_HISTORY = RequestHistory(time.time, limit=0)
+"""The source of the records for the log, if the array keeps no history."""
 
 
 class Trace:
@@ -64,14 +64,15 @@ def _new_capture(path: Path) -> BinaryIO:
 
 
 class TracedConnection(PortalConnection):
-    """A portal connection that captures its traffic, logs its SCSI commands, or both."""
+    """A portal connection that captures its traffic and logs or records its SCSI commands."""
 
     def __init__(self, portal: ConnectionOwner, portal_group_tag: int, trace: Trace) -> None:
         super().__init__(portal, portal_group_tag)
         self._trace = trace
         self._tcp_stream: TcpConversation | None = None
         self._last_buffer = memoryview(b"")
-        if trace.logs_commands:
+        self._traces_commands = trace.logs_commands or portal.faults.history is not None
+        if self._traces_commands:
             self._begin = self._begin_traced
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -115,48 +116,33 @@ class TracedConnection(PortalConnection):
             self._trace.write([self._tcp_stream.end(by_server=False), self._tcp_stream.end(by_server=True)])
 
     def _open_fast_path(self, connection: Connection) -> None:
-        if not self._trace.logs_commands:
+        if not self._traces_commands:
             super()._open_fast_path(connection)
 
     def _begin_traced(self, task: ScsiTask) -> TaskResult:
-        result, started_at = self._portal.scsi_target.begin(task), self._loop.time()
+        history = self._portal.faults.history or _UNKEPT_HISTORY
+        record = history.begin(describe_command(task), task.cdb[: cdb_length(task.cdb[0])])
+        result = self._portal.scsi_target.begin(task)
+        record.faults = task.faults or ()
         if isinstance(result, TaskOutcome):
-            self._log_command(task, result, started_at)
-            return result
+            return self._end_traced(history, record, task, result)
 
         async def finish() -> TaskOutcome:
-            outcome = await result
-            self._log_command(task, outcome, started_at)
-            return outcome
+            return self._end_traced(history, record, task, await result)
 
         return finish()
 
-    def _log_command(self, task: ScsiTask, outcome: TaskOutcome, started_at: float) -> None:
-        milliseconds = (self._loop.time() - started_at) * 1e3
-        log.info(
-            "%s LUN %d %s: %s in %.1f ms",
-            self._name,
-            task.lun,
-            _format_command(task),
-            _format_outcome(outcome),
-            milliseconds,
-        )
-
-
-def _format_command(task: ScsiTask) -> str:
-    """Format the command's name, its LBA and block count if any, and the CDB in hexadecimal."""
-    cdb = task.cdb
-    entry = ROWS_BY_OPCODE[cdb[0]]
-    row = entry if isinstance(entry, CommandRow) or entry is None else entry.get(cdb[1] & 0x1F)
-    parts = ["unknown command" if row is None else row.name.replace("_", " ")]
-    if row is not None and row.touches_medium and row.service_action is None:
-        _, lba, blocks = decode_block_cdb(cdb)
-        parts.append(f"LBA {lba}, {blocks} blocks")
-    return " ".join([*parts, f"[{cdb[: cdb_length(cdb[0])].hex(' ')}]"])
-
-
-def _format_outcome(outcome: TaskOutcome) -> str:
-    if outcome.status is not ScsiStatus.CHECK_CONDITION:
-        return outcome.status.name.replace("_", " ")
-    sense = decode_sense(outcome.sense)
-    return f"CHECK CONDITION, {format_sense(sense.sense_key, sense.asc_ascq)}"
+    def _end_traced(
+        self, history: RequestHistory, record: RequestRecord, task: ScsiTask, outcome: TaskOutcome
+    ) -> TaskOutcome:
+        is_unknown = outcome.status is OUTCOME_UNKNOWN and not isinstance(outcome, InjectedOutcome)
+        if task.is_aborted or is_unknown:
+            history.end(record, None)
+        else:
+            history.end(record, outcome.status, outcome.sense)
+        record.faults = task.faults or ()
+        if self._trace.logs_commands:
+            blocks = "" if record.lba is None else f" LBA {record.lba}, {record.blocks} blocks"
+            command = f"LUN {task.lun} {record.full_name}{blocks} [{record.cdb.hex(' ')}]"
+            log.info("%s %s: %s in %.1f ms", self._name, command, record.outcome, (record.duration or 0) * 1e3)
+        return outcome

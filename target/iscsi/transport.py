@@ -15,6 +15,7 @@ from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
+from target.faults.injector import FaultInjector
 from target.iscsi.access import AccessControl
 from target.iscsi.command_batch import BatchCallbacks, CommandBatch
 from target.iscsi.connection import Connection, Event, Phase
@@ -29,16 +30,17 @@ from target.iscsi.events import (
     TargetDescription,
     TaskManagementReceived,
 )
+from target.iscsi.fault_effects import RequestFaults
 from target.iscsi.outstanding_commands import BufferUsage, Command
 from target.iscsi.receive_buffers import ConnectionBuffer, ReceiveBuffers
-from target.iscsi.session import SessionKey, SessionTable
+from target.iscsi.session import SessionKey, SessionParameters, SessionTable
 from target.iscsi.session_ping import SessionPing
 from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
 from target.runtime.event_loop import BUSY_POLL_SECONDS
 from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.sendable import Sendable
-from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, send_now
+from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, reset_connection, send_now
 from target.scsi.unit.lun_mask import NO_RULES, LunMask
 from target.scsi.unit.task import TaskOutcome
 
@@ -77,6 +79,7 @@ class ConnectionOwner(Protocol):
     receive_buffers: ReceiveBuffers
     response_buffer: memoryview
     buffer_usage: BufferUsage
+    faults: FaultInjector
 
     def admit(self, connection: "PortalConnection", /) -> bool: ...
     def log_in(self, connection: "PortalConnection", nexus: ITNexus | None, account: str, /) -> str: ...
@@ -140,6 +143,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             buffer_usage=self._portal.buffer_usage,
             can_zero_copy=True,
         )
+        self._connection.request_filter = RequestFaults(self._portal.faults, self._connection, self, self._loop.time)
         self._set_timer()
 
     def _identify(self, transport: asyncio.BaseTransport) -> tuple[str, TargetDescription, AccessControl] | None:
@@ -401,6 +405,10 @@ class PortalConnection(asyncio.BufferedProtocol):
         if task is not None:
             self._track_task(task)
 
+    def run_in_background(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine that changes the ``Connection``, and then handle the results."""
+        self._start(coroutine, lambda _: self._on_deadline())
+
     def _track_task(self, task: "asyncio.Task[None]") -> None:
         self._portal.track_task(task)
         task.add_done_callback(self._on_task_done)
@@ -480,6 +488,18 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def abort(self) -> None:
         self._transport.abort()
+
+    def reset(self, reason: str = "injected fault") -> None:
+        """Send the responses that are ready, and then a TCP reset. No further command starts."""
+        if self._connection is not None:
+            self._write(self._connection.data_to_send())
+            self._connection.reset(reason)
+        reset_connection(self._transport)
+
+    @property
+    def parameters(self) -> SessionParameters:
+        assert self._connection is not None
+        return self._connection.parameters
 
     @property
     def is_unidentified(self) -> bool:

@@ -1,9 +1,12 @@
 """Non-blocking scatter-gather and zero-copy sends of buffers and file ranges. [IO]"""
 
+import asyncio
 import os
 import socket
+import struct
 from asyncio.trsock import TransportSocket
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import cast
 
 from storage_model.volume import Buffer, FileRange
@@ -84,3 +87,10 @@ def _read_range(wanted: FileRange) -> bytes:
     if len(data) != wanted.length_bytes:
         raise FileRangeUnreadable(f"the volume's file ends before byte {wanted.offset_bytes + wanted.length_bytes}")
     return data
+
+
+def reset_connection(transport: asyncio.Transport) -> None:
+    """Close a connection with a TCP reset instead of a FIN, and discard the unsent data."""
+    with suppress(OSError):  # the socket is already closed
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    transport.abort()

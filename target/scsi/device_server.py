@@ -6,6 +6,7 @@ A command reaches its handler if these conditions hold, in this order:
 2. The task set is not full, older ORDERED tasks have ended (SAM-5 8), and the LUN mapping of the nexus is not stale.
 3. No reset unit attention is pending, and the command has a row in the command table (SPC-4 4.2.5).
 4. The command passes the admission check (``target.scsi.admission``), which the row controls.
+5. No injected fault takes the command over (``target.scsi.fault_effects``).
 """
 
 import logging
@@ -29,6 +30,7 @@ from storage_model.volume import (
     OutcomeUnknown,
     VolumeError,
 )
+from target.faults.injector import FaultInjector
 from target.runtime.completion import Completion
 from target.scsi.absent_unit import execute_without_unit
 from target.scsi.admission import Admission
@@ -36,12 +38,12 @@ from target.scsi.check_condition import build_check_condition, end_task, map_vol
 from target.scsi.commands.block import synchronize_cache
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.fast_path_unit import FastPathUnit
+from target.scsi.fault_effects import inject_faults
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.alua_report import announce_change, announce_changes
 from target.scsi.unit.command_context import CommandContext, PairControlAudit, ScsiTransport, unsupported_command
 from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow, Handler
-from target.scsi.unit.fault_injection import CallLater, FaultInjector
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
 from target.scsi.unit.lun_identity import LunIdentities
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, MaskedUnits, Privilege
@@ -91,7 +93,7 @@ class DeviceServer:
         self._admission = Admission(self.port_groups, self._masks)
         self._nexuses: set[ITNexus] = set()
         self.lun_identities = LunIdentities()
-        self.fault_timer: CallLater | None = None
+        self.faults = FaultInjector()
         self.audit_pair_control: PairControlAudit = lambda nexus, lu, command: lambda error: None
         self.manage: Callable[[ScsiTask], TaskResult] | None = None  # executes the commands for the management LUN
         self.get_site_names: Callable[[], SiteNames] = SiteNames
@@ -263,6 +265,7 @@ class DeviceServer:
             or nexus in lu.unit_attentions.pending
             or lu.range_lock.exclusive
             or lu.range_lock.read_locking is not None
+            or (self.faults.active and self.faults.covers_lun(lun))
         ):
             return None
         # Unless the pair allows all access, a write may make its host the owner.
@@ -318,26 +321,19 @@ class DeviceServer:
         outcome = self._admit_and_dispatch(lu, task)
         return outcome if isinstance(outcome, TaskOutcome) else await outcome
 
-    def _dispatch(
-        self, context: CommandContext, *, faults_applied: bool = False
-    ) -> Awaitable[TaskOutcome] | TaskOutcome:
-        row, pair, faults, io_stats = context.row, context.lu.pair, context.lu.faults, context.lu.io_stats
+    def _dispatch(self, context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
+        if self.faults.active and context.task.faults is None:
+            execute = partial(self._admit_and_dispatch, context.lu, context.task)
+            if (injected := inject_faults(self.faults, context, execute)) is not None:
+                return injected
+        row, pair, io_stats = context.row, context.lu.pair, context.lu.io_stats
         if io_stats is not None and row.touches_medium and (row.writes or context.task.data_in_length):
             task = context.task
             io_stats.begin(task, 1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
-        if faults is not None and row.touches_medium and not faults_applied:
-            return self._inject_faults(context, faults)
         flushes = row.handler is synchronize_cache
         if pair is not None and row.touches_medium and pair.must_forward(writes=row.writes, flushes=flushes):
             return self._forward(context, pair)
         return row.handler(context)
-
-    async def _inject_faults(self, context: CommandContext, faults: FaultInjector) -> TaskOutcome:
-        outcome = await faults.inject_delay_or_busy(context.task, writes=context.row.writes)
-        if outcome is None:
-            result = self._dispatch(context, faults_applied=True)
-            outcome = result if isinstance(result, TaskOutcome) else await result
-        return outcome
 
     async def _forward(self, context: CommandContext, pair: PairCoordinator) -> TaskOutcome:
         """Forward a command to the peer, or execute it locally if forwarding is no longer required."""

@@ -14,7 +14,6 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, MediumFailure, VolumeError
 from target.runtime.background_tasks import gather_all
 from target.scsi.check_condition import end_task
-from target.scsi.commands.block import write_blocks
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -106,7 +105,7 @@ class PeerCommands:
         async def write_all(context: CommandContext) -> TaskOutcome:
             is_durable = fua or lu.is_write_through
             each = [
-                _write_locked(context, offset, data, partial(write, index, is_durable), fua=is_durable)
+                _write_locked(context, offset, data, partial(write, index, is_durable))
                 for index, (offset, data) in enumerate(writes)
             ]
             try:
@@ -129,14 +128,11 @@ class PeerCommands:
 
 
 async def _write_locked(
-    context: CommandContext, offset_bytes: int, data: Buffer, write: Callable[[], Awaitable[None]], *, fua: bool
+    context: CommandContext, offset_bytes: int, data: Buffer, write: Callable[[], Awaitable[None]]
 ) -> None:
     """Call ``write`` under the LU's range lock, as ``write_blocks`` would, but without waiting for the link."""
     lu, ranges, epoch = context.lu, context.lu.range_lock, context.lu.pair_epoch
     first, end = offset_bytes // lu.block_length, (offset_bytes + len(data)) // lu.block_length
-    if lu.faults is not None:  # injected faults apply only to writes through the LU's volume
-        await write_blocks(lu, context.task, first, data, fua=fua)
-        return
     if any(held.overlaps(first, end) for held in ranges.exclusive):
         # Exclusive locks are granted in order of arrival, so this write cannot be applied after its own retry.
         held = await ranges.acquire_exclusive(first, end)

@@ -1,20 +1,21 @@
 """Pytest fixtures that give each test its own iSCSI target, with fault injection. [IO]
 
 An array runs in a thread of the test process, starts in milliseconds and needs no root. To enable the fixtures, add
-``pytest_plugins = ["target.testing"]`` to your ``conftest.py``.
+``pytest_plugins = ["target.testing"]`` to your ``conftest.py``. This module exports every name that a test needs.
 
 - ``iscsi_array``: an :class:`IscsiArray` with one 64 MiB volume in memory.
-- ``iscsi_array_factory``: a function that starts arrays with other volumes or access rules.
+- ``iscsi_array_factory``: a function that starts arrays with other volumes, ports, CHAP or login keys.
 - ``array_pair``: an :class:`ArrayPair`, two sites with synchronous replication.
 - ``witness_url``: the URL of an embedded witness.
 
 Example::
 
     def test_client_retries_when_busy(iscsi_array):
-        iscsi_array.busy(times=2)
+        busy = iscsi_array.busy(times=2)
         my_client.read(iscsi_array.url, lba=0)
+        assert busy.hits == 2
 
-Without pytest's fixtures, call :func:`start_array` and then :meth:`IscsiArray.close`.
+Without the fixtures, use ``with start_array() as array``.
 """
 
 from collections.abc import Callable, Iterator
@@ -24,17 +25,63 @@ from typing import TypeAlias
 
 import pytest
 
-from target.testing.array import IscsiArray, start_array
+from initiator_shim.initiator.session_errors import CommandTimeout, LoginRefused, SessionError, SessionLost
+from initiator_shim.pyscsi_commands import (
+    PersistentReserveIn,
+    PersistentReserveOut,
+    Release6,
+    Release10,
+    Reserve6,
+    Reserve10,
+)
+from initiator_shim.pyscsi_device import ReservationConflict, ScsiStatusError
+from storage_model.errors import UserError
+from storage_model.standards.iscsi_codes import LoginStatus
+from storage_model.standards.scsi_sense import Sense, SenseKey
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
+from target.faults.history import RequestRecord
+from target.testing.array import IscsiArray, Port, start_array
+from target.testing.device import Device, Reply
+from target.testing.faults import InjectedFault, UnusedFaultWarning
 from target.testing.sites import ArrayPair, Site, running_witness
 
 __all__ = [
     "ArrayFactory",
     "ArrayPair",
+    "CommandTimeout",
+    "Device",
+    "InjectedFault",
     "IscsiArray",
+    "LoginRefused",
+    "LoginStatus",
+    "PersistentReserveIn",
+    "PersistentReserveOut",
+    "Port",
+    "Release6",
+    "Release10",
+    "Reply",
+    "RequestRecord",
+    "ReservationConflict",
+    "Reserve6",
+    "Reserve10",
+    "ScsiStatus",
+    "ScsiStatusError",
+    "Sense",
+    "SenseKey",
+    "SessionError",
+    "SessionLost",
     "Site",
+    "TaskFunction",
+    "TaskFunctionResponse",
+    "UnusedFaultWarning",
+    "UserError",
+    "array_with",
     "running_witness",
     "start_array",
 ]
+
+array_with = start_array
+"""The former name of :func:`start_array`."""
 
 ArrayFactory: TypeAlias = Callable[..., IscsiArray]
 """The type of the ``iscsi_array_factory`` fixture: a function with the signature of :func:`start_array`."""
@@ -44,7 +91,7 @@ ArrayFactory: TypeAlias = Callable[..., IscsiArray]
 def iscsi_array_factory() -> Iterator[ArrayFactory]:
     """A function that starts an array, with the arguments of :func:`start_array`. All arrays stop after the test.
 
-    Example: ``iscsi_array_factory(["1GiB,block=4096"], ["read-only"])``.
+    Example: ``iscsi_array_factory("1GiB,block=4096", ports=2, chap=("user", "secret123456"))``.
     """
     with ExitStack() as arrays:
         yield lambda *arguments, **options: arrays.enter_context(closing(start_array(*arguments, **options)))

@@ -1,145 +1,328 @@
-"""An array in a thread of the test process. [IO]"""
+"""An array in a thread of the test process, with its ports and its faults. [IO]"""
 
-import asyncio
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Self
 
-from initiator_shim.pyscsi_device import PyscsiDevice
+from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError
-from storage_model.fault import Access, Fault, FaultKind, parse_fault
+from storage_model.faults.requests import RequestKind
+from storage_model.faults.syntax import parse_fault
+from storage_model.options.secret import make_secret
 from storage_model.process.loop_thread import LoopThread
 from target.__main__ import load_configuration
 from target.array import Array
 from target.configuration.config import ArrayConfig
+from target.configuration.portals import MAX_PORTAL_GROUPS
+from target.faults.history import RequestRecord
+from target.faults.injector import SetFault
+from target.testbed.control import Testbed
+from target.testbed.fault_files import FaultFileWatcher, read_fault_files
+from target.testing.device import Device
+from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
 DEFAULT_VOLUMES = ("64MiB",)
+_HOST_PREFIX = "iqn.2026-11.org.pairvol:"
 
 
 class IscsiArray:
     """An array that runs in a background thread of this process until :meth:`close` is called.
 
-    All methods are synchronous: a change is in effect when the call returns.
-
-    The fault injection methods add to the faults that are already active, and share these arguments:
-
-    - ``on``: restrict the fault to ``"read"``, ``"write"`` or ``"flush"``. None matches reads and writes.
-    - ``times``: the number of commands to affect. None means all commands until :meth:`heal` is called.
-    - ``lun``: the LUN of the volume, 0 by default.
-
-    They raise UserError if an argument is invalid.
+    All methods are synchronous: a change is in effect when the call returns. They raise UserError for an invalid
+    argument. The methods that inject a fault add it to the existing ones, accept every option of the fault syntax as a
+    keyword argument, and return an :class:`InjectedFault`.
     """
 
-    def __init__(self, config: ArrayConfig) -> None:
+    def __init__(self, config: ArrayConfig, *, record: bool = True, chap: ChapCredentials | None = None) -> None:
         self._exit_stack = ExitStack()
         self.thread = LoopThread("iSCSI array")
         """The thread that runs the array's event loop."""
         self._exit_stack.callback(self.thread.stop)
+        self._testbed = Testbed(records=record)
+        self._chap = chap
+        self._inspected: set[SetFault] = set()  # the faults whose hits the test has read
+        self._is_closed = False
         try:
-            self.array = self.thread.run(_start_array(config))
-            """The underlying ``Array``. It is not thread-safe; use it only from :attr:`thread`."""
+            self.thread.run(self._start(config))
         except BaseException:
             self._exit_stack.close()
             raise
-        self._exit_stack.callback(lambda: self.thread.run(self.array.stop()))
-        self.urls: tuple[str, ...] = tuple(self.array.urls)
-        """The URL of each volume in LUN order, as ``iscsi://HOST:PORT/TARGET/LUN``; accepted by libiscsi and QEMU."""
+        self._exit_stack.callback(lambda: self.thread.run(self._stop()))
+        self.urls: tuple[str, ...] = self.ports[0].urls
+        """The URL of each volume at the first port, as ``iscsi://HOST:PORT/TARGET/LUN`` for libiscsi and QEMU."""
+
+    async def _start(self, config: ArrayConfig) -> None:
+        read_fault_files(config)  # validate before any file is created
+        self.array = Array(config)
+        """The underlying ``Array``. It is not thread-safe; use it only from :attr:`thread`."""
+        self._testbed.attach(self.array)
+        self._fault_files = FaultFileWatcher(self.array)
+        await self.array.start()
+        try:
+            self._testbed.start()
+            self._fault_files.start(config)
+        except BaseException:
+            await self._stop()
+            raise
+
+    async def _stop(self) -> None:
+        self._fault_files.stop()
+        await self._testbed.stop()
+        await self.array.stop()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     def close(self) -> None:
-        """Close the devices opened through this object, then stop the array. May be called more than once."""
+        """Close the devices, stop the array, and warn about each fault that never fired. May be called repeatedly."""
+        if self._is_closed:
+            return
+        unfired = [each for each in self.thread.call(self._testbed.faults.list_unfired) if each not in self._inspected]
+        self.heal()  # a fault could block the logout of a device
+        self._is_closed = True
         self._exit_stack.close()
+        for each in unfired:
+            warnings.warn(UnusedFaultWarning(each.explain_no_hits()), stacklevel=2)
 
     @property
     def url(self) -> str:
-        """The ``iscsi://`` URL of the first volume."""
+        """The ``iscsi://`` URL of the first volume at the first port."""
         return self.urls[0]
 
-    def device(self, lun: int = 0, host: str = "host-a") -> PyscsiDevice:
-        """Log in to ``lun`` and return a pyscsi device, which is closed together with the array.
+    @property
+    def address(self) -> str:
+        """The ``host:port`` of the first port."""
+        return self.ports[0].address
 
-        The initiator name is ``iqn.2026-11.org.pairvol:HOST``. Use different values of ``host`` to act as different
-        initiators, for example in reservation tests.
+    @property
+    def iqn(self) -> str:
+        """The iSCSI name of the target."""
+        return self.array.config.iqn
+
+    @property
+    def ports(self) -> list["Port"]:
+        """The target ports, in order of their numbers."""
+        return [self.port(number) for number in self.array.server.port_groups.numbers]
+
+    def port(self, number: int) -> "Port":
+        """Return a target port. The ports of :func:`start_array` are numbered from 1."""
+        return Port(self.thread, self._testbed, number)
+
+    def device(
+        self,
+        lun: int = 0,
+        host: str = "host-a",
+        *,
+        port: int | None = None,
+        chap: Sequence[str] | None = None,
+        digests: bool = False,
+        clear_unit_attention: bool = True,
+        timeout: float = 30.0,
+    ) -> Device:
+        """Log in with a new session, and return a device that is closed together with the array.
+
+        ``host`` is an iSCSI name, or its end after ``iqn.2026-11.org.pairvol:``. ``port`` is the target port, by
+        default the first. ``chap`` replaces the credentials that the array was started with. ``digests`` requires
+        header and data digests. With ``clear_unit_attention=False``, the first command gets the power-on unit
+        attention. ``timeout`` is in seconds, for the login and for each command. Raises SessionError.
         """
-        return self._exit_stack.enter_context(PyscsiDevice(self.urls[lun], f"iqn.2026-11.org.pairvol:{host}"))
+        target_port = self.ports[0] if port is None else self.port(port)
+        name = host if host.startswith(("iqn.", "eui.", "naa.")) else _HOST_PREFIX + host
+        credentials = self._chap if chap is None else _make_credentials(chap)
+        url = f"iscsi://{target_port.address}/{self.iqn}/{lun}"
+        clear = partial(self._clear_unit_attentions, name) if clear_unit_attention else None
+        return self._exit_stack.enter_context(Device(url, name, timeout, credentials, digests, clear))
+
+    def _clear_unit_attentions(self, initiator_name: str, isid: bytes) -> None:
+        self.thread.call(partial(self._testbed.clear_unit_attentions, initiator_name, isid))
+
+    def fault(self, text: str, **options: Option) -> InjectedFault:
+        """Inject a fault in the syntax of a fault file, such as ``"lose-reply,on=write"``, with further ``options``."""
+        fault = parse_fault(format_fault(text, options), "fault")
+        (added,) = self.thread.call(partial(self._testbed.faults.add, [fault]))
+        return InjectedFault(self.thread, self._testbed.faults, added, self._inspected.add)
 
     def fail(
-        self,
-        lba: int | None = None,
-        blocks: int = 1,
-        on: str | None = None,
-        *,
-        sense: tuple[int, int] | None = None,
-        times: int | None = None,
-        lun: int = 0,
-    ) -> None:
-        """Fail commands that access ``blocks`` logical blocks starting at ``lba`` with MEDIUM ERROR.
+        self, lba: int | None = None, blocks: int | None = None, on: Option = None, **options: Option
+    ) -> InjectedFault:
+        """Fail requests with ``sense`` or ``status``. By default, reads and writes fail with MEDIUM ERROR."""
+        return self.fault("fail", on=on, lba=lba, blocks=None if blocks == 1 else blocks, **options)
 
-        If ``lba`` is None, all blocks fail. The sense data reports the first affected LBA. ``sense`` replaces the error
-        with ``(sense key, ASC << 8 | ASCQ)``, for example ``(0x4, 0x4400)`` for HARDWARE ERROR, internal target
-        failure. ``lba`` cannot be combined with ``on="flush"``.
-        """
-        self._add_fault(lun, Fault(FaultKind.FAIL, _parse_access(on), lba, blocks, times, sense=sense))
-
-    def full(self, *, times: int | None = None, lun: int = 0) -> None:
+    def full(self, **options: Option) -> InjectedFault:
         """Fail writes as if the backing store were full: DATA PROTECT, space allocation failed (7/27/07)."""
-        self._add_fault(lun, Fault(FaultKind.FULL, times=times))
+        return self.fault("full", **options)
 
-    def busy(self, times: int | None = None, on: str | None = None, *, lun: int = 0) -> None:
-        """Complete reads and writes with BUSY status, without executing them."""
-        self._add_fault(lun, Fault(FaultKind.BUSY, _parse_access(on), times=times))
+    def busy(self, times: int | None = None, on: Option = None, **options: Option) -> InjectedFault:
+        """End commands with BUSY status, without executing them."""
+        return self.fault("busy", on=on, times=times, **options)
 
-    def delay(self, seconds: float, on: str | None = None, *, times: int | None = None, lun: int = 0) -> None:
-        """Delay the start of each read and write by ``seconds`` (at most 3600). A delayed command can be aborted."""
-        self._add_fault(lun, Fault(FaultKind.DELAY, _parse_access(on), times=times, seconds=seconds))
+    def delay(self, seconds: float, on: Option = None, **options: Option) -> InjectedFault:
+        """Delay the start of requests by ``seconds`` (at most 3600). A delayed command can be aborted."""
+        return self.fault(f"delay={seconds}", on=on, **options)
 
-    def fault(self, spec: str, *, lun: int = 0) -> None:
-        """Add a fault given in the syntax of a fault file, such as ``fail,on=read,lba=100``."""
-        self._add_fault(lun, parse_fault(spec, "fault"))
+    def hold(self, on: Option = None, **options: Option) -> InjectedFault:
+        """Hold requests until the ``with`` block ends or the fault is removed. A held command can be aborted."""
+        return self.fault("hang", on=on, **options)
 
     def heal(self) -> None:
-        """Remove all injected faults from all volumes."""
-        for lun in range(len(self.urls)):
-            self.thread.call(partial(self._set_faults, lun, ()))
+        """Remove all faults, and start the requests that they delay or hold."""
+        faults = self._testbed.faults
+        self.thread.call(lambda: faults.remove(faults.faults))
+
+    @property
+    def requests(self) -> tuple[RequestRecord, ...]:
+        """The received SCSI commands, logins, NOPs, task management requests and logouts; at most the last 100,000."""
+        return self.thread.call(lambda: tuple(self._testbed.history.records))
+
+    @property
+    def commands(self) -> tuple[RequestRecord, ...]:
+        """The SCSI commands among :attr:`requests`."""
+        return tuple(each for each in self.requests if each.kind is RequestKind.COMMAND)
+
+    def clear_commands(self) -> None:
+        """Empty :attr:`commands` and :attr:`requests`."""
+        self.thread.call(lambda: self._testbed.history.records.clear())
+
+    def unit_attention(self, code: str, *, lun: int | None = None, host: str | None = None) -> None:
+        """Queue a unit attention such as ``"2A/09"`` for the sessions that are logged in, by default for all."""
+        self.thread.call(partial(self._testbed.establish_unit_attention, str(code), lun, host))
+
+    def resize(self, size: str | int, *, lun: int = 0) -> None:
+        """Grow a volume to ``size``, such as ``"128M"``. Sessions get the unit attention 6/2A/09."""
+        self.thread.run(self._testbed.resize(lun, str(size)))
 
     def drop_sessions(self) -> None:
-        """Close all iSCSI connections without a logout. Initiators may log in again immediately."""
-        portal = self.array.portal
-        assert portal is not None, "the array has started"
-        self.thread.call(lambda: portal.drop_all("injected fault (drop_sessions)"))
+        """Reset all iSCSI connections. Initiators may log in again immediately."""
+        self.thread.run(self._testbed.drop_sessions())
 
-    def _add_fault(self, lun: int, fault: Fault) -> None:
-        if lun >= len(self.urls):
-            raise UserError(f"no LUN {lun}: the array has LUNs 0 to {len(self.urls) - 1}")
-        self.thread.call(lambda: self._set_faults(lun, (*self._get_faults(lun), fault)))
+    def power_cut(self, seed: int | None = None) -> None:
+        """Cut the power until :meth:`restart`. The sessions, reservations and unflushed writes are lost.
 
-    def _get_faults(self, lun: int) -> Iterable[Fault]:
-        faults = self.array.units[lun].faults
-        return () if faults is None else faults.active
+        With a ``seed``, the newest unflushed write is lost, and a repeatable random half of the others survives.
+        """
+        self.thread.run(self._testbed.power_off(seed))
 
-    def _set_faults(self, lun: int, faults: Iterable[Fault]) -> None:
-        self.array.units[lun].set_faults(faults, asyncio.get_running_loop().call_later)
+    def restart(self) -> None:
+        """End a power cut, or restart cleanly without losing writes. The URLs, faults and history stay the same."""
+        self.thread.run(self._testbed.restart())
 
 
-def _parse_access(on: str | None) -> Access | None:
-    if on not in (None, *(access.value for access in Access)):
-        raise UserError(f"on={on!r} must be read, write or flush")
-    return None if on is None else Access(on)
+class Port:
+    """A target port: one portal group with one address, which is also one ALUA target port group."""
+
+    __slots__ = ("_testbed", "_thread", "address", "number", "urls")  # so that a misspelled assignment fails
+
+    def __init__(self, thread: LoopThread, testbed: Testbed, number: int) -> None:
+        self._thread, self._testbed = thread, testbed
+        self.number = number
+        self.address = thread.call(partial(testbed.get_address, number))
+        """The ``host:port`` at which the port listens."""
+        self.urls = tuple(url for url in testbed.array.urls if url.startswith(f"iscsi://{self.address}/"))
+        """The URL of each volume at this port."""
+
+    @property
+    def url(self) -> str:
+        """The URL of the first volume at this port."""
+        return self.urls[0]
+
+    @property
+    def alua(self) -> str:
+        """The ALUA state: active/optimized, active/non-optimized, standby, unavailable or transitioning."""
+        return self._thread.call(partial(self._testbed.get_alua, self.number))
+
+    @alua.setter
+    def alua(self, state: str) -> None:
+        self._thread.call(partial(self._testbed.set_alua, self.number, state))
+
+    def redirect(self, to: "Port | IscsiArray | str | None") -> None:
+        """Redirect logins to a port, an array or a ``host:port``, and ask the sessions to log out. None ends that.
+
+        Another array then also accepts logins for this array's target name.
+        """
+        to = to.ports[0] if isinstance(to, IscsiArray) else to
+        if isinstance(to, Port):
+            to._thread.call(partial(to._testbed.accept_target_name, self._testbed.array.config.iqn))
+        address = to.address if isinstance(to, Port) else to or ""
+        self._thread.call(partial(self._testbed.redirect, self.number, address))
+
+    def down(self) -> None:
+        """Reset the connections to this port, and every new one until :meth:`up` is called."""
+        self._thread.call(partial(self._testbed.set_port_down, self.number, True))
+
+    def up(self) -> None:
+        """Accept connections again."""
+        self._thread.call(partial(self._testbed.set_port_down, self.number, False))
+
+    def __repr__(self) -> str:
+        return f"<Port {self.number} at {self.address}>"
 
 
-async def _start_array(config: ArrayConfig) -> Array:
-    array = Array(config)
-    await array.start()
-    return array
+def start_array(
+    volumes: str | Sequence[str] = DEFAULT_VOLUMES,
+    access: str | Sequence[str] = (),
+    *,
+    ports: int = 1,
+    chap: Sequence[str] | None = None,
+    login: Mapping[str, str | int | bool] | None = None,
+    iqn: str | None = None,
+    record: bool = True,
+) -> IscsiArray:
+    """Start an array on free ports of 127.0.0.1. The caller must close it. Raises UserError.
 
-
-def start_array(volumes: Sequence[str] = DEFAULT_VOLUMES, access: Sequence[str] = ()) -> IscsiArray:
-    """Start an array on a free port of 127.0.0.1. The caller must close the returned array.
-
-    Each element of ``volumes`` is a ``--volume`` value, such as ``"1GiB,block=4096"``; LUNs are numbered from 0. Each
-    element of ``access`` is an ``--access`` value, such as ``"read-only"``. ``pairvol-array --help`` lists the syntax.
-    Raises UserError if a value is invalid or a volume cannot be opened.
+    - ``volumes``: one ``--volume`` value such as ``"1GiB,block=4096"``, or a list of them. LUNs are numbered from 0.
+    - ``access``: one ``--access`` value such as ``"read-only"``, or a list of them.
+    - ``ports``: the number of target ports.
+    - ``chap``: ``(user, secret)``, or ``(user, secret, target user, target secret)`` for mutual CHAP.
+    - ``login``: the target's values for login keys, such as ``{"MaxBurstLength": 4096}``.
+    - ``iqn``: the name of the target, which by default is unique.
+    - ``record``: False disables ``commands``, ``requests`` and ``power_cut``, and makes the array several times faster.
     """
-    arguments = ["--portal", "127.0.0.1:0"]
-    arguments += [argument for volume in volumes for argument in ("--volume", volume)]
-    arguments += [argument for rule in access for argument in ("--access", rule)]
-    return IscsiArray(load_configuration(arguments)[0])
+    if not isinstance(ports, int) or not 1 <= ports <= MAX_PORTAL_GROUPS:
+        raise UserError(f"ports={ports!r} must be a number from 1 to {MAX_PORTAL_GROUPS}")
+    credentials = None if chap is None else _make_credentials(chap)
+    arguments = [f"--portal=127.0.0.1:0,{number}" for number in range(1, ports + 1)]
+    arguments += [f"--volume={volume}" for volume in _as_list(volumes)]
+    arguments += [f"--login={key}={_format_login_value(value)}" for key, value in (login or {}).items()]
+    arguments += ["--allow-faults", *([f"--iqn={iqn}"] if iqn else [])]
+    with _writing_secrets(credentials) as chap_settings:
+        rules = _as_list(access) or (["initiator=*"] if credentials else [])
+        arguments += [f"--access={rule}{chap_settings}" for rule in rules]
+        return IscsiArray(load_configuration(arguments)[0], record=record, chap=credentials)
+
+
+def _as_list(values: str | Sequence[str]) -> list[str]:
+    return list(values) if isinstance(values, list | tuple) else [str(values)]
+
+
+def _format_login_value(value: str | int | bool) -> str:
+    return ("Yes" if value else "No") if isinstance(value, bool) else str(value)
+
+
+def _make_credentials(chap: Sequence[str]) -> ChapCredentials:
+    if isinstance(chap, str) or len(chap) not in (2, 4) or not all(isinstance(each, str) for each in chap):
+        raise UserError("chap must be (user, secret), or (user, secret, target user, target secret) for mutual CHAP")
+    secrets = [make_secret(each.encode(), "chap") for each in chap[1::2]]
+    return ChapCredentials(chap[0], secrets[0], *((chap[2], secrets[1]) if len(chap) == 4 else (None, None)))
+
+
+@contextmanager
+def _writing_secrets(chap: ChapCredentials | None) -> Iterator[str]:
+    """Store the secrets in temporary files, and yield the settings that add them to an access rule."""
+    if chap is None:
+        yield ""
+        return
+    with TemporaryDirectory() as directory:
+        settings = ""
+        for kind, user, secret in (("chap", chap.user, chap.secret), ("mutual", chap.target_user, chap.target_secret)):
+            if secret is not None:
+                (file := Path(directory, kind)).touch(0o600)
+                file.write_bytes(secret.value)
+                settings += f",{kind}-user={user},{kind}-secret-file={file}"
+        yield settings

@@ -3,11 +3,12 @@
 A rejected request ends with CHECK CONDITION. ``storage_model.pair.states.Refusal`` has a sense code for each reason.
 """
 
+import logging
 from dataclasses import replace
 from enum import Enum
 
 from storage_model.errors import CheckCondition, UserError
-from storage_model.fault import parse_faults
+from storage_model.faults.syntax import parse_faults
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
@@ -31,6 +32,8 @@ from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
 from target.scsi.unit.lun_mask import Privilege
 from target.scsi.unit.task import TaskOutcome
+
+log = logging.getLogger("pairvol.faults")
 
 _VERBS = {
     PairOut.CREATE: PairVerb.CREATE,
@@ -201,15 +204,15 @@ async def _execute_local_action(context: CommandContext, command: PairControlOut
 
 
 def _set_faults(context: CommandContext, parameter_list: Buffer) -> None:
-    call_later = context.server.fault_timer
-    if call_later is None:
+    faults, lun = context.server.faults, context.lu.lun
+    if not faults.allows_set_faults:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
     try:
-        faults = parse_faults(bytes(parameter_list).decode(), "")
-    except (UserError, UnicodeDecodeError):
+        faults.replace(lun, parse_faults(bytes(parameter_list).decode(), "line", lun))
+    except (UserError, UnicodeDecodeError) as error:
+        log.info("LUN %d: SET FAULTS refused: %s", lun, error)
         invalid = AscAscq.INVALID_FIELD_IN_PARAMETER_LIST
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, invalid, field_pointer=0, in_parameter_list=True) from None
-    context.lu.set_faults(faults, call_later)
 
 
 async def _withdraw(lu: LogicalUnit, claim: ITNexus | None) -> None:

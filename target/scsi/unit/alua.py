@@ -54,6 +54,7 @@ _ECHO_MODES = frozenset({0x0A, 0x0B})  # echo buffer, and its descriptor
 _NOT_ACCESSIBLE = {
     AccessState.STANDBY: AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE,
     AccessState.UNAVAILABLE: AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_UNAVAILABLE_STATE,
+    AccessState.TRANSITIONING: AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION,
 }
 
 
@@ -64,7 +65,7 @@ class TargetPortGroups:
         self._states = dict.fromkeys(sorted(groups), AccessState.ACTIVE_OPTIMIZED)
         self._status = dict.fromkeys(self._states, StatusCode.NONE)
         self.inaccessible: dict[int, AccessState] = {}
-        """The groups in standby or unavailable. Usually empty; the data path checks only this attribute."""
+        """The groups that are not active. Usually empty; the data path checks only this attribute."""
         self.on_change: Callable[[], None] = lambda: None
         """Callback invoked after :meth:`change` has changed the state of at least one group."""
 
@@ -116,7 +117,7 @@ class TargetPortGroups:
             self.check_accessible(group)
 
     def check_accessible(self, group: int) -> None:
-        """Raise ``CheckCondition`` (NOT READY) if the group is in standby or unavailable."""
+        """Raise ``CheckCondition`` (NOT READY) unless the group is active."""
         state = self.inaccessible.get(group)
         if state is not None:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_ACCESSIBLE[state])

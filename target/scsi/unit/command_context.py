@@ -12,9 +12,9 @@ from storage_model.standards.scsi_pages import Designator
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.volume import Buffer
+from target.faults.injector import FaultInjector
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.command_row import CommandRow
-from target.scsi.unit.fault_injection import CallLater
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_identity import LunIdentities
 from target.scsi.unit.lun_mask import Privilege
@@ -90,9 +90,7 @@ class CommandServer(Protocol):
     def audit_pair_control(self) -> PairControlAudit: ...
 
     @property
-    def fault_timer(self) -> CallLater | None:
-        """``loop.call_later`` if hosts may inject faults, otherwise None."""
-        ...
+    def faults(self) -> FaultInjector: ...
 
     @property
     def lun_identities(self) -> LunIdentities:

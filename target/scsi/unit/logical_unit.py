@@ -1,12 +1,11 @@
 """A SCSI logical unit (LU): its volume, its identity and its per-LU state (SAM-5 4.7.4). [C]"""
 
 from asyncio import Lock
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from storage_model.fault import Fault
 from storage_model.nexus import ITNexus
 from storage_model.pair.request import PairRequest
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
@@ -33,7 +32,6 @@ from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.copy_operations import CopyOperations
 from target.scsi.unit.diagnostic_buffers import DiagnosticBuffers
 from target.scsi.unit.error_counters import ErrorCounters
-from target.scsi.unit.fault_injection import CallLater, FaultInjector
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.reservation_check import ConflictLog
 from target.scsi.unit.task import ScsiTask
@@ -313,8 +311,6 @@ class LogicalUnit:
         """The volume, if it supports the vectored I/O of the transport's fast path; otherwise None."""
         self.batch_volume: BatchVolume | None
         """The volume, if it completes I/O by callback; otherwise None."""
-        self.faults: FaultInjector | None = None
-        """The injected faults, or None if there are none."""
         self.io_stats: IoStatistics | None = None
         """The I/O counters. None until statistics are first requested, because counting costs CPU time."""
         self.volume = volume
@@ -367,9 +363,6 @@ class LogicalUnit:
 
     @volume.setter
     def volume(self, volume: Volume) -> None:
-        self._base_volume = volume
-        if self.faults is not None:
-            volume = self.faults.wrap(volume)
         self._volume = volume
         self.block_count = volume.size_bytes // volume.block_length
         self.direct_volume = volume if isinstance(volume, DirectVolume) else None
@@ -406,15 +399,6 @@ class LogicalUnit:
         self.tasks.remove(task)
         if self.io_stats is not None:
             self.io_stats.end(task)
-
-    def set_faults(self, faults: Iterable[Fault], call_later: CallLater) -> None:
-        """Replace the injected faults, starting with the next command. An empty list restores the fast path."""
-        injector = FaultInjector(faults, call_later, on_exhausted=lambda: self._set_injector(None))
-        self._set_injector(injector if injector.active else None)
-
-    def _set_injector(self, faults: FaultInjector | None) -> None:
-        self.faults = faults
-        self.volume = self._base_volume
 
     def reset_mode_pages(self) -> None:
         """Restore the default mode pages. Saved pages are not supported (SPC-4 7.5.1)."""

@@ -38,6 +38,8 @@ class ScsiTask:
 
     Set only for commands that wait or are forwarded. The peer derives the age of a forwarded command from this number.
     """
+    faults: tuple[str, ...] | None = field(default=None, init=False)
+    """The injected faults that hit this command. None until it has been matched, which happens at most once."""
     can_zero_copy: bool = field(default=False, init=False)
     """True if Data-In may be sent directly from a file (zero-copy).
 
@@ -66,6 +68,14 @@ class TaskOutcome:
     transfer_length_bytes: int = 0
     file_range: FileRange | None = None
     """Replaces ``data_in`` if the task has ``can_zero_copy``. Must be sent or read before any other work runs."""
+
+
+@dataclass(slots=True)
+class InjectedOutcome(TaskOutcome):
+    """An outcome that a fault has produced. Its status is sent even if it equals ``OUTCOME_UNKNOWN``."""
+
+    bad_digest: str = ""
+    """The kind of digest that the transport must falsify, "header" or "data". Empty for neither."""
 
 
 class TaskBatch(Protocol):

@@ -14,7 +14,8 @@ NOT_FOR_SCRATCH_ARRAYS = """
     target.management.table target.pairs.control target.peer target.remote_copy.replica target.setup
 """.split()
 LOADED_BY_CONFIGURATION = {
-    f"target.{name}" for name in "check event_bus iscsi.tracing web.server witness.etcd witness.member".split()
+    f"target.{name}"
+    for name in "check event_bus iscsi.tracing testbed.http_control web.server witness.etcd witness.member".split()
 }
 """Modules that an option or a setting loads when it takes effect."""
 

@@ -72,8 +72,8 @@ def test_fault_affects_only_its_lun(array: IscsiArray) -> None:
 def test_invalid_arguments_raise_user_error(array: IscsiArray) -> None:
     with pytest.raises(UserError, match="no LUN 2: the array has LUNs 0 to 1"):
         array.fail(lun=2)
-    with pytest.raises(UserError, match="read, write or flush"):
-        array.fail(on="verify")
+    with pytest.raises(UserError, match="did you mean VERIFY"):
+        array.fail(on="verfy")
     with pytest.raises(UserError, match="'1 disk'"):
         start_array(["1 disk"])
 

@@ -21,8 +21,8 @@ async def test_cdb_trace_logs_one_line_per_command(tmp_path: Path) -> None:
     assert [re.sub(r"[\d.]+ ms", "… ms", line) for line in lines] == [
         "LUN 0 TEST UNIT READY [00 00 00 00 00 00]: CHECK CONDITION,"
         " UNIT ATTENTION, power on reset or bus device reset occurred (6/29/00) in … ms",
-        "LUN 0 WRITE 10 LBA 8, 8 blocks [2a 00 00 00 00 08 00 00 08 00]: GOOD in … ms",
-        "LUN 0 READ 10 LBA 999999, 1 blocks [28 00 00 0f 42 3f 00 00 01 00]: CHECK CONDITION,"
+        "LUN 0 WRITE(10) LBA 8, 8 blocks [2a 00 00 00 00 08 00 00 08 00]: GOOD in … ms",
+        "LUN 0 READ(10) LBA 999999, 1 blocks [28 00 00 0f 42 3f 00 00 01 00]: CHECK CONDITION,"
         " ILLEGAL REQUEST, logical block address out of range (5/21/00) in … ms",
     ]
 

@@ -7,7 +7,6 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.errors import RemoteProtocolError
-from storage_model.fault import parse_fault
 from storage_model.pair.states import PairState
 from storage_model.protocol.forward_frames import BatchPart, ForwardedBatch
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
@@ -301,12 +300,6 @@ async def test_forwarded_frame_that_refers_to_no_kept_write_is_rejected(pair: St
         frame = pair.a.replica.make_frame(FrameType.FORWARDED, payload=payload)
         assert (await pair.b.control.pair.s_vol.receive(frame)).flags == Answer.MEDIUM_FAILURE
     assert await outcomes(written) == [1]
-
-
-async def test_fault_injected_at_the_p_vol_fails_a_forwarded_write(pair: Stretched) -> None:
-    pair.a.lu.set_faults([parse_fault("fail,on=write", "test")], asyncio.get_running_loop().call_later)
-    assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [MediumFailure]
-    assert texts(pair, 1) == {""}
 
 
 async def test_write_beyond_the_pair_is_a_protocol_error_although_the_volume_is_larger(pair: Stretched) -> None:

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.fault import Fault, parse_faults
+from storage_model.faults.fault import Fault
+from storage_model.faults.syntax import parse_faults
 from target.array import Array
 from target.configuration.config import ArrayConfig
 
@@ -15,12 +16,11 @@ log = logging.getLogger("pairvol.array")
 
 POLL_SECONDS = 0.1
 """The interval at which fault files are checked for changes."""
-_MAX_LOGGED_FAULTS = 4
 
 
 def read_fault_files(config: ArrayConfig) -> Mapping[int, tuple[Fault, ...]]:
     """Read the fault file of each volume that has one, and return the faults by LUN. Raises UserError."""
-    return {lun: _read_faults(path) for lun, path in _fault_file_paths(config).items()}
+    return {lun: _read_faults(lun, path) for lun, path in _fault_file_paths(config).items()}
 
 
 class FaultFileWatcher:
@@ -28,42 +28,45 @@ class FaultFileWatcher:
 
     def __init__(self, array: Array) -> None:
         self._array = array
+        self._files: Mapping[int, Path] = {}
+        self._versions: dict[int, tuple[int, ...]] = {}
         self._poll_task: asyncio.Task[None] | None = None
 
+    def start(self, config: ArrayConfig) -> None:
+        """Apply and poll the fault files of ``config``. Raises UserError if a file is invalid."""
+        for lun, path in _fault_file_paths(config).items():
+            self._apply(lun, path)
+        self.watch(config)
+
     def watch(self, config: ArrayConfig) -> None:
-        """Apply the fault files of ``config`` now, and poll them instead of the previous ones."""
+        """Poll the fault files of ``config`` instead of the previous ones, and apply new or changed files now."""
         self.stop()
-        if files := _fault_file_paths(config):
-            versions = {lun: self._reload(lun, path) for lun, path in files.items()}
-            self._poll_task = asyncio.create_task(self._poll(files, versions))
+        self._files = _fault_file_paths(config)
+        if self._files:
+            self._apply_changes()
+            self._poll_task = asyncio.create_task(self._poll())
 
     def stop(self) -> None:
         """Stop polling. The injected faults remain active."""
         if self._poll_task is not None:
             self._poll_task.cancel()
 
-    async def _poll(self, files: Mapping[int, Path], versions: dict[int, tuple[int, ...]]) -> None:
+    async def _poll(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            for lun, path in files.items():
-                if _file_version(path) != versions[lun]:
-                    versions[lun] = self._reload(lun, path)
+            self._apply_changes()
 
-    def _reload(self, lun: int, path: Path) -> tuple[int, ...]:
-        version = _file_version(path)
-        try:
-            faults = _read_faults(path)
-        except UserError as error:
-            log.error("LUN %d: cannot load the fault file: %s; the previous faults remain active", lun, error)
-            return version
-        if lun in self._array.units:
-            self._array.units[lun].set_faults(faults, asyncio.get_running_loop().call_later)
-            descriptions = [
-                *map(str, faults[:_MAX_LOGGED_FAULTS]),
-                *(["…"] if len(faults) > _MAX_LOGGED_FAULTS else []),
-            ]
-            log.info("LUN %d: injected faults: %s", lun, "; ".join(descriptions) or "none")
-        return version
+    def _apply_changes(self) -> None:
+        for lun, path in self._files.items():
+            try:
+                if _file_version(path) != self._versions.get(lun):
+                    self._apply(lun, path)
+            except UserError as error:
+                log.error("LUN %d: cannot load the fault file: %s; the previous faults remain active", lun, error)
+
+    def _apply(self, lun: int, path: Path) -> None:
+        self._versions[lun] = _file_version(path)
+        self._array.server.faults.replace(lun, _read_faults(lun, path))
 
 
 def _fault_file_paths(config: ArrayConfig) -> dict[int, Path]:
@@ -71,13 +74,13 @@ def _fault_file_paths(config: ArrayConfig) -> dict[int, Path]:
     return {volume.lun: base / volume.faults for volume in config.volumes if volume.faults is not None}
 
 
-def _read_faults(path: Path) -> tuple[Fault, ...]:
+def _read_faults(lun: int, path: Path) -> tuple[Fault, ...]:
     try:
         text = path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not UTF-8"
         raise UserError(f"fault file {path}: {reason}") from None
-    return parse_faults(text, str(path))
+    return parse_faults(text, str(path), lun)
 
 
 def _file_version(path: Path) -> tuple[int, ...]:

@@ -1,0 +1,185 @@
+"""The catalogue of requests that faults match and the request history names: SCSI commands and iSCSI requests."""
+
+import re
+from collections.abc import Iterator
+from enum import Enum, IntEnum
+from functools import cache
+from typing import NamedTuple
+
+from storage_model.errors import UserError
+from storage_model.options.suggestion import did_you_mean
+from storage_model.protocol.pair_cdb import PairIn, PairOut
+from storage_model.standards import scsi_cdb
+from storage_model.standards.scsi_cdb import OperationCode, decode_block_cdb
+from storage_model.standards.scsi_copy import ExtendedCopy, ReceiveCopyResults
+from storage_model.standards.scsi_sanitize import Sanitize
+from storage_model.standards.scsi_task import TaskFunction
+
+
+class RequestKind(Enum):
+    COMMAND = "SCSI command"
+    TASK_MANAGEMENT = "task management function"
+    LOGIN = "login"
+    NOP = "NOP"
+    LOGOUT = "logout"
+
+
+class RequestType(NamedTuple):
+    """A SCSI command, a task management function or another iSCSI request.
+
+    ``name`` is spelled as in the standards, such as ``READ(10)``. ``action`` is the service action of a command whose
+    name covers several, such as ``PREEMPT`` for PERSISTENT RESERVE OUT. ``code`` is the operation code or the function.
+    """
+
+    kind: RequestKind
+    name: str
+    action: str = ""
+    code: int | None = None
+    service_action: int | None = None
+
+    @property
+    def family(self) -> str:
+        """The name without the CDB length: ``READ`` for ``READ(10)``."""
+        return self.name.partition("(")[0]
+
+    def __str__(self) -> str:
+        return f"{self.name}/{self.action}" if self.action else self.name
+
+
+_SERVICE_ACTIONS: dict[int, type[IntEnum]] = {
+    OperationCode.SANITIZE: Sanitize,
+    OperationCode.PERSISTENT_RESERVE_IN: scsi_cdb.PersistentReserveIn,
+    OperationCode.PERSISTENT_RESERVE_OUT: scsi_cdb.PersistentReserveOut,
+    OperationCode.EXTENDED_COPY: ExtendedCopy,
+    OperationCode.RECEIVE_COPY_RESULTS: ReceiveCopyResults,
+    OperationCode.SERVICE_ACTION_IN_16: scsi_cdb.ServiceActionIn16,
+    OperationCode.MAINTENANCE_IN: scsi_cdb.MaintenanceIn,
+    OperationCode.MAINTENANCE_OUT: scsi_cdb.MaintenanceOut,
+    OperationCode.PAIR_CONTROL_IN: PairIn,
+    OperationCode.PAIR_CONTROL_OUT: PairOut,
+}
+_NAMED_BY_ACTION = (
+    OperationCode.EXTENDED_COPY,
+    OperationCode.SERVICE_ACTION_IN_16,
+    OperationCode.MAINTENANCE_IN,
+    OperationCode.MAINTENANCE_OUT,
+)
+"""The operation codes whose service actions the standards name as commands of their own."""
+
+
+def _spell(identifier: str) -> str:
+    """Convert an identifier such as ``PRE_FETCH_10`` to the standard's spelling, ``PRE-FETCH(10)``."""
+    return re.sub(r"_(\d+|LID1)$", r"(\1)", identifier).replace("PRE_", "PRE-").replace("_", " ")
+
+
+def _list_commands() -> Iterator[RequestType]:
+    for code in OperationCode:
+        if code not in _SERVICE_ACTIONS:
+            yield RequestType(RequestKind.COMMAND, _spell(code.name), "", code)
+        for action in _SERVICE_ACTIONS.get(code, ()):
+            names = (_spell(action.name), "") if code in _NAMED_BY_ACTION else (_spell(code.name), _spell(action.name))
+            yield RequestType(RequestKind.COMMAND, *names, code, action)
+
+
+COMMANDS = {(command.code, command.service_action): command for command in _list_commands()}
+"""The SCSI commands that the array implements, by operation code and service action (None if there is none)."""
+TASK_FUNCTIONS = {
+    int(each): RequestType(RequestKind.TASK_MANAGEMENT, _spell(each.name), "", each) for each in TaskFunction
+}
+LOGIN = RequestType(RequestKind.LOGIN, "LOGIN")
+DISCOVERY = RequestType(RequestKind.LOGIN, "DISCOVERY")
+"""The login of a discovery session."""
+NOP = RequestType(RequestKind.NOP, "NOP")
+"""A NOP-Out with which the initiator pings the target."""
+LOGOUT = RequestType(RequestKind.LOGOUT, "LOGOUT")
+
+
+def _families(names: str) -> frozenset[RequestType]:
+    families = names.split(", ")
+    return frozenset(command for command in COMMANDS.values() if command.family in families)
+
+
+PLAIN_WRITES = _families("WRITE")
+READS = _families("READ, VERIFY")
+FLUSHES = _families("SYNCHRONIZE CACHE")
+_BLOCK_WRITES = _families("WRITE, WRITE AND VERIFY, WRITE SAME, WRITE ATOMIC, ORWRITE, COMPARE AND WRITE, UNMAP")
+WRITES = _BLOCK_WRITES | _families("FORMAT UNIT, SANITIZE")
+WITH_LBA = READS | _BLOCK_WRITES | _families("PRE-FETCH")
+"""The commands for which :func:`list_block_ranges` decodes the blocks."""
+WITH_DATA_IN = _families(
+    "READ, REQUEST SENSE, INQUIRY, MODE SENSE, LOG SENSE, READ BUFFER, READ CAPACITY, READ DEFECT DATA, GET LBA STATUS,"
+    " REPORT LUNS, REPORT TARGET PORT GROUPS, REPORT SUPPORTED OPERATION CODES, PERSISTENT RESERVE IN,"
+    " REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS, RECEIVE COPY RESULTS, PAIR CONTROL IN"
+)
+ALL_REQUESTS = frozenset((*COMMANDS.values(), *TASK_FUNCTIONS.values(), LOGIN, DISCOVERY, NOP, LOGOUT))
+WITHOUT_LUN = frozenset(
+    (LOGIN, DISCOVERY, NOP, LOGOUT, *(each for each in TASK_FUNCTIONS.values() if each.name.startswith("TARGET")))
+)
+"""The requests that address the target rather than a logical unit."""
+
+
+def identify_command(cdb: bytes) -> RequestType:
+    """Return the command of a CDB. One that the array does not implement is named by its operation code."""
+    action = cdb[1] & 0x1F if cdb[0] in _SERVICE_ACTIONS else None
+    if known := COMMANDS.get((cdb[0], action)):
+        return known
+    name = f"0x{cdb[0]:02X}" if action is None else f"0x{cdb[0]:02X}/0x{action:02X}"
+    return RequestType(RequestKind.COMMAND, name, "", cdb[0], action)
+
+
+def list_block_ranges(cdb: bytes, data_out: bytes | bytearray | memoryview) -> list[tuple[int, int]]:
+    """Return the (LBA, block count) of each range that a command accesses. Empty unless it is in ``WITH_LBA``."""
+    if identify_command(cdb) not in WITH_LBA:
+        return []
+    if cdb[0] == OperationCode.UNMAP:  # SBC-3 5.28.2
+        end = min(len(data_out), int.from_bytes(cdb[7:9]), 8 + int.from_bytes(data_out[2:4]))
+        descriptors = (data_out[at : at + 16] for at in range(8, end - 15, 16))
+        return [(int.from_bytes(each[:8]), int.from_bytes(each[8:12])) for each in descriptors]
+    _, lba, blocks = decode_block_cdb(cdb)
+    if not blocks and cdb[0] in (OperationCode.WRITE_SAME_10, OperationCode.WRITE_SAME_16):
+        blocks = (1 << 64) - lba  # to the end of the medium (SBC-3 5.41)
+    return [(lba, blocks)]
+
+
+def normalise_words(name: str) -> str:
+    """Reduce a name to its upper-case letters and digits, so that ``read_10`` equals ``READ(10)``."""
+    return re.sub("[^A-Z0-9]", "", name.upper())
+
+
+@cache
+def _index_names() -> dict[str, frozenset[RequestType]]:
+    """Return the requests that each accepted name selects."""
+    by_action: dict[str, set[RequestType]] = {}
+    by_name: dict[str, set[RequestType]] = {}
+    for request in sorted(ALL_REQUESTS, key=str):
+        for name in (request.family, request.name, str(request)):
+            by_name.setdefault(name, set()).add(request)
+        if request.action and request.code not in (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTROL_OUT):
+            by_action.setdefault(request.action, set()).add(request)
+    classes = {"READ": READS, "WRITE": WRITES, "FLUSH": FLUSHES, "ANY": frozenset(COMMANDS.values())}
+    return {name: frozenset(requests) for name, requests in (by_action | by_name).items()} | classes
+
+
+def select_requests(text: str) -> frozenset[RequestType]:
+    """Return the requests that a class, a name or an operation code selects. Raises UserError.
+
+    Examples: ``read``, ``MODE SENSE``, ``READ(10)``, ``PERSISTENT RESERVE OUT/PREEMPT``, ``0x28``, ``0x9e/0x10``.
+    """
+    if codes := re.fullmatch(r"(?:0x)?([0-9a-f]{1,2})h?(?:/(?:0x)?([0-9a-f]{1,2})h?)?", text, re.IGNORECASE):
+        if not re.match("0x|..?h", text, re.IGNORECASE):
+            raise UserError(f"on={text} is ambiguous; write an operation code in hexadecimal, as 0x28 or 28h")
+        code, action = (part and int(part, 16) for part in codes.groups())
+        found = frozenset(each for key, each in COMMANDS.items() if key[0] == code and action in (None, key[1]))
+        if not found:
+            raise UserError(f"on={text}: the array does not implement this command, and always rejects it")
+        return found
+    index = _index_names()
+    for name, requests in index.items():
+        if normalise_words(name) == normalise_words(text):
+            return requests
+    others = ", ".join(sorted({each.family for each in ALL_REQUESTS} - {"READ", "WRITE"}))
+    guess = did_you_mean(text.upper(), index) or "."
+    raise UserError(
+        f"on={text} is not a known command{guess} Use read, write, flush, any, an operation code such as 0x28, or one"
+        f" of {others}"
+    )

@@ -1,0 +1,144 @@
+"""The effects of injected faults on logins, NOPs, task management requests and logouts, and their history. [C]"""
+
+from asyncio import Event
+from collections.abc import Callable, Coroutine, Sequence
+from enum import IntEnum
+from typing import Any, Protocol
+
+from storage_model.errors import RemoteProtocolError
+from storage_model.faults import requests
+from storage_model.faults.fault import Effect, Fault, Request
+from storage_model.nexus import is_valid_name_length, normalise_name
+from storage_model.standards.iscsi_pdu import RESERVED_TAG, LoginStatus, Opcode, lun_from_bytes
+from storage_model.standards.iscsi_stream import RawPdu
+from storage_model.standards.iscsi_text import parse_text
+from storage_model.standards.scsi_task import TaskFunctionResponse
+from target.faults.history import RequestRecord
+from target.faults.injector import FaultInjector, SetFault
+from target.iscsi.connection import Connection, Phase
+
+MAX_PAUSED_REQUESTS = 128
+"""The limit for delayed and held requests on one connection. Further ones are not matched against the faults."""
+
+
+class ConnectionDriver(Protocol):
+    """The I/O side of a connection. ``PortalConnection`` implements and documents it."""
+
+    portal_group_tag: int
+
+    def run_in_background(self, coroutine: Coroutine[Any, Any, None]) -> None: ...
+    def reset(self) -> None: ...
+
+
+class RequestFaults:
+    """The ``RequestFilter`` of one connection. ``clock`` returns the monotonic time."""
+
+    def __init__(
+        self, faults: FaultInjector, connection: Connection, driver: ConnectionDriver, clock: Callable[[], float]
+    ) -> None:
+        self._faults = faults
+        self._connection = connection
+        self._driver = driver
+        self._clock = clock
+        self._has_seen_login = False
+        self._paused: set[Event] = set()
+        self._unanswered: dict[int, RequestRecord] = {}  # by ITT
+
+    def intercept(self, raw: RawPdu) -> bool:
+        """Record a request and match it against the faults. Return True if a fault has taken it over."""
+        faults, request = self._faults, None
+        if faults.active or faults.history is not None:
+            request = self._describe(raw)
+        self._has_seen_login = True
+        if request is None:
+            return False
+        hits = faults.select(request) if len(self._paused) < MAX_PAUSED_REQUESTS else ()
+        if faults.history is not None:
+            self.on_ended(raw.itt, None)  # an earlier request with this ITT will not be answered
+            record = self._unanswered[raw.itt] = faults.history.begin(request)
+            record.faults = tuple(str(hit.fault) for hit in hits)
+        if hits and hits[0].fault.effect.is_wait:
+            self._driver.run_in_background(self._pause_and_apply(raw, hits))
+        elif hits:
+            self._apply(raw, hits[0].fault)
+        return bool(hits)
+
+    def on_ended(self, itt: int, status: IntEnum | None) -> None:
+        """Complete the record of the request with this ITT, if there is one."""
+        if (record := self._unanswered.pop(itt, None)) is not None and self._faults.history is not None:
+            self._faults.history.end(record, status)
+
+    def close(self) -> None:
+        """End the requests that are still unanswered, because the connection has ended."""
+        for wake in self._paused:
+            wake.set()
+        for itt in list(self._unanswered):
+            self.on_ended(itt, None)
+
+    def _describe(self, raw: RawPdu) -> Request | None:
+        """Return the request that a PDU begins, or None if faults do not apply to the PDU."""
+        port, lun = self._driver.portal_group_tag, None
+        if raw.opcode == Opcode.LOGIN_REQUEST and not self._has_seen_login:
+            keys = _parse_leniently(bytes(raw.data))
+            name = keys.get("InitiatorName", "")
+            kind = requests.DISCOVERY if keys.get("SessionType") == "Discovery" else requests.LOGIN
+            return Request(kind, normalise_name(name) if is_valid_name_length(name) else "", port)
+        if self._connection.phase is not Phase.FULL_FEATURE or raw.itt == RESERVED_TAG:
+            return None
+        if raw.opcode == Opcode.TASK_MANAGEMENT_REQUEST:
+            found = requests.TASK_FUNCTIONS.get(raw.bhs[1] & 0x7F)
+            lun = None if found in requests.WITHOUT_LUN else lun_from_bytes(raw.bhs[8:16])
+        else:
+            found = _PLAIN_REQUESTS.get(raw.opcode)
+        return found and Request(found, normalise_name(self._connection.initiator_name), port, lun)
+
+    async def _pause_and_apply(self, raw: RawPdu, hits: Sequence[SetFault]) -> None:
+        connection = self._connection
+        connection.set_login_deadline(None)
+        for hit in hits:
+            if hit.fault.effect.is_wait and connection.phase is not Phase.ENDED:
+                self._paused.add(wake := Event())
+                try:
+                    await self._faults.pause(hit, wake)
+                finally:
+                    self._paused.discard(wake)
+        if connection.phase is not Phase.ENDED:
+            connection.set_login_deadline(self._clock())
+            self._apply(raw, hits[-1].fault)
+
+    def _apply(self, raw: RawPdu, fault: Fault) -> None:
+        connection = self._connection
+        match fault.effect:
+            case Effect.FAIL if raw.opcode == Opcode.LOGIN_REQUEST:
+                status = fault.status or LoginStatus.SERVICE_UNAVAILABLE
+                connection.process(raw, refusal=RemoteProtocolError("injected fault", status))
+            case Effect.FAIL:
+                response = TaskFunctionResponse(fault.status or TaskFunctionResponse.REJECTED)
+                connection.complete_task_management(raw.itt, response)
+            case Effect.REDIRECT:
+                connection.redirect_login(fault.argument)
+                connection.process(raw)
+            case Effect.IGNORE:
+                self.on_ended(raw.itt, None)
+                if raw.opcode == Opcode.LOGIN_REQUEST:
+                    connection.set_login_deadline(None)  # so that the initiator's timeout is the one under test
+            case Effect.DISCONNECT:
+                self._driver.reset()
+            case Effect.POWER_CUT:
+                self._faults.environment.cut_power(fault.seconds, fault.schedule.seed)
+            case _:  # the end of a delay or hang
+                connection.process(raw)
+
+
+_PLAIN_REQUESTS: dict[int, requests.RequestType] = {
+    Opcode.NOP_OUT: requests.NOP,
+    Opcode.LOGOUT_REQUEST: requests.LOGOUT,
+}
+
+
+def _parse_leniently(text: bytes) -> dict[str, str]:
+    """Return the complete keys of a Login Request. The login itself reports any error in them."""
+    try:
+        return parse_text(text[: text.rfind(b"\0") + 1])
+    except RemoteProtocolError:
+        return {}

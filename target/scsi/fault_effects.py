@@ -1,0 +1,170 @@
+"""The effects of injected faults on SCSI commands. [C]
+
+A command is matched against the faults after the admission check and before it is forwarded to the peer. No fault
+therefore hits a command that conflicts with a reservation. The check is repeated before a command that was hit starts.
+"""
+
+from asyncio import Event
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+
+from storage_model.errors import CheckCondition
+from storage_model.faults import requests
+from storage_model.faults.fault import Effect, Fault, Request
+from storage_model.protocol.pair_cdb import PairOut
+from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import Buffer, MediumFailure, OutcomeUnknown, VolumeError
+from target.faults.injector import FaultInjector, SetFault
+from target.scsi.check_condition import build_check_condition, map_volume_error
+from target.scsi.unit.command_context import CommandContext
+from target.scsi.unit.task import CopyManagerTask, InjectedOutcome, ScsiTask, TaskOutcome
+
+Execute = Callable[[], Awaitable[TaskOutcome] | TaskOutcome]
+"""A function that repeats the admission check of the command and starts it."""
+
+_SET_FAULTS = requests.COMMANDS[OperationCode.PAIR_CONTROL_OUT, PairOut.SET_FAULTS]
+_KEYS_WITH_LBA = (SenseKey.RECOVERED_ERROR, SenseKey.MEDIUM_ERROR, SenseKey.HARDWARE_ERROR)
+"""The sense keys whose INFORMATION field is the LBA of the error (SBC-3 4.18.1)."""
+
+
+def describe_command(task: ScsiTask) -> Request:
+    cdb = task.cdb.ljust(16, b"\0")
+    ranges = requests.list_block_ranges(cdb, task.data_out)
+    return Request(requests.identify_command(cdb), task.nexus.initiator_name, task.nexus.target_port, task.lun, ranges)
+
+
+def inject_faults(faults: FaultInjector, context: CommandContext, execute: Execute) -> Awaitable[TaskOutcome] | None:
+    """Match an admitted command against the faults. Return its outcome if any of them hits, otherwise None."""
+    task, request = context.task, describe_command(context.task)
+    if request.type == _SET_FAULTS and not task.data_out:  # the command that removes the faults
+        task.faults = ()
+        return None
+    hits = faults.select(request, lambda fault: _can_apply(faults, fault, task))
+    task.faults = tuple(str(hit.fault) for hit in hits)
+    return _FaultyCommand(faults, context, request, execute).run(hits) if hits else None
+
+
+def _can_apply(faults: FaultInjector, fault: Fault, task: ScsiTask) -> bool:
+    """Return False if the effect would not change this command, so that it must not count as a hit."""
+    if isinstance(task, CopyManagerTask):  # an internal read or write of EXTENDED COPY, which sees only bad blocks
+        return fault.effect is Effect.FAIL and fault.match.blocks is not None and not fault.reports_success
+    if fault.effect in (Effect.SHORT, Effect.CORRUPT):
+        return (len(task.data_out) or task.data_in_length) > fault.length_bytes
+    if fault.effect is Effect.BAD_DIGEST:
+        has_segment = fault.argument == "header" or task.data_in_length > 0
+        return has_segment and faults.environment.uses_digest(task.nexus, fault.argument)
+    return True
+
+
+class _FaultyCommand:
+    """One command that faults have hit."""
+
+    def __init__(self, faults: FaultInjector, context: CommandContext, request: Request, execute: Execute) -> None:
+        self._faults = faults
+        self._lu, self._task = context.lu, context.task
+        self._request = request
+        self._start = execute
+
+    async def run(self, hits: Sequence[SetFault]) -> TaskOutcome:
+        task, last = self._task, hits[-1].fault
+        task.can_zero_copy = False
+        if self._lu.pair is not None and task.peer_heartbeat is None:
+            task.peer_heartbeat = self._lu.pair.peer_heartbeat  # so that the peer can determine how long it has waited
+        for hit in hits:
+            if hit.fault.effect.is_wait and not task.is_aborted:
+                await self._wait(hit)
+        if task.is_aborted:
+            return TaskOutcome(ScsiStatus.BUSY)  # never sent to the initiator
+        return await (self._execute() if last.effect.is_wait else self._apply(last))
+
+    async def _apply(self, fault: Fault) -> TaskOutcome:
+        environment = self._faults.environment
+        match fault.effect:
+            case Effect.FAIL:
+                return await self._fail(fault)
+            case Effect.SHORT:
+                return await self._shorten(fault.length_bytes)
+            case Effect.CORRUPT:
+                return await self._corrupt(fault)
+            case Effect.BAD_DIGEST:
+                outcome = await self._execute()
+                fields = outcome.status, outcome.data_in, outcome.sense, outcome.transfer_length_bytes
+                return InjectedOutcome(*fields, bad_digest=fault.argument)
+            case Effect.POWER_CUT:
+                environment.cut_power(fault.seconds, fault.schedule.seed)
+            case Effect.LOSE_REPLY:
+                await self._execute()
+            case Effect.DISCONNECT:
+                if fault.argument == "after":
+                    await self._execute()
+                if not self._task.is_aborted:  # otherwise the nexus may have a new connection
+                    environment.reset_connection(self._task.nexus)
+        if not self._task.is_aborted:
+            await self._wait(None)
+        return TaskOutcome(ScsiStatus.BUSY)  # never sent to the initiator
+
+    async def _wait(self, hit: SetFault | None) -> None:
+        """Wait until the task is aborted, or until ``hit``, a delay or hang, lets it continue."""
+        wake = Event()
+        self._task.on_abort = wake.set
+        try:
+            await (wake.wait() if hit is None else self._faults.pause(hit, wake))
+        finally:
+            self._task.on_abort = None
+
+    async def _execute(self) -> TaskOutcome:
+        try:
+            result = self._start()
+            return result if isinstance(result, TaskOutcome) else await result
+        except CheckCondition as error:
+            return build_check_condition(error, self._lu)
+        except OutcomeUnknown:
+            raise
+        except VolumeError as error:
+            return build_check_condition(map_volume_error(error, self._task, self._lu), self._lu)
+
+    async def _fail(self, fault: Fault) -> TaskOutcome:
+        outcome = await self._execute() if fault.reports_success else TaskOutcome()
+        if outcome.status is not ScsiStatus.GOOD:
+            return outcome
+        if fault.status is not None:
+            return InjectedOutcome(ScsiStatus(fault.status), outcome.data_in, b"", outcome.transfer_length_bytes)
+        sense = build_check_condition(self._build_error(fault), self._lu).sense
+        return replace(outcome, status=ScsiStatus.CHECK_CONDITION, sense=sense)
+
+    def _build_error(self, fault: Fault) -> CheckCondition:
+        lba = fault.match.first_block(self._request.ranges)
+        if fault.sense is not None:
+            is_about_a_block = fault.match.blocks is not None or fault.sense[0] in _KEYS_WITH_LBA
+            return CheckCondition(*fault.sense, information=lba if is_about_a_block else None)
+        if self._request.type not in requests.READS | requests.WRITES | requests.FLUSHES:
+            return CheckCondition(SenseKey.HARDWARE_ERROR, AscAscq.INTERNAL_TARGET_FAILURE)
+        failure = MediumFailure("injected fault", offset_bytes=None if lba is None else lba * self._lu.block_length)
+        return map_volume_error(failure, self._task, self._lu)
+
+    async def _shorten(self, length_bytes: int) -> TaskOutcome:
+        if self._request.type in requests.PLAIN_WRITES:
+            length_bytes -= length_bytes % self._lu.block_length
+            self._task.data_out = memoryview(self._task.data_out)[:length_bytes]
+        outcome = await self._execute()
+        length_bytes = min(length_bytes, outcome.transfer_length_bytes or len(outcome.data_in))
+        return replace(outcome, data_in=outcome.data_in[:length_bytes], transfer_length_bytes=length_bytes)
+
+    async def _corrupt(self, fault: Fault) -> TaskOutcome:
+        if self._request.type in requests.PLAIN_WRITES:
+            self._task.data_out = self._damage(self._task.data_out, fault)
+            return await self._execute()
+        outcome = await self._execute()
+        return replace(outcome, data_in=self._damage(outcome.data_in[: self._task.data_in_length], fault))
+
+    def _damage(self, data: Buffer, fault: Fault) -> bytearray:
+        """Return ``data`` with 1 added to the last byte of each matching block, or of data shorter than a block."""
+        damaged, block_length = bytearray(data), self._lu.block_length
+        first_lba = next((lba for lba, _ in self._request.ranges), 0)
+        for lba, start in enumerate(range(0, len(data), block_length), first_lba):
+            if fault.match.blocks is None or lba in fault.match.blocks:
+                last = min(start + block_length, len(data)) - 1
+                damaged[last] = (damaged[last] + 1) & 0xFF
+        return damaged
