@@ -61,7 +61,7 @@ from target.state.wwid_store import check_unique_wwids, retain_wwid
 from target.units import find_hold, make_unit
 from target.volumes.file_volume import FileVolume
 from target.volumes.shutdown import close_volumes, flush_all
-from target.witness.registers import WitnessClient
+from target.witness.registers import NoWitness, WitnessClient
 from target.witness.replaceable import ReplaceableWitness
 
 if TYPE_CHECKING:
@@ -129,6 +129,7 @@ class Array:
         self._rpc_handler: RpcHandler = reject_call
         self.join_problem = ""  # why a pending join has not completed
         self._health = HealthMonitor(self, lambda: self._offline.current)
+        self._has_crashed = False
         self.urls: list[str] = []
         self.history = EventHistory()
         self.command_log = CommandLog()
@@ -597,6 +598,19 @@ class Array:
             return False
         return True
 
+    async def crash(self) -> None:
+        """Vanish for hosts, the peer and the witness in one step, like a killed process. For tests.
+
+        Call :meth:`stop` next. It releases the files and threads, but leaves no record of a clean shutdown.
+        """
+        assert self.portal is not None
+        self._has_crashed = True
+        self.portal.abort()
+        self.witness.replace(NoWitness(), frozenset())
+        if self.peer is not None:
+            await self.peer.crash()
+        await self.history.close(has_crashed=True)
+
     async def stop(self, *, gracefully: bool = False) -> None:
         """Stop the portals, then the link, and then close the volumes and the state directory.
 
@@ -621,9 +635,9 @@ class Array:
         if self.events is not None:
             await self.events.stop()
         closed = await close_volumes(self._volumes)
-        if self._store is not None and closed == self._volumes.keys():
+        if self._store is not None and not self._has_crashed and closed == self._volumes.keys():
             self._store.record_clean_shutdown()
-        if self._offline_changes is not None:
+        if self._offline_changes is not None and not self._has_crashed:
             files, replicas = (
                 paired_files(self._config),
                 (replica for replica in self._replicas() if replica.role is not PairRole.SMPL),

@@ -31,6 +31,7 @@ from target.pairs.group import PairGroup
 from target.pairs.replacement import Replacement
 from target.remote_copy.replica import Replica
 from target.runtime.machine_identity import read_boot_id
+from target.runtime.poll_timer import PollTimer
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
 from target.witness.registers import KeyValueStore, NoWitness, WitnessRegisters
@@ -78,6 +79,7 @@ class Peer:
         self.first_contact = FirstContact(
             witness or NoWitness(), (serial, config.peer_serial), store.identity, asyncio.sleep
         )
+        self._has_crashed = False
         self._delayed_start: asyncio.Task[None] | None = None
         self._intent_timer: asyncio.Task[None] | None = None
         self._refusal_task: asyncio.Task[None] | None = None
@@ -86,12 +88,13 @@ class Peer:
         self._published_facts = b""
         self._generations = GenerationExchange(store, (serial, config.peer_serial), self.link, asyncio.sleep)
         self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
+        self._witness_timer = PollTimer()
         self._registers = WitnessRegisters(
             witness or NoWitness(),
             store,
             (store.identity, self._peer_identity or ""),
             lambda: uuid.uuid4().hex,
-            asyncio.sleep,
+            self._witness_timer.sleep,
             EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
         )
         self._self_fencing = SelfFencing(store.watchdog, store.probe, self.link, self.controls, asyncio.sleep)
@@ -274,6 +277,28 @@ class Peer:
         self.first_contact.on_witness_changed()
         self._failover.send_heartbeat()  # so that the peer stops reporting its pairs as protected
 
+    @property
+    def is_witness_shared(self) -> bool:
+        """True if both arrays can use the witness, so that it becomes the arbiter of a pair that reaches PAIR."""
+        return self._registers.is_usable and self._registers.is_usable_by_peer
+
+    def poll_witness_now(self) -> None:
+        """Start the next poll of the witness and send the next heartbeat without waiting for their intervals.
+
+        Use this only while the pairs are being set up, because the tolerance for failures is counted in polls.
+        """
+        self._witness_timer.expire()
+        self._failover.send_heartbeat()
+
+    async def crash(self) -> None:
+        """Close the link at once, for tests. :meth:`stop` then hands over no pair and clears no write-intent log."""
+        self._has_crashed = True
+        if self._delayed_start is not None:
+            self._delayed_start.cancel()
+        self.link.close()
+        for tiebreak in filter(None, [group.tiebreak for group in self.groups]):
+            await tiebreak.stop()  # this ends the host commands that wait for its result
+
     async def stop(self) -> None:
         """Stop the tasks that need the link, then the link, and then the pairs' operations in flight."""
         if self._delayed_start is not None:
@@ -281,10 +306,11 @@ class Peer:
             await asyncio.wait([self._delayed_start])
         await self.first_contact.stop()
         await self._generations.stop()
-        await self._failover.stop(self.groups)
+        await self._failover.stop(() if self._has_crashed else self.groups)
         if self._intent_timer is not None:
             self._intent_timer.cancel()
-            clearing = [control.pair.intent_cleaner.start_final_cleaning() for control in self.controls.values()]
+            controls = () if self._has_crashed else self.controls.values()
+            clearing = [control.pair.intent_cleaner.start_final_cleaning() for control in controls]
             await asyncio.wait([self._intent_timer, *clearing], timeout=STOP_CHECKPOINT_TIMEOUT_SECONDS)
         await self.link.stop()
         for group in self.groups:

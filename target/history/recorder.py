@@ -57,14 +57,17 @@ class EventHistory:
         """Record the log lines of the current task, and of the tasks that it creates from now on, in this history."""
         _current.set(self)
 
-    async def close(self, start_error: BaseException | None = None) -> None:
-        """Record the end of the run, and wait briefly for the files. Does nothing unless the history is open."""
+    async def close(self, start_error: BaseException | None = None, *, has_crashed: bool = False) -> None:
+        """Record the end of the run, and wait briefly for the files. Does nothing unless the history is open.
+
+        With ``has_crashed`` nothing is recorded, so the next start reports an unclean shutdown.
+        """
         if not _handler.detach(self):
             return
-        if start_error is None:
-            self._record_lifecycle(logging.INFO, _STOPPED, "clean shutdown")
-        else:
+        if start_error is not None:
             self._record_lifecycle(logging.ERROR, _START_FAILED, str(start_error) or type(start_error).__name__)
+        elif not has_crashed:
+            self._record_lifecycle(logging.INFO, _STOPPED, "clean shutdown")
         self.local.close()
         self.peer_copy.close()
         deadline = time.monotonic() + CLOSE_TIMEOUT_SECONDS

@@ -224,6 +224,14 @@ class IscsiPortal:
         if self._trace is not None:
             self._trace.close()
 
+    def abort(self) -> None:
+        """Stop listening, and close all connections without another PDU. Call :meth:`stop` afterwards."""
+        self._is_stopping = True
+        for server in self._servers:
+            server.close()
+        for connection in list(self._connections):
+            connection.abort()
+
     async def _wait_closed(self, seconds: float) -> None:
         waiting = {asyncio.ensure_future(connection.closed.wait()) for connection in self._connections} | self._tasks
         if waiting:

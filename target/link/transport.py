@@ -316,16 +316,22 @@ class LinkTransport:
         for connection in list(self.connections) if reason else ():
             connection.reject(reason)
 
-    async def stop(self) -> None:
-        """Close all connections, stop listening and reconnecting, and wait for the running handlers."""
-        await self.probe.stop()
+    def close(self) -> None:
+        """Close all connections without sending a reason, and stop listening and reconnecting."""
         if self._dialer is not None:
             self._dialer.cancel()
-            await asyncio.gather(self._dialer, return_exceptions=True)
         if self._server is not None:
             self._server.close()
         for connection in list(self.connections):
             connection.disconnect("this array is shutting down")
+
+    async def stop(self) -> None:
+        """Close the link, and wait for the running handlers."""
+        await self.probe.stop()
+        if self._dialer is not None:
+            self._dialer.cancel()
+            await asyncio.gather(self._dialer, return_exceptions=True)
+        self.close()
         await asyncio.gather(*self.tasks, *self._queued_requests, return_exceptions=True)
 
     def request(self, frame: Frame) -> Awaitable[Frame]:
