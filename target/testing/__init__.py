@@ -6,6 +6,7 @@ An array runs in a thread of the test process, starts in milliseconds and needs 
 - ``iscsi_array``: an :class:`IscsiArray` with one 64 MiB volume in memory.
 - ``iscsi_array_factory``: a function that starts arrays with other volumes, ports, CHAP or login keys.
 - ``array_pair``: an :class:`ArrayPair`, two sites with synchronous replication.
+- ``stretched_pair``: a :class:`StretchedPair`, two sites with an active/active volume and automatic failover.
 - ``witness_url``: the URL of an embedded witness.
 
 Example::
@@ -43,7 +44,8 @@ from target.faults.history import RequestRecord
 from target.testing.array import IscsiArray, Port, start_array
 from target.testing.device import Device, Reply
 from target.testing.faults import InjectedFault, UnusedFaultWarning
-from target.testing.sites import ArrayPair, Site, running_witness
+from target.testing.network import Link, Witness, running_witness
+from target.testing.sites import ArrayPair, Site, StretchedPair
 
 __all__ = [
     "ArrayFactory",
@@ -52,6 +54,7 @@ __all__ = [
     "Device",
     "InjectedFault",
     "IscsiArray",
+    "Link",
     "LoginRefused",
     "LoginStatus",
     "PersistentReserveIn",
@@ -71,10 +74,12 @@ __all__ = [
     "SessionError",
     "SessionLost",
     "Site",
+    "StretchedPair",
     "TaskFunction",
     "TaskFunctionResponse",
     "UnusedFaultWarning",
     "UserError",
+    "Witness",
     "array_with",
     "running_witness",
     "start_array",
@@ -107,6 +112,13 @@ def iscsi_array(iscsi_array_factory: ArrayFactory) -> IscsiArray:
 def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
     """Two running sites, each with an array and a shim, that replicate a quorum disk and a data volume."""
     with closing(ArrayPair(tmp_path)) as pair:
+        yield pair
+
+
+@pytest.fixture
+def stretched_pair(tmp_path: Path) -> Iterator[StretchedPair]:
+    """Two running sites and a witness, with one active/active volume that survives the loss of either site."""
+    with closing(StretchedPair(tmp_path)) as pair:
         yield pair
 
 

@@ -1,62 +1,31 @@
-"""Two replicating arrays and their witness, in threads of the test process. [IO]"""
+"""Two replicating arrays in threads of the test process. [IO]"""
 
-import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
-from functools import partial
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import NoReturn, TypeVar
 
 from initiator_shim.__main__ import serve_shim
 from initiator_shim.config import ShimConfig, parse_unit_url
 from initiator_shim.pyscsi_device import PyscsiDevice
-from storage_model.options.address import Address, format_address
+from storage_model.errors import UserError
+from storage_model.options.address import Address
+from storage_model.pair.protection import Protection
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
-from storage_model.process.loop_thread import LoopThread
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.configuration.config import ArrayConfig, parse_config
-from target.link.proxy import CutMode, LinkProxy
 from target.pairs.control import PairControl
+from target.peer import Peer
 from target.testing.array import IscsiArray
-from target.witness.embedded import EmbeddedWitness
+from target.testing.network import Link, Witness, reserve_port
 
+_T = TypeVar("_T")
 
-class Site(IscsiArray):
-    """One site of an :class:`ArrayPair`: an array and the shim through which the site's hosts connect.
-
-    ``urls`` address the array directly, and ``shim_urls`` the same LUNs through the shim.
-    """
-
-    def __init__(self, config: ArrayConfig) -> None:
-        super().__init__(config)
-        self._serial = config.serial
-        self.shim_urls: tuple[str, ...] = ()
-
-    def start_shim(self) -> None:
-        """Start the shim and set ``shim_urls``. Create the pairs first, because that changes the S-VOLs' WWIDs."""
-        shim = serve_shim(ShimConfig(Address("127.0.0.1", 0), parse_unit_url(self.url, "").address, 3.0, self._serial))
-        self.shim_urls = self.thread.run(shim.__aenter__())
-        self._exit_stack.callback(lambda: self.thread.run(shim.__aexit__(None, None, None)))
-
-    @property
-    def pairs(self) -> list[PairControl]:
-        """The controllers of this site's replicas, one per pair. Run their coroutines in :attr:`thread`."""
-        assert self.array.peer is not None
-        return list(self.array.peer.controls.values())
-
-    @property
-    def link_address(self) -> tuple[str, int]:
-        """The host and port on which this array listens for the replication link."""
-        assert self.array.peer is not None
-        return self.array.peer.link.listen_address
-
-    def host(self, lun: int = 0) -> PyscsiDevice:
-        """Log in to ``lun`` through the shim as this site's host, and return a pyscsi device."""
-        name = f"iqn.2026-11.org.pairvol:host-{self._serial}"
-        return self._exit_stack.enter_context(PyscsiDevice(self.shim_urls[lun], name))
-
-
-_PAIR_TIMEOUT_SECONDS = 10.0
+WAIT_SECONDS = 20.0
+"""The default time limit of the methods that wait for a state."""
+_POLL_SECONDS = 0.002
 _SERIALS = {"a": "30095", "b": "30096"}
 _SITE_TEMPLATE = """
 [array]
@@ -64,45 +33,132 @@ iqn = "iqn.2026-11.org.pairvol:site-{site}"
 serial = "{serial}"
 state_dir = "state-{site}"
 portals = []
+allow_faults = true
 [[portal_groups]]
 tag = {tag}
-portals = ["127.0.0.1:0"]
+portals = ["{portal}"]
 [remote_copy]
-listen = "127.0.0.1:0"
+listen = "{listen}"
 peer = "{peer}"
 peer_serial = "{peer_serial}"
 """
 _PAIR_TEMPLATE = """
 [[volumes]]
 name = "{name}"
-size = "16MiB"
+size = "{size}"
 file = "{name}.img"
 quorum = {quorum}
 [[pairs]]
 name = "{name}"
 volume = "{name}"
+stretched = {stretched}
 """
 
 
-class ArrayPair:
-    """Two connected sites, ``a`` and ``b`` (each a :class:`Site`), with two pairs of 16 MiB volumes.
+class Site(IscsiArray):
+    """The array at site ``name``, ``"a"`` or ``"b"``. It can be killed and restarted.
 
-    LUN 0 is a quorum disk that is armed (split), so that the first host to send RESERVE wins it. LUN 1 is a data volume
-    in state PAIR, with its P-VOL at ``a``. State and volume files are stored in ``directory``. Methods that wait for a
-    state raise TimeoutError after 10 s.
+    ``urls`` address the array directly. In an :class:`ArrayPair`, ``shim_urls`` address the same LUNs through a shim.
+    """
+
+    def __init__(self, name: str, config: ArrayConfig) -> None:
+        self.name = name
+        self._config = config
+        self.is_running = False
+        self.shim_urls: tuple[str, ...] = ()
+        super().__init__(config)
+
+    async def _start(self, config: ArrayConfig) -> None:
+        await super()._start(config)
+        self.is_running = True
+
+    async def _stop(self) -> None:
+        if self.is_running:
+            self.is_running = False
+            await super()._stop()
+
+    async def _crash(self) -> None:
+        await self.array.crash()
+        await self._stop()
+
+    def __repr__(self) -> str:
+        return f"<site {self.name}>"
+
+    def kill(self) -> None:
+        """Crash the array, as SIGKILL would. Does nothing if it is not running.
+
+        Hosts and the peer only see their connections close. Writes in the page cache survive.
+        """
+        if self.is_running:
+            self.thread.run(self._crash())
+
+    def restart(self) -> None:
+        """Kill the array if it is running, and start it from its files with the same URLs. Does not await the peer."""
+        self.kill()
+        self.thread.run(self._start(self._config))
+
+    def power_cut(self, seed: int | None = None) -> NoReturn:
+        """Raise UserError, because the loss of unflushed writes cannot be simulated for a replicated volume."""
+        raise UserError(f"site {self.name}: power_cut() is not available for replicated volumes; use kill()")
+
+    def status(self, lun: int = 0) -> PairStatus:
+        """Return this array's status of the pair at ``lun``. Raises UserError if the array is not running."""
+        pairs = self.pairs
+        if not 0 <= lun < len(pairs):
+            raise UserError(f"no LUN {lun}: the array has LUNs 0 to {len(pairs) - 1}")
+        return self.thread.call(pairs[lun].status)
+
+    def start_shim(self) -> None:
+        """Start the shim and set ``shim_urls``. Create the pairs first, because that changes the S-VOLs' WWIDs."""
+        array = parse_unit_url(self.url, "").address
+        shim = serve_shim(ShimConfig(Address("127.0.0.1", 0), array, 3.0, _SERIALS[self.name]))
+        self.shim_urls = self.thread.run(shim.__aenter__())
+        self._exit_stack.callback(lambda: self.thread.run(shim.__aexit__(None, None, None)))
+
+    def host(self, lun: int = 0) -> PyscsiDevice:
+        """Log in to ``lun`` through the shim as this site's host, and return a pyscsi device."""
+        if not self.shim_urls:
+            raise UserError(f"site {self.name} has no shim; use device(), or call start_shim() first")
+        name = f"iqn.2026-11.org.pairvol:host-{_SERIALS[self.name]}"
+        return self._exit_stack.enter_context(PyscsiDevice(self.shim_urls[lun], name))
+
+    @property
+    def peer(self) -> Peer:
+        """The array's connection to the other site. Use it only in :attr:`thread`."""
+        if not self.is_running:
+            raise UserError(f"site {self.name} has been killed; call restart() first")
+        assert self.array.peer is not None
+        return self.array.peer
+
+    @property
+    def pairs(self) -> list[PairControl]:
+        """The controllers of this site's replicas, in LUN order. Run their coroutines in :attr:`thread`."""
+        return list(self.peer.controls.values())
+
+    @property
+    def link_address(self) -> tuple[str, int]:
+        """The host and port on which this array listens for the replication link."""
+        return self.peer.link.listen_address
+
+
+class _TwoSites:
+    """The sites ``a`` and ``b`` (each a :class:`Site`), and the :class:`Link` between them.
+
+    Methods that wait raise TimeoutError with the states of both sites after ``timeout`` seconds.
     """
 
     def __init__(self, directory: Path) -> None:
         self._exit_stack = ExitStack()
         try:
-            self.b = self._start_site("b", directory, ("127.0.0.1", 9))  # a dummy peer address: site A connects to B
-            self._link_proxy = LinkProxy(self.b.link_address)
-            peer = self.b.thread.run(self._link_proxy.listen())
-            self._exit_stack.callback(lambda: self.b.thread.run(self._link_proxy.close()))
-            self.a = self._start_site("a", directory, peer)
-            self.a.thread.run(self._create_pairs())
-            for site in (self.a, self.b):
-                site.start_shim()
+            if used := [path for site in _SERIALS if (path := directory / f"state-{site}").exists()]:
+                raise UserError(f"{used[0]} already exists; give each pair of sites a new directory")
+            sections = self._prepare(directory)
+            listen = self._exit_stack.enter_context(reserve_port())
+            self.link = self._exit_stack.enter_context(closing(Link(listen, self._wait_for_link_loss)))
+            self.b = self._start_site("b", directory, listen, sections)  # first, because A connects to B
+            self.a = self._start_site("a", directory, listen, sections)
+            self._wait_for_link()
+            self._create_pairs()
         except BaseException:
             self._exit_stack.close()
             raise
@@ -111,59 +167,173 @@ class ArrayPair:
         """Stop both sites. May be called more than once."""
         self._exit_stack.close()
 
-    def wait_until_mirrored(self) -> None:
-        """Wait until both pairs are in state PAIR at both sites. The quorum pair gets there once a host has won it."""
-        self.a.thread.run(self._wait_until(lambda status: status.state is PairState.PAIR))
+    def wait_until(self, condition: Callable[[], _T], timeout: float = WAIT_SECONDS, *, what: str = "") -> _T:
+        """Poll until ``condition`` returns a true value, and return that. ``what`` names it in the TimeoutError."""
+        deadline = time.monotonic() + timeout
+        while not (result := condition()):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"waited {timeout:g} s for {what or 'the condition'}; {self._describe()}")
+            time.sleep(_POLL_SECONDS)
+        return result
+
+    def wait_until_mirrored(self, timeout: float = WAIT_SECONDS) -> None:
+        """Wait until all pairs are in state PAIR at both sites. A quorum pair gets there once a host has won it."""
+        self.wait_until(lambda: self._holds_at_both(_is_mirrored), timeout, what="state PAIR at both sites")
+
+    def _prepare(self, directory: Path) -> str:
+        """Start anything that the arrays depend on, and return the configuration sections that both have."""
+        raise NotImplementedError
+
+    def _create_pairs(self) -> None:
+        for pair in self.a.pairs:
+            self.a.thread.run(pair.request(PairRequest(PairVerb.CREATE, _SERIALS["a"], no_copy=True)))
+        self.wait_until_mirrored()
+
+    def _start_site(self, site: str, directory: Path, listen: Address, sections: str) -> Site:
+        text = _SITE_TEMPLATE.format(
+            site=site,
+            tag=2 if site == "a" else 3,
+            serial=_SERIALS[site],
+            portal=self._exit_stack.enter_context(reserve_port()),
+            listen=listen if site == "b" else "127.0.0.1:0",
+            peer=self.link.address,
+            peer_serial=_SERIALS["b" if site == "a" else "a"],
+        )
+        config = parse_config(text + sections, str(directory / f"site-{site}.toml"))
+        return self._exit_stack.enter_context(closing(Site(site, config)))
+
+    def _list_statuses(self) -> list[PairStatus]:
+        """Return the status of each pair at each running site."""
+        return [site.status(lun) for site in (self.a, self.b) if site.is_running for lun in range(len(site.pairs))]
+
+    def _holds_at_both(self, condition: Callable[[PairStatus], bool]) -> bool:
+        return self.a.is_running and self.b.is_running and all(map(condition, self._list_statuses()))
+
+    def _wait_for_link(self) -> None:
+        self.wait_until(lambda: self._holds_at_both(_is_linked), what="the link to come up")
+
+    def _wait_for_link_loss(self) -> None:
+        self.wait_until(lambda: not any(map(_is_linked, self._list_statuses())), what="the link to go down")
+
+    def _describe(self) -> str:
+        sites = "; ".join(f"site {site.name}: {_describe_site(site)}" for site in (self.a, self.b))
+        return f"{sites}; the link is cut" if self.link.is_cut else sites
+
+
+class ArrayPair(_TwoSites):
+    """Two sites, each with a shim, and two active/passive pairs of 16 MiB volumes.
+
+    LUN 0 is a quorum disk that is armed (split), so that the first host to send RESERVE wins it. LUN 1 is a data volume
+    in state PAIR, with its P-VOL at ``a``. State and volume files are stored in ``directory``.
+    """
 
     def cut_link(self) -> None:
-        """Cut the replication link, and wait until both arrays have detected the loss and suspended their pairs."""
-        self.b.thread.call(partial(self._link_proxy.cut, CutMode.RESET))
-        self.a.thread.run(self._wait_until(_is_partitioned))
+        """Cut the replication link, and wait until the arrays have suspended their pairs."""
+        self.link.cut()
+        self.wait_until(lambda: all(map(_is_suspended, self._list_statuses())), what="the pairs to be suspended")
 
     def restore_link(self) -> None:
         """Restore the replication link and wait until the arrays have reconnected. Does not wait for a resync."""
-        self.b.thread.call(self._link_proxy.restore)
-        self.a.thread.run(self._wait_until(lambda status: StatusFlag.LINK_UP in status.flags))
+        self.link.restore()
+        self._wait_for_link()
 
-    def _start_site(self, site: str, directory: Path, peer: tuple[str, int]) -> Site:
-        serial, peer_serial = _SERIALS[site], _SERIALS["b" if site == "a" else "a"]
-        tag = 2 if site == "a" else 3
-        text = _SITE_TEMPLATE.format(
-            site=site, tag=tag, serial=serial, peer=format_address(peer), peer_serial=peer_serial
-        )
-        text += _PAIR_TEMPLATE.format(name="quorum", quorum="true") + _PAIR_TEMPLATE.format(name="data", quorum="false")
-        array = Site(parse_config(text, str(directory / f"site-{site}.toml")))
-        return self._exit_stack.enter_context(closing(array))
+    def _prepare(self, directory: Path) -> str:
+        volumes = (("quorum", "true"), ("data", "false"))
+        return "".join(_PAIR_TEMPLATE.format(name=n, size="16MiB", quorum=q, stretched="false") for n, q in volumes)
 
-    async def _create_pairs(self) -> None:
-        await self._wait_until(lambda status: StatusFlag.LINK_UP in status.flags)
-        for pair in self.a.pairs:
-            await pair.request(PairRequest(PairVerb.CREATE, _SERIALS["a"], no_copy=True))
-        await self._wait_until(lambda status: status.state is PairState.PAIR)
+    def _create_pairs(self) -> None:
+        super()._create_pairs()
         quorum, _ = self.a.pairs
-        await quorum.request(PairRequest(PairVerb.SPLIT, _SERIALS["a"]))  # arm the quorum disk for a RESERVE
-
-    async def _wait_until(self, reached: Callable[[PairStatus], bool]) -> None:
-        """Poll until ``reached`` is true for both pairs at both sites. Reads site B's status from site A's thread."""
-        async with asyncio.timeout(_PAIR_TIMEOUT_SECONDS):
-            while not all(reached(pair.status()) for site in (self.a, self.b) for pair in site.pairs):  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
+        self.a.thread.run(quorum.request(PairRequest(PairVerb.SPLIT, _SERIALS["a"])))  # arm it for a RESERVE
+        for site in (self.a, self.b):
+            site.start_shim()
 
 
-def _is_partitioned(status: PairStatus) -> bool:
-    return StatusFlag.LINK_UP not in status.flags and status.state not in (PairState.COPY, PairState.PAIR)
+class StretchedPair(_TwoSites):
+    """Two sites that serve one 64 MiB volume active/active at LUN 0, and their ``witness`` (a :class:`Witness`).
 
-
-@contextmanager
-def running_witness(directory: Path) -> Iterator[str]:
-    """Run the embedded witness in a thread, on a free port of 127.0.0.1, and yield its URL.
-
-    The keys are persisted in ``directory``. Raises UserError.
+    The pair starts in state PAIR and protected: if either site is lost, the other takes over. The P-VOL is at ``a``,
+    and moves to ``b`` if ``b`` takes over. The P-VOL's site wins a link cut. All files are stored in ``directory``.
     """
-    witness, thread = EmbeddedWitness(directory), LoopThread("witness")
-    try:
-        thread.run(witness.start())
-        yield witness.url
-    finally:
-        thread.run(witness.stop())
-        thread.stop()
+
+    @property
+    def urls(self) -> tuple[str, str]:
+        """The two paths to the volume: its ``iscsi://`` URL at site ``a``, and at site ``b``."""
+        return self.a.url, self.b.url
+
+    def wait_for_failover(self, timeout: float = WAIT_SECONDS) -> Site:
+        """Wait until one site serves the volume alone, and return that site.
+
+        Call this before the lost site or link returns, because the resync ends that state.
+        """
+        winner, *others = self.wait_until(self._list_standalone, timeout, what="a failover")
+        assert not others, f"split brain: {self._describe()}"
+        return winner
+
+    def wait_until_protected(self, timeout: float = WAIT_SECONDS) -> None:
+        """Wait until the pair is in state PAIR with the witness as its arbiter, so that either site can be lost."""
+        self.wait_until(lambda: self._holds_at_both(_is_protected), timeout, what="the pair to be protected")
+
+    def _list_standalone(self) -> list[Site]:
+        statuses = {site: site.status() for site in (self.a, self.b) if site.is_running}
+        serving = {site: each for site, each in statuses.items() if each.host_service is not HostService.NONE}
+        is_decided = all(
+            each.host_service is HostService.READ_WRITE and _is_suspended(each) for each in serving.values()
+        )
+        return list(serving) if is_decided else []
+
+    def _prepare(self, directory: Path) -> str:
+        self.witness = self._exit_stack.enter_context(closing(Witness(directory / "witness")))
+        pair = _PAIR_TEMPLATE.format(name="data", size="64MiB", quorum="false", stretched="true")
+        return f'{pair}[witness]\nendpoints = ["{self.witness.url}"]\n'
+
+    def _create_pairs(self) -> None:
+        self.wait_until(self._advance_enrolment, what="both arrays to enrol at the witness")
+        super()._create_pairs()
+        self.wait_until_protected()
+
+    def _advance_enrolment(self) -> bool:
+        """Make both arrays poll the witness now, and return True if both can use it.
+
+        Enrolment takes several polls and heartbeats, which would add up to seconds at their normal intervals.
+        """
+        sites = self.a, self.b
+        for site in sites:
+            site.thread.call(site.peer.poll_witness_now)
+        return all(site.peer.is_witness_shared for site in sites)
+
+    def _describe(self) -> str:
+        return super()._describe() + ("" if self.witness.is_running else "; the witness is stopped")
+
+
+def _is_linked(status: PairStatus) -> bool:
+    return StatusFlag.LINK_UP in status.flags
+
+
+def _is_mirrored(status: PairStatus) -> bool:
+    return _is_linked(status) and status.state is PairState.PAIR
+
+
+def _is_suspended(status: PairStatus) -> bool:
+    return status.state not in (PairState.COPY, PairState.PAIR)
+
+
+def _is_protected(status: PairStatus) -> bool:
+    return status.protection is Protection.PROTECTED
+
+
+def _describe_site(site: Site) -> str:
+    if not site.is_running:
+        return "killed"
+    return " and ".join(_describe_pair(site.status(lun)) for lun in range(len(site.pairs)))
+
+
+def _describe_pair(status: PairStatus) -> str:
+    facts = [
+        f"{status.role.name.replace('_', '-')} in {status.state.name}",
+        f"link {'up' if _is_linked(status) else 'down'}",
+        f"host I/O {status.host_service.name.lower().replace('_', '-')}",
+    ]
+    if status.is_stretched:
+        facts.append(status.protection.text)
+    return f"pair {status.pair_name} ({', '.join(facts)})"

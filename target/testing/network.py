@@ -1,0 +1,112 @@
+"""The parts between two test sites: the replication link, the witness and reserved TCP ports. [IO]"""
+
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from pathlib import Path
+
+from storage_model.errors import UserError
+from storage_model.options.address import Address
+from storage_model.process.loop_thread import LoopThread
+from target.link.proxy import CutMode, LinkProxy
+from target.witness.embedded import EmbeddedWitness
+
+MAX_DELAY_SECONDS = 60.0
+
+
+@contextmanager
+def reserve_port() -> Iterator[Address]:
+    """Yield a free loopback address, which the kernel assigns to no other socket while its server is down.
+
+    The reserving socket does not listen. A server can therefore bind the address too, and without a server,
+    connections are refused.
+    """
+    with socket.socket() as reservation:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        yield Address(*reservation.getsockname())
+
+
+class Link:
+    """The replication link between two sites. Its faults affect neither hosts nor the witness.
+
+    It is a proxy at ``address`` that forwards to ``target``. ``wait_for_loss`` blocks until the arrays have detected a
+    cut.
+    """
+
+    def __init__(self, target: Address, wait_for_loss: Callable[[], None]) -> None:
+        self.is_cut = False
+        self._wait_for_loss = wait_for_loss
+        with ExitStack() as stack:
+            self._thread, self._proxy = LoopThread("replication link"), LinkProxy(target)
+            stack.callback(self._thread.stop)
+            self.address = Address(*self._thread.run(self._proxy.listen()))
+            stack.callback(lambda: self._thread.run(self._proxy.close()))
+            stack.callback(self._thread.call, partial(self._proxy.cut, CutMode.RESET))
+            self._exit_stack = stack.pop_all()
+
+    def close(self) -> None:
+        """Stop the proxy. May be called more than once."""
+        self._exit_stack.close()
+
+    def delay(self, seconds: float) -> None:
+        """Delay the traffic in each direction by at least ``seconds``; 0 ends the delay. Raises UserError."""
+        if not (isinstance(seconds, int | float) and 0 <= seconds <= MAX_DELAY_SECONDS):
+            raise UserError(f"link.delay({seconds!r}): give 0 to {MAX_DELAY_SECONDS:g} seconds, such as 0.02")
+        self._proxy.delay = seconds
+
+    def cut(self, *, silent: bool = False) -> None:
+        """Close the link's connections and reject new ones. Returns once the arrays report the link as down.
+
+        With ``silent``, the traffic vanishes instead. The call returns at once, and the arrays have to time out.
+        """
+        self._thread.call(partial(self._proxy.cut, CutMode.SILENT if silent else CutMode.RESET))
+        self.is_cut = True
+        if not silent:
+            self._wait_for_loss()
+
+    def restore(self) -> None:
+        """End a cut. Does not wait for the arrays to reconnect, and does not end a delay."""
+        self._thread.call(self._proxy.restore)
+        self.is_cut = False
+
+
+class Witness:
+    """A running embedded witness at ``url``, which persists its keys in ``directory``. Raises UserError."""
+
+    def __init__(self, directory: Path) -> None:
+        with ExitStack() as stack:
+            self._server = EmbeddedWitness(directory, stack.enter_context(reserve_port()))
+            self._thread = LoopThread("witness")
+            stack.callback(self._thread.stop)
+            self.url = self._server.url
+            self.is_running = False
+            self.start()
+            stack.callback(self.stop)
+            self._exit_stack = stack.pop_all()
+
+    def close(self) -> None:
+        """Stop the witness for good. May be called more than once."""
+        self._exit_stack.close()
+
+    def start(self) -> None:
+        """Start the witness again, with the same URL and keys. Does nothing if it is running."""
+        if not self.is_running:
+            self._thread.run(self._server.start())
+            self.is_running = True
+
+    def stop(self) -> None:
+        """Close the witness's connections and refuse new ones. Does nothing if it is stopped."""
+        self._thread.run(self._server.stop())
+        self.is_running = False
+
+
+@contextmanager
+def running_witness(directory: Path) -> Iterator[str]:
+    """Run the embedded witness in a thread, on a free port of 127.0.0.1, and yield its URL.
+
+    The keys are persisted in ``directory``. Raises UserError.
+    """
+    with closing(Witness(directory)) as witness:
+        yield witness.url
