@@ -151,7 +151,7 @@ effects:
 
 options that select requests:
   on=NAME[+NAME...]          read, write, flush, any, a command, an operation code, a task management function,
-                             login, discovery, nop or logout (default: read+write)
+                             login, discovery, nop, nop-reply or logout (default: read+write)
   lba=N, blocks=N, host=NAME, port=N
 
 options that schedule the fault:

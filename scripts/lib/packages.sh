@@ -23,6 +23,7 @@ prometheus prometheus metrics, alert rules and the dashboard
 mandb man-db the manual pages in the wheel
 chromium chromium the web UI
 openssl openssl the TLS commands in the documentation
+curl curl the HTTP control interface
 git git upgrades from the previous release
 mkfs.ext4 e2fsprogs stalled and failing disks
 losetup mount stalled and failing disks

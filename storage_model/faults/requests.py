@@ -91,6 +91,8 @@ DISCOVERY = RequestType(RequestKind.LOGIN, "DISCOVERY")
 """The login of a discovery session."""
 NOP = RequestType(RequestKind.NOP, "NOP")
 """A NOP-Out with which the initiator pings the target."""
+NOP_REPLY = RequestType(RequestKind.NOP, "NOP REPLY")
+"""A NOP-Out with which the initiator answers a ping of the target."""
 LOGOUT = RequestType(RequestKind.LOGOUT, "LOGOUT")
 
 
@@ -111,9 +113,10 @@ WITH_DATA_IN = _families(
     " REPORT LUNS, REPORT TARGET PORT GROUPS, REPORT SUPPORTED OPERATION CODES, PERSISTENT RESERVE IN,"
     " REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS, RECEIVE COPY RESULTS, PAIR CONTROL IN"
 )
-ALL_REQUESTS = frozenset((*COMMANDS.values(), *TASK_FUNCTIONS.values(), LOGIN, DISCOVERY, NOP, LOGOUT))
+_SESSION_REQUESTS = (LOGIN, DISCOVERY, NOP, NOP_REPLY, LOGOUT)
+ALL_REQUESTS = frozenset((*COMMANDS.values(), *TASK_FUNCTIONS.values(), *_SESSION_REQUESTS))
 WITHOUT_LUN = frozenset(
-    (LOGIN, DISCOVERY, NOP, LOGOUT, *(each for each in TASK_FUNCTIONS.values() if each.name.startswith("TARGET")))
+    (*_SESSION_REQUESTS, *(each for each in TASK_FUNCTIONS.values() if each.name.startswith("TARGET")))
 )
 """The requests that address the target rather than a logical unit."""
 

@@ -107,7 +107,7 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
 
     match name, value if has_value else None:
         case "fail", None:
-            return build(requests.ALL_REQUESTS - {requests.NOP, requests.LOGOUT})
+            return build(frozenset(each for each in requests.ALL_REQUESTS if each.kind in _ERROR_CODES))
         case "full", None:
             no_space = SenseKey.DATA_PROTECT, AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT
             return replace(build(requests.WRITES), sense=no_space)
@@ -116,7 +116,7 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
         case ("hang" | "ignore" | "power-cut", None) | ("disconnect", None | "before"):
             return build(requests.ALL_REQUESTS)
         case "delay" | "power-cut", str():
-            return replace(build(requests.ALL_REQUESTS), seconds=_parse_float(name, value, MAX_SECONDS))
+            return replace(build(requests.ALL_REQUESTS), seconds=parse_seconds(name, value))
         case ("lose-reply", None) | ("disconnect", "after") | ("bad-digest", "header"):
             return replace(build(_COMMANDS), argument=value)
         case "bad-digest", "data":
@@ -191,8 +191,8 @@ def _parse_schedule(fault: Fault, options: Mapping[str, str]) -> Schedule:
         raise UserError("seed requires probability, or the fault kind power-cut")
     minimums = {"times": 1, "after": 0, "every": 1, "seed": 0}
     counts = {key: _parse_int(key, options[key], low, _MAX_LBA) for key, low in minimums.items() if key in options}
-    duration = _parse_float("duration", options["duration"], MAX_SECONDS) if "duration" in options else None
-    probability = _parse_float("probability", options.get("probability", "1"), 1)
+    duration = parse_seconds("duration", options["duration"]) if "duration" in options else None
+    probability = _parse_float("probability", options.get("probability", "1"), 1, "")
     if duration == 0 or probability == 0:
         raise UserError(f"{'duration' if duration == 0 else 'probability'}=0 would never fire; use a larger value")
     after, every = counts.get("after", 0), counts.get("every", 1)
@@ -240,11 +240,16 @@ def _parse_int(key: str, text: str, minimum: int, maximum: int) -> int:
     return number
 
 
-def _parse_float(key: str, text: str, maximum: float) -> float:
+def parse_seconds(key: str, text: str) -> float:
+    """Parse a time of at most ``MAX_SECONDS``. Raises UserError, which names ``key``."""
+    return _parse_float(key, text, MAX_SECONDS, " seconds")
+
+
+def _parse_float(key: str, text: str, maximum: float, unit: str) -> float:
     try:
         number = float(text)
     except ValueError:
         number = -1
     if not 0 <= number <= maximum:  # also rejects NaN
-        raise UserError(f"{key}={text} is invalid; use 0 to {maximum:g}{' seconds' * (maximum == MAX_SECONDS)}")
+        raise UserError(f"{key}={text} is invalid; use 0 to {maximum:g}{unit}")
     return number

@@ -138,7 +138,7 @@ class Connection:
         self.current_command: Command | None = None
         """The command that :meth:`run_commands` is starting right now, which may block on disk I/O."""
         self.request_filter: RequestFilter | None = None
-        self._login_itt = RESERVED_TAG
+        self._login_itt: int | None = None  # of the first Login Request, until the login has ended
         self._text: TextPhase | None = None
         self._task_management = TaskManagementRequests(self._window, self._limits.task_management_requests)
         self._logout_itt = RESERVED_TAG
@@ -283,7 +283,7 @@ class Connection:
             self._login.close()
             if self._tasks is not None:
                 self._tasks.close()
-            self._report_response(self._login_itt, self._login_phase.status)
+            self._report_login_status()
             if self.request_filter is not None:
                 self.request_filter.close()
                 self.request_filter = None  # breaks a reference cycle
@@ -392,8 +392,7 @@ class Connection:
         if self.phase is not Phase.ESTABLISHING:
             return
         self._login_phase.accept(tsih)
-        self._report_response(self._login_itt, self._login_phase.status)
-        self._login_itt = RESERVED_TAG
+        self._report_login_status()
         parameters = self._login.parameters
         self._stream.max_data_segment_length = parameters.max_recv_data_segment_length
         self._stream.header_digest = self._outgoing.header_digest = parameters.header_digest
@@ -488,7 +487,7 @@ class Connection:
             except RemoteProtocolError as error:
                 self._reject(raw, error)
         elif self.phase is Phase.LOGIN:
-            if self._login_itt == RESERVED_TAG:
+            if self._login_itt is None:
                 self._login_itt = raw.itt
             self._deliver(raw)
         elif self.phase is Phase.ESTABLISHING:
@@ -531,6 +530,11 @@ class Connection:
         except RemoteProtocolError as error:
             self._reject(raw, error)
 
+    def _report_login_status(self) -> None:
+        if self._login_itt is not None:
+            self._report_response(self._login_itt, self._login_phase.status)
+            self._login_itt = None
+
     def _report_response(self, itt: int, status: IntEnum | None) -> None:
         if self.request_filter is not None:
             self.request_filter.on_ended(itt, status)
@@ -563,6 +567,7 @@ class Connection:
         if pdu.itt == RESERVED_TAG:  # a reply to our ping, or only an acknowledgement
             if pdu.ttt == self._ping_ttt:
                 self._events.append(PingAnswered())
+            self._report_response(pdu.itt, None)
             return
         data = pdu.data[: self.parameters.initiator_max_recv_data_segment_length]
         stat_sn = self._outgoing.take_stat_sn()

@@ -83,9 +83,12 @@ class RequestFaults:
             name = keys.get("InitiatorName", "")
             kind = requests.DISCOVERY if keys.get("SessionType") == "Discovery" else requests.LOGIN
             return Request(kind, normalise_name(name) if is_valid_name_length(name) else "", port)
-        if self._connection.phase is not Phase.FULL_FEATURE or raw.itt == RESERVED_TAG:
+        if self._connection.phase is not Phase.FULL_FEATURE:
             return None
-        if raw.opcode == Opcode.TASK_MANAGEMENT_REQUEST:
+        if raw.itt == RESERVED_TAG:
+            is_reply = raw.opcode == Opcode.NOP_OUT and int.from_bytes(raw.bhs[20:24]) != RESERVED_TAG  # by its TTT
+            found = requests.NOP_REPLY if is_reply else None
+        elif raw.opcode == Opcode.TASK_MANAGEMENT_REQUEST:
             found = requests.TASK_FUNCTIONS.get(raw.bhs[1] & 0x7F)
             lun = None if found in requests.WITHOUT_LUN else lun_from_bytes(raw.bhs[8:16])
         else:

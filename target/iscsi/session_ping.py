@@ -15,6 +15,7 @@ class SessionPing:
     def __init__(self) -> None:
         self._ended: asyncio.Event | None = None
         self._sent_at = float("-inf")
+        self._reply: asyncio.Future[bool] | None = None
 
     async def confirm(self, send: Callable[[], None], last_received: Callable[[], float]) -> bool:
         """Return True if the initiator sends anything after this call, within ``PING_TIMEOUT_SECONDS``.
@@ -33,12 +34,24 @@ class SessionPing:
             await self._ended.wait()
         return last_received() >= asked_at
 
-    def end(self) -> None:
+    async def request_reply(self, send: Callable[[], None]) -> bool:
+        """Send a NOP-In with ``send``, and wait for the reply itself. Return False if the connection ends first."""
+        reply = self._reply = self._reply or asyncio.get_running_loop().create_future()
+        send()
+        return await asyncio.shield(reply)
+
+    def end(self, *, is_answered: bool = False) -> None:
         """Wake the callers, because the reply has arrived or the connection has ended."""
+        reply, self._reply = self._reply, None
+        if reply is not None:
+            reply.set_result(is_answered)
+        self._end_confirmation()
+
+    def _end_confirmation(self) -> None:
         ended, self._ended = self._ended, None
         if ended is not None:
             ended.set()
 
     def _on_timeout(self, ping: asyncio.Event) -> None:
         if ping is self._ended:
-            self.end()
+            self._end_confirmation()

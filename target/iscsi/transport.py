@@ -478,10 +478,10 @@ class PortalConnection(asyncio.BufferedProtocol):
     async def confirm_alive(self) -> bool:
         """Return True if the initiator replies to a NOP-In."""
         return await self.ping.confirm(
-            self._send_ping, lambda: self._connection.last_received if self._connection else 0
+            self.send_ping, lambda: self._connection.last_received if self._connection else 0
         )
 
-    def _send_ping(self) -> None:
+    def send_ping(self) -> None:
         if self._connection is not None:
             self._connection.send_ping()
             self._resume()
@@ -684,6 +684,6 @@ _HANDLERS: dict[type, Callable[[PortalConnection, Any], None]] = {
     LoginCompleted: PortalConnection._on_login_completed,
     LogoutReceived: PortalConnection._on_logout,
     ConnectionEnded: PortalConnection._on_connection_ended,
-    PingAnswered: lambda connection, event: connection.ping.end(),
+    PingAnswered: lambda connection, event: connection.ping.end(is_answered=True),
     PduRejected: PortalConnection._on_pdu_rejected,
 }

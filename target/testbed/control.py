@@ -140,8 +140,8 @@ class Testbed:
         ]
         if not receivers:
             raise UserError(
-                f"unit attention {code}: {'no host' if host is None else f'no host named {host}'} is logged in; log in"
-                f" first, or set the fault fail,on=any,sense=6/{number >> 8:02X}/{number & 0xFF:02X},times=1"
+                f"unit attention {code}: {_describe_no_host(host)}; log in first, or set the fault"
+                f" fail,on=any,sense=6/{number >> 8:02X}/{number & 0xFF:02X},times=1"
             )
         for unit, nexus in receivers:
             unit.unit_attentions.establish(condition, only=nexus)
@@ -207,6 +207,17 @@ class Testbed:
         log.info("port %d: %s", port, "down" if is_down else "up")
         self._update_portal()
         self._portal.reset_connections(self._down_ports, "injected fault: the port is down")
+
+    async def ping(self, seconds: float, host: str | None = None) -> bool:
+        """Send a NOP-In to the sessions of ``host``, or to all, and close those that do not reply within ``seconds``.
+
+        Return True if all have replied.
+        """
+        nexuses = {session: session.nexus for session in self._portal.logged_in if session.nexus is not None}
+        sessions = [each for each, nexus in nexuses.items() if host is None or is_host(host, nexus.initiator_name)]
+        if not sessions:
+            raise UserError(f"ping: {_describe_no_host(host)}")
+        return all(await asyncio.gather(*(_ping_session(each, seconds) for each in sessions)))
 
     async def drop_sessions(self) -> None:
         """Reset all connections, and wait until their sessions have ended."""
@@ -281,6 +292,19 @@ class Testbed:
 
     def _update_portal(self) -> None:
         self._portal.down_groups = set(self._down_ports if self._is_powered else self._portal.groups)
+
+
+async def _ping_session(session: PortalConnection, seconds: float) -> bool:
+    try:
+        return await asyncio.wait_for(session.ping.request_reply(session.send_ping), seconds)
+    except TimeoutError:
+        session.end(f"no answer to NOP-In within {seconds:g} s")
+        await session.closed.wait()
+        return False
+
+
+def _describe_no_host(host: str | None) -> str:
+    return "no host is logged in" if host is None else f"no host named {host} is logged in"
 
 
 async def _wait_closed(connections: Sequence[PortalConnection]) -> None:

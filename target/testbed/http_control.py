@@ -12,7 +12,7 @@ from aiohttp import web
 
 from storage_model.errors import UserError
 from storage_model.faults.requests import RequestKind
-from storage_model.faults.syntax import parse_faults
+from storage_model.faults.syntax import parse_faults, parse_seconds
 from storage_model.options.address import Address, format_address, is_loopback
 from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
@@ -91,6 +91,7 @@ class _Resources:
             web.delete(_FAULT, self._remove_fault),
             web.post(f"{_LUN}/size", self._resize),
             web.post(f"{_PORT}/{{setting:alua|redirect|down|up}}", self._change_port),
+            web.post("/ping", self._ping),
             web.post("/drop-sessions", self._drop_sessions),
             web.post("/power-cut", self._cut_power),
             web.post("/restart", self._restart),
@@ -147,6 +148,10 @@ class _Resources:
         else:
             self._testbed.set_port_down(port, setting == "down")
         return web.Response(status=204)
+
+    async def _ping(self, request: web.Request) -> web.Response:
+        seconds = parse_seconds("timeout", (await _read_text(request)).removeprefix("timeout=") or "5")
+        return _reply({"answered": await self._testbed.ping(seconds, request.query.get("host"))})
 
     async def _drop_sessions(self, request: web.Request) -> web.Response:
         await self._testbed.drop_sessions()

@@ -198,6 +198,10 @@ class IscsiArray:
         """Grow a volume to ``size``, such as ``"128M"``. Sessions get the unit attention 6/2A/09."""
         self.thread.run(self._testbed.resize(lun, str(size)))
 
+    def ping(self, timeout: float = 5.0, *, host: str | None = None) -> bool:
+        """Send a NOP-In to each session, and close those that do not reply in time. Return True if all replied."""
+        return self.thread.run(self._testbed.ping(timeout, host))
+
     def drop_sessions(self) -> None:
         """Reset all iSCSI connections. Initiators may log in again immediately."""
         self.thread.run(self._testbed.drop_sessions())

@@ -487,6 +487,9 @@ async def test_pairctl_fault_requires_allow_faults(tmp_path: Path) -> None:
         assert (await pairctl(array, "fault", "0", "busy,times=1", "full")).returncode == 0
         statuses = [(await session.execute(0, write_cdb(0, 1), bytes(512))).status for _ in range(2)]
         assert statuses == [ScsiStatus.BUSY, ScsiStatus.CHECK_CONDITION]
+        listed = await pairctl(array, "fault", "0")
+        assert listed.stdout == "busy,times=1: 1 hits, ended\nfull: 1 hits\n"
+        assert "could never fire" in (await pairctl(array, "fault", "0", "busy,port=9")).stderr
         assert (await pairctl(array, "fault", "0", "none")).returncode == 0
         assert (await session.execute(0, write_cdb(0, 1), bytes(512))).status == ScsiStatus.GOOD
         wrong = await pairctl(array, "fault", "0", "fial")

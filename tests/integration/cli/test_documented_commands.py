@@ -46,7 +46,14 @@ _SERVER = re.compile(r"pairvol-(array|shim) ")
 _FILE = re.compile(r"# (\w+\.py)\n")
 _PORT = re.compile(r"\b(32[67]\d|1883|8080)\b")
 _LAUNCHER = re.compile(r"\bscripts/([a-z-]+)(?= |$)", re.MULTILINE)
-_TOOLS = {"qemu-io": "qemu-io", "iscsi-ls": "iscsi-ls", "openssl": "openssl", "scripts/stretched": "etcd"}
+_TOOLS = {
+    "curl ": "curl",
+    "gcc ": "gcc",
+    "qemu-io": "qemu-io",
+    "iscsi-ls": "iscsi-ls",
+    "openssl": "openssl",
+    "scripts/stretched": "etcd",
+}
 """The external program that a command needs, by a word of the command."""
 
 

@@ -1,0 +1,234 @@
+"""Power cuts, ports, unit attentions, resizing, CHAP and the request history of a test array."""
+
+import copy
+import random
+import time
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.standards.scsi_cdb import PersistentReserveOut
+from target.faults import write_cache
+from target.testing import (
+    ArrayFactory,
+    IscsiArray,
+    LoginRefused,
+    ScsiStatus,
+    SessionError,
+    SessionLost,
+    UserError,
+    start_array,
+)
+from tests.support.fault_commands import (
+    FLUSH,
+    RESERVE_6,
+    TEST_UNIT_READY,
+    read,
+    read_letters,
+    reserve_out,
+    write,
+)
+
+REPORT_TARGET_PORT_GROUPS = "a3 0a 00000000 00000100 00 00"
+
+
+def cycle_power(array: IscsiArray, seed: int | None = None) -> None:
+    array.power_cut(seed)
+    array.restart()
+
+
+@pytest.mark.parametrize("volume", ["1M", "1M,file={}/disk", "1M,encrypted"])
+def test_power_cut_discards_only_unflushed_writes(iscsi_array_factory, tmp_path: Path, volume: str) -> None:
+    array = iscsi_array_factory(volume.format(tmp_path))
+    disk = array.device()
+    write(disk, 0, b"aaaa")
+    disk.send(FLUSH)
+    write(disk, 0, b"bbbb")
+    write(disk, 1, b"c", fua=True)
+    write(disk, 1, b"dd")
+    array.power_cut()
+    for use in (lambda: read(disk), array.device):
+        with pytest.raises(SessionLost):
+            use()
+    array.restart()
+    assert read_letters(array.device(), 0, 4) == b"acaa"
+
+
+def test_clean_restart_keeps_unflushed_writes(iscsi_array: IscsiArray) -> None:
+    write(iscsi_array.device())
+    iscsi_array.restart()
+    cycle_power(iscsi_array)
+    assert read_letters(iscsi_array.device()) == b"x"
+
+
+def test_seed_selects_the_surviving_writes() -> None:
+    def survivors(seed: int) -> bytes:
+        with start_array() as array:
+            disk = array.device()
+            for lba in range(32):
+                write(disk, lba)
+            cycle_power(array, seed)
+            return read_letters(array.device(), 0, 32)
+
+    first = survivors(1)
+    assert first == survivors(1) != survivors(2) and 8 < first.count(b"x") < 24 and first[-1] == 0
+
+
+def test_seeded_power_cut_leaves_a_version_no_older_than_the_durable_one(iscsi_array: IscsiArray) -> None:
+    choices, disk = random.Random(0), iscsi_array.device()
+    for seed in range(10):
+        allowed = [{each} for each in read_letters(disk, 0, 16)]
+        for letter in range(1 + seed * 20, 21 + seed * 20):
+            lba, blocks, fua = choices.randrange(12), choices.randint(1, 4), choices.random() < 0.3
+            write(disk, lba, bytes([letter] * blocks), fua=fua)
+            allowed[lba : lba + blocks] = [{letter} if fua else each | {letter} for each in allowed[lba : lba + blocks]]
+        cycle_power(iscsi_array, seed)
+        disk.reconnect()
+        assert all(each in options for each, options in zip(read_letters(disk, 0, 16), allowed, strict=True))
+
+
+def test_oldest_writes_become_durable_when_the_cache_is_full(iscsi_array: IscsiArray, monkeypatch) -> None:
+    monkeypatch.setattr(write_cache, "CACHE_BYTES", 8192)
+    disk = iscsi_array.device()
+    for lba in range(4):
+        write(disk, lba)
+    cycle_power(iscsi_array)
+    assert read_letters(iscsi_array.device(), 0, 4) == b"xx\0\0"
+
+
+def test_write_cache_does_not_change_the_supported_commands(iscsi_array_factory: ArrayFactory) -> None:
+    disks = [iscsi_array_factory("1M,encrypted", record=record).device() for record in (True, False)]
+    with_cache, without = (each.send("a3 0c 00 00 0000 00001000 00 00", read=4096).data for each in disks)
+    assert with_cache == without != b""
+
+
+def test_power_cut_clears_reservations_and_reports_a_power_on(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device(host="a")
+    reserve_out(disk, PersistentReserveOut.REGISTER, new_key=1)
+    assert reserve_out(disk, PersistentReserveOut.RESERVE, 1).is_good
+    cycle_power(iscsi_array)
+    other = iscsi_array.device(host="b", clear_unit_attention=False)
+    assert other.send(TEST_UNIT_READY).sense == "6/29/00" and other.send(RESERVE_6).is_good
+
+
+async def test_power_cut_fault_ends_by_itself(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(record=False)
+    disk = array.device()
+    array.fault("power-cut=0.1", on="flush")
+    write(disk)
+    begun = time.monotonic()
+    with pytest.raises(SessionLost):
+        disk.send(FLUSH)
+
+    def can_log_in() -> bool:
+        try:
+            disk.reconnect()
+        except SessionError:
+            return False
+        return True
+
+    await wait_until(can_log_in, what="the power to return")
+    assert time.monotonic() - begun >= 0.1 and read_letters(disk) == b"\0"
+
+
+def test_array_without_a_record_refuses_what_needs_one(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(record=False)
+    for use in (array.power_cut, lambda: array.commands):
+        with pytest.raises(UserError, match="omit record=False"):
+            use()
+
+
+def test_transitioning_port_rejects_io_and_is_reported(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(ports=2)
+    first, second = array.device(port=1), array.device(port=2)
+    array.port(2).alua = "transitioning"
+    assert [read(each).sense for each in (first, first, second, second)] == ["6/2A/06", None, "6/2A/06", "2/04/0A"]
+    groups = second.send(REPORT_TARGET_PORT_GROUPS, read=256).data
+    assert (groups[16] & 0xF, groups[17] & 0x80, array.port(2).alua) == (0xF, 0x80, "transitioning")
+    with pytest.raises(UserError, match="one of active/optimized, active/non-optimized, standby"):
+        array.port(2).alua = "active"
+
+
+def test_port_that_is_down_stays_down_across_a_restart(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(ports=2)
+    first, second = array.device(port=1), array.device(port=2)
+    array.port(1).down()
+    assert read(second).is_good
+    with pytest.raises(SessionLost):
+        read(first)
+    array.restart()
+    with pytest.raises(SessionLost):
+        first.reconnect()
+    array.port(1).up()
+    first.reconnect()
+
+
+def test_port_redirects_to_another_array(iscsi_array_factory: ArrayFactory) -> None:
+    array, other = iscsi_array_factory(), iscsi_array_factory("1M,vendor=OTHER")
+    array.port(1).redirect(other)
+    assert b"OTHER" in array.device().send("12 00 00 00 24 00", read=36).data
+    array.port(1).redirect(None)
+    assert b"PAIRVOL" in array.device().send("12 00 00 00 24 00", read=36).data
+
+
+def test_unit_attention_reaches_the_chosen_host_once(iscsi_array: IscsiArray) -> None:
+    with pytest.raises(UserError, match="no host is logged in"):
+        iscsi_array.unit_attention("2A/09")
+    a, b = iscsi_array.device(host="a"), iscsi_array.device(host="b")
+    iscsi_array.unit_attention("F1/02", host="a")
+    assert [read(each).sense for each in (b, a, a)] == [None, "6/F1/02", None]
+
+
+def test_resize_grows_the_volume_and_notifies_hosts(iscsi_array: IscsiArray) -> None:
+    disk, last = iscsi_array.device(), (128 << 20) // 512 - 1
+    iscsi_array.resize("128M")
+    assert [read(disk, last).sense for _ in range(2)] == ["6/2A/09", None]
+    with pytest.raises(UserError, match="can only grow"):
+        iscsi_array.resize("64M")
+
+
+@pytest.mark.parametrize("chap", [("user", "secret123456"), ("user", "secret123456", "target", "other1234567")])
+def test_device_authenticates_with_the_chap_secret_of_the_array(iscsi_array_factory: ArrayFactory, chap) -> None:
+    array = iscsi_array_factory("64MiB", "read-only", chap=chap)
+    assert write(array.device()).sense == "7/27/00"
+    with pytest.raises(LoginRefused, match="authentication failure"):
+        array.device(chap=("user", "wrong1234567"))
+    assert array.requests[-1].outcome == "AUTHENTICATION FAILURE"
+
+
+def test_history_describes_each_command(iscsi_array_factory: ArrayFactory) -> None:
+    array, begun = iscsi_array_factory(["1M", "1M"], ports=2), time.time()
+    disk = array.device(1, "a", port=2)
+    assert array.commands == ()
+    write(disk, 7, b"ab")
+    disk.send("85" + "00" * 15)
+    disk.send(FLUSH)
+    written, unknown, flush = array.commands
+    assert (written.name, written.lba, written.blocks, written.status) == ("WRITE(10)", 7, 2, ScsiStatus.GOOD)
+    assert (written.host, written.port, written.lun) == ("a", 2, 1) and begun <= written.time <= flush.time
+    assert (unknown.name, unknown.sense, flush.name) == ("0x85", "5/20/00", "SYNCHRONIZE CACHE(10)")
+    assert copy.deepcopy(unknown) == unknown
+    array.clear_commands()
+    assert array.requests == ()
+
+
+@pytest.mark.parametrize(
+    ("cdb", "options", "message"),
+    [
+        ("12 0", {}, "give bytes, or hexadecimal"),
+        ("28 00 00 00", {}, "operation code 28h needs 10"),
+        ("", {}, "give 1 to 16"),
+        (TEST_UNIT_READY, {"read": 1, "write": b"x"}, "either read=BYTE_COUNT or write=BYTES"),
+    ],
+)
+def test_invalid_command_is_rejected_before_it_is_sent(iscsi_array: IscsiArray, cdb, options, message) -> None:
+    with pytest.raises(UserError, match=message):
+        iscsi_array.device().send(cdb, **options)
+
+
+def test_fault_file_of_a_volume_applies_to_a_fixture(iscsi_array_factory: ArrayFactory, tmp_path: Path) -> None:
+    (file := tmp_path / "faults").write_text("busy,port=2")
+    with pytest.raises(UserError, match="no port 2"):
+        iscsi_array_factory(f"1M,faults={file}")
+    assert read(iscsi_array_factory(f"1M,faults={file}", ports=2).device(port=2)).status is ScsiStatus.BUSY

@@ -1,0 +1,99 @@
+"""The HTTP control interface."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import aiohttp
+import pytest
+
+from storage_model.options.address import Address
+from target.testbed.http_control import serving_http_control
+from target.testing import ArrayFactory, IscsiArray, SessionLost
+from tests.support.fault_commands import read, read_cdb, read_letters, write
+
+
+@pytest.fixture
+def array(iscsi_array_factory: ArrayFactory) -> IscsiArray:
+    return iscsi_array_factory(["1M", "1M"], ports=2)
+
+
+@pytest.fixture
+async def http(array: IscsiArray) -> AsyncIterator[aiohttp.ClientSession]:
+    server = serving_http_control(array._testbed, Address("127.0.0.1", 0))
+    async with aiohttp.ClientSession(array.thread.run(server.__aenter__())) as session:
+        yield session
+    array.thread.run(server.__aexit__(None, None, None))
+
+
+async def call(http: aiohttp.ClientSession, method: str, path: str, body: str = ""):
+    async with http.request(method, path, data=body) as response:
+        assert response.ok, await response.text()
+        return None if response.status == 204 else await response.json()
+
+
+async def test_fault_is_active_when_the_request_returns(array: IscsiArray, http) -> None:
+    first, second = array.device(0), array.device(1)
+    for _ in range(10):
+        (added,) = await call(http, "POST", "/luns/1/faults", "fail,on=read,lba=100")
+        assert (read(first, 100).sense, read(second, 100).sense) == (None, "3/11/00")
+        assert await call(http, "GET", "/luns/0/faults") == []
+        assert await call(http, "DELETE", "/luns/1/faults") == [added | {"hits": 1, "active": False}]
+        assert read(second, 100).is_good
+
+
+async def test_hang_is_awaited_and_released(array: IscsiArray, http) -> None:
+    (added,) = await call(http, "POST", "/faults", "hang,on=read")
+    waiting = asyncio.create_task(call(http, "GET", f"/faults/{added['id']}?hits=1"))
+    pending = array.device(host="a").submit(read_cdb(5), read=512)
+    assert (await waiting)["waiting"] == 1
+    await call(http, "DELETE", f"/faults/{added['id']}")
+    assert pending.result().is_good
+    (command,) = await call(http, "GET", "/commands")
+    expected = {"name": "READ(10)", "host": "a", "lba": 5, "status": "GOOD", "faults": ["hang,on=read"]}
+    assert command.items() >= expected.items()
+    assert [each["name"] for each in await call(http, "GET", "/requests")] == ["LOGIN", "READ(10)"]
+    await call(http, "DELETE", "/commands")
+    assert array.requests == ()
+
+
+async def test_array_is_controlled(array: IscsiArray, http) -> None:
+    disk = array.device()
+    changes = ("/unit-attention", "3F/0E"), ("/luns/0/size", "2M"), ("/ports/2/alua", "standby")
+    for (path, body), sense in zip(changes, ("6/3F/0E", "6/2A/09", "6/2A/06"), strict=True):
+        await call(http, "POST", path, body)
+        assert read(disk).sense == sense
+    assert await call(http, "POST", "/ping") == {"answered": True} and write(disk).is_good
+    for outage, body, end in (("/power-cut", "seed=1", "/restart"), ("/ports/1/down", "", "/ports/1/up")):
+        await call(http, "POST", outage, body)
+        with pytest.raises(SessionLost):
+            disk.reconnect()
+        await call(http, "POST", end)
+        disk.reconnect()
+    assert read_letters(disk) == b"\0"
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "status", "message"),
+    [
+        ("POST", "/faults", "busy\nfail,on=raed", 400, "line:2: on=raed is not a known command"),
+        ("POST", "/faults", "busy\nbusy,port=3", 400, "no port 3"),
+        ("POST", "/faults", "", 400, "one fault per line"),
+        ("POST", "/faults", b"\xff", 400, "UTF-8"),
+        ("GET", "/luns/2/faults", "", 400, "no LUN 2"),
+        ("GET", "/faults/7", "", 404, "no fault 7"),
+        ("POST", "/power-cut", "soon", 400, "such as seed=1"),
+        ("PUT", "/faults", "", 405, "GET, POST, DELETE /faults"),
+        ("GET", "/fault", "", 404, "GET, POST, DELETE /faults"),
+    ],
+)
+async def test_invalid_request_is_explained_and_changes_nothing(array, http, method, path, body, status, message):
+    async with http.request(method, path, data=body) as response:
+        assert response.status == status and message in await response.text()
+    assert read(array.device()).is_good
+
+
+@pytest.mark.parametrize("headers", [{"Origin": "https://example.org"}, {"Host": "example.org:80"}])
+async def test_request_from_a_web_page_is_rejected(http, headers: dict[str, str]) -> None:
+    async with http.post("/faults", data="busy", headers=headers) as response:
+        assert response.status == 403
+    assert await call(http, "GET", "/faults") == []

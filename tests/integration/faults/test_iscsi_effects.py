@@ -1,0 +1,191 @@
+"""The effects of faults on connections, logins, NOPs and task management."""
+
+import asyncio
+import time
+from dataclasses import replace
+
+import pytest
+
+from initiator_shim.initiator.transport import discover
+from storage_model.options.address import split_address
+from storage_model.standards.iscsi_pdu import NO_LUN, RESERVED_TAG, NopInPdu, NopOutPdu, ScsiCommandPdu
+from target.iscsi.fault_effects import MAX_PAUSED_REQUESTS
+from target.testing import (
+    ArrayFactory,
+    CommandTimeout,
+    IscsiArray,
+    LoginRefused,
+    LoginStatus,
+    SessionError,
+    SessionLost,
+    TaskFunction,
+    TaskFunctionResponse,
+)
+from tests.support.client_tools import run_tool
+from tests.support.fault_commands import read, read_letters, write, write_cdb
+from tests.support.raw_initiator import RawInitiator
+
+CHAP = ("user", "secret123456")
+
+
+@pytest.mark.parametrize(("effect", "stored"), [("disconnect", b"a\0"), ("disconnect=after", b"ab")])
+def test_connection_is_reset_at_the_chosen_command(iscsi_array: IscsiArray, effect: str, stored: bytes) -> None:
+    disk, other = iscsi_array.device(), iscsi_array.device()
+    iscsi_array.fault(effect, on="write", after=1)
+    assert write(disk, 0, b"a").is_good
+    with pytest.raises(SessionLost, match="reset by peer"):
+        write(disk, 1, b"b")
+    assert read_letters(other, 0, 2) == stored
+
+
+@pytest.mark.parametrize("effect", ["disconnect", "power-cut"])
+async def test_commands_behind_the_reset_are_not_executed(iscsi_array: IscsiArray, effect: str) -> None:
+    iscsi_array.fault(effect, on="write", lba=1)
+    async with RawInitiator.connection(split_address(iscsi_array.address)) as raw:
+        await raw.log_in(iscsi_array.iqn)
+        for lba in (9, 1, 2):  # the first gets the unit attention
+            cdb = write_cdb(lba, fua=True).ljust(16, b"\0")
+            raw.command(
+                ScsiCommandPdu(final=True, write=True, expected_data_transfer_length=512, cdb=cdb, data=b"x" * 512)
+            )
+        await raw.hung_up()
+    iscsi_array.restart()
+    assert read_letters(iscsi_array.device(), 1, 2) == bytes(2)
+
+
+@pytest.mark.parametrize("digest", ["header", "data"])
+def test_bad_digest_hits_only_sessions_that_use_digests(iscsi_array: IscsiArray, digest: str) -> None:
+    fault = iscsi_array.fault(f"bad-digest={digest}", on="read", after=1)
+    plain, checked = iscsi_array.device(), iscsi_array.device(digests=True)
+    assert read(plain).is_good and read(plain).is_good and read(checked).is_good
+    with pytest.raises(SessionError, match="digest"):
+        read(checked)
+    assert fault.hits == 1
+
+
+def test_failed_reset_has_no_effect(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    iscsi_array.fail(on="LOGICAL UNIT RESET")
+    iscsi_array.fail(on="TARGET WARM RESET", status="NOT SUPPORTED")
+    assert disk.task_management(TaskFunction.LOGICAL_UNIT_RESET) == TaskFunctionResponse.REJECTED
+    assert disk.task_management(TaskFunction.TARGET_WARM_RESET) == TaskFunctionResponse.NOT_SUPPORTED
+    assert read(disk).is_good
+    assert [each.outcome for each in iscsi_array.requests] == ["SUCCESS", "REJECTED", "NOT SUPPORTED", "GOOD"]
+
+
+def test_ignored_abort_leaves_the_command_pending(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    ignored = iscsi_array.fault("ignore", on="ABORT TASK")
+    with iscsi_array.hold(on="write") as held:
+        pending = disk.submit(write_cdb(0), write=b"x" * 512)
+        held.wait()
+        pending.cancel()
+        ignored.wait()
+    assert read_letters(iscsi_array.device()) == b"x"
+
+
+def test_delayed_reset_is_executed_late(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    iscsi_array.delay(0.05, on="LOGICAL UNIT RESET")
+    assert disk.task_management(TaskFunction.LOGICAL_UNIT_RESET) == TaskFunctionResponse.COMPLETE
+    assert (iscsi_array.requests[-1].duration or 0) >= 0.049 and read(disk).sense == "6/29/03"
+
+
+def test_ignored_nop_does_not_block_commands(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    iscsi_array.fault("ignore", on="nop", times=1)
+    with pytest.raises(CommandTimeout):
+        disk.ping(timeout=0.02)
+    assert read(disk).is_good
+    disk.ping()
+
+
+async def test_held_nops_are_limited(iscsi_array: IscsiArray) -> None:
+    held = iscsi_array.hold(on="nop")
+    async with RawInitiator.connection(split_address(iscsi_array.address)) as raw:
+        await raw.log_in(iscsi_array.iqn)
+        ping = NopOutPdu(immediate=True, lun=NO_LUN, ttt=RESERVED_TAG, cmd_sn=raw.cmd_sn)
+        raw.send(*(replace(ping, itt=itt) for itt in range(MAX_PAUSED_REQUESTS + 1)))
+        assert ((await raw.expect(NopInPdu)).itt, held.hits) == (MAX_PAUSED_REQUESTS, MAX_PAUSED_REQUESTS)
+        held.release()
+        assert (await raw.expect(NopInPdu)).itt == 0
+
+
+def test_ping_closes_only_the_session_whose_reply_is_ignored(iscsi_array: IscsiArray) -> None:
+    a, b = iscsi_array.device(host="a"), iscsi_array.device(host="b")
+    iscsi_array.fault("ignore", on="nop-reply", host="a")
+    assert iscsi_array.ping(host="b") and not iscsi_array.ping(1, host="a")
+    with pytest.raises(SessionLost):
+        read(a)
+    assert read(b).is_good
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"), [(None, LoginStatus.SERVICE_UNAVAILABLE), ("TARGET REMOVED", LoginStatus.TARGET_REMOVED)]
+)
+def test_login_is_refused_with_the_status(iscsi_array: IscsiArray, status: str | None, expected: LoginStatus) -> None:
+    iscsi_array.fail(on="login", status=status, host="a", times=1)
+    iscsi_array.device(host="b")
+    with pytest.raises(LoginRefused) as refusal:
+        iscsi_array.device(host="a")
+    iscsi_array.device(host="a")
+    assert refusal.value.status == expected
+    assert [each.status for each in iscsi_array.requests] == [LoginStatus.SUCCESS, expected, LoginStatus.SUCCESS]
+
+
+async def test_discovery_is_matched_separately_from_login(iscsi_array: IscsiArray) -> None:
+    assert iscsi_array.fail(on="login").hits == 0
+    assert await discover(*split_address(iscsi_array.address))
+    iscsi_array.fail(on="discovery")
+    with pytest.raises(LoginRefused):
+        await discover(*split_address(iscsi_array.address))
+
+
+@pytest.mark.slow
+def test_slow_login_outlasts_the_login_timeout_of_the_array(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(chap=CHAP)
+    assert array.array.portal is not None
+    array.array.portal.limits = replace(array.array.portal.limits, login_timeout=1.0)
+    array.delay(1.1, on="login")
+    begun = time.monotonic()
+    assert read(array.device()).is_good and time.monotonic() - begun >= 1.1
+
+
+@pytest.mark.parametrize("effect", ["ignore", "hang", "disconnect"])
+@pytest.mark.slow
+def test_unanswered_login_leaves_nothing_behind(iscsi_array: IscsiArray, effect: str) -> None:
+    fault = iscsi_array.fault(effect, on="login", times=1)
+    with pytest.raises(SessionLost):
+        iscsi_array.device(timeout=1)
+    fault.wait()
+    assert read(iscsi_array.device()).is_good
+    iscsi_array.drop_sessions()
+    assert iscsi_array.requests[0].outcome == "ended without status"
+
+
+@pytest.mark.parametrize("chap", [None, CHAP])
+def test_login_fault_redirects_once(iscsi_array_factory: ArrayFactory, chap: tuple[str, str] | None) -> None:
+    array = iscsi_array_factory(ports=2, chap=chap)
+    array.fault(f"redirect={array.port(2).address}", times=1)
+    assert read(array.device()).is_good and read(array.device()).is_good
+    assert [each.port for each in array.commands] == [2, 1]
+
+
+@pytest.mark.parametrize(
+    "fault",
+    ["busy", "fail,sense=6/29/00", "disconnect", "disconnect=after", "power-cut", "delay=0.1,on=login"],
+)
+async def test_qemu_recovers_from_the_fault(iscsi_array: IscsiArray, require_tool, fault: str) -> None:
+    injected = iscsi_array.fault(fault, times=1)
+    steps = "-c", "write -P 7 0 64k", "-c", "read -P 7 0 64k"
+    output = await run_tool(require_tool("qemu-io"), "-f", "raw", *steps, iscsi_array.url)
+    assert "read 65536/65536" in output and "verification failed" not in output and injected.hits == 1
+
+
+async def test_held_login_completes_when_released(iscsi_array: IscsiArray) -> None:
+    held = iscsi_array.hold(on="login")
+    async with RawInitiator.connection(split_address(iscsi_array.address)) as raw:
+        login = asyncio.create_task(raw.log_in(iscsi_array.iqn))
+        await asyncio.to_thread(held.wait)
+        held.release()
+        assert await login

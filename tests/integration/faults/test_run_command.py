@@ -1,0 +1,63 @@
+"""``pairvol run``, and the options with which ``pairvol-array`` enables the HTTP control interface."""
+
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from scripts.harness.processes import ROOT
+from storage_model.options.address import split_address
+from tests.support.array_command import ANY, assert_user_error, run
+
+USE_THE_ARRAY = """
+import os, sys, urllib.request
+from initiator_shim.pyscsi_device import PyscsiDevice
+urllib.request.urlopen(os.environ["PAIRVOL_CONTROL"] + "/faults", b"fail,on=any,times=1\\nfull")
+PyscsiDevice(os.environ["ISCSI_URL"]).close()
+print(os.environ["ISCSI_PORTAL"], len(os.environ["ISCSI_URLS"].split()), sys.argv[1:])
+sys.exit(7)
+"""
+
+
+def test_command_gets_the_array_and_decides_the_exit_status() -> None:
+    command = sys.executable, "-c", USE_THE_ARRAY, "--help", "--"
+    done = run("run", "--volume", "1M", "--volume", "1M", "--", *command, module="target.cli")
+    portal, rest = done.stdout.split(" ", 1)
+    assert (done.returncode, rest) == (7, "2 ['--help', '--']\n")
+    assert done.stderr == "pairvol: warning: fault full never fired: no matching request reached it\n"
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(split_address(portal))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_is_forwarded_to_the_command(number: signal.Signals) -> None:
+    command = [sys.executable, "-m", "target.cli", "run", "--", "sh", "-c", "echo started; exec sleep 60"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, start_new_session=True) as process:
+        assert process.stdout is not None and process.stdout.readline() == b"started\n"
+        process.send_signal(number)
+        assert process.wait(30) == 128 + number
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "status", "message"),
+    [
+        (["true"], 2, "give the command after --"),
+        (["--volume", "big", "--", "true"], 2, "'big' is not a size"),
+        (["--check", "--", "true"], 2, "use pairvol-array --check"),
+        (["--", "/no/such/program"], 127, "cannot execute /no/such/program"),
+        (["--", "/"], 126, "Permission denied"),
+    ],
+)
+def test_invalid_run_is_one_line(arguments: list[str], status: int, message: str) -> None:
+    done = run("run", *arguments, module="target.cli")
+    assert (done.returncode, done.stderr.count("\n")) == (status, 1) and message in done.stderr
+
+
+def test_control_interface_requires_faults_and_loopback() -> None:
+    array = *ANY, "--volume", "1M", "--fault-control"
+    assert_user_error([*array, "127.0.0.1:0"], "--fault-control requires --allow-faults")
+    assert_user_error([*array, "0.0.0.0:0", "--allow-faults"], "use a loopback address")
