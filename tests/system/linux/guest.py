@@ -61,6 +61,7 @@ class Step:
         except TimeoutError:
             await self._give_up()
             raise StepFailed(self._report(f"did not announce {word!r} within {within:g} s")) from None
+        self._announced.put_nowait(None)  # so that a later call also fails at once
         raise StepFailed(self._report(f"ended before it announced {word!r}"))
 
     async def tell(self, *arguments: str) -> None:
