@@ -1,0 +1,229 @@
+"""The error handling of Linux under injected faults, and a comparison with scsi_debug.
+
+``target/docs/linux-error-handling.md`` publishes the results. Docstrings are printed as step titles.
+"""
+
+import json
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field
+
+import pytest
+import pytest_asyncio
+
+from target.__main__ import load_configuration
+from target.testing import IscsiArray, RequestRecord, ScsiStatus
+from tests.system.linux.guest import Guest, Step
+from tests.system.linux.network import HOST_ADDRESS, Network
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+
+BAD_LBA = 0x1234
+"""The first of the ten blocks on which scsi_debug reports medium errors."""
+LBA = BAD_LBA - 4
+"""The first of the eight blocks that the guest reads."""
+READ_BYTES = 4096
+SHORT_TIMEOUT_SECONDS, DEFAULT_TIMEOUT_SECONDS = 1, 30
+DID_TIME_OUT, DID_ABORT = 3, 5
+
+Result = dict[str, object]
+"""The result of one read; see ``read_probe.py``."""
+
+
+@pytest.fixture(scope="module")
+def running_array(network: Network) -> Iterator[IscsiArray]:
+    config, _ = load_configuration(["--portal", f"{HOST_ADDRESS}:0", "--volume", "8MiB", "--allow-faults"])
+    array = network.call(lambda: IscsiArray(config))
+    yield array
+    array.close()
+
+
+@pytest.fixture
+def array(running_array: IscsiArray) -> Iterator[IscsiArray]:
+    yield running_array
+    running_array.heal()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def probe(guest: Guest, running_array: IscsiArray) -> AsyncIterator[Step]:
+    """A step that has logged in to the array and loaded scsi_debug, and reads from either disk on request."""
+    step = await guest.start(
+        "read_probe.sh", {"PORTAL": running_array.address, "TARGET": running_array.iqn, "LBA": LBA}
+    )
+    await step.announces("ready")
+    yield step
+    await step.tell("end")
+    await step.ended()
+
+
+async def read(probe: Step, *arguments: object) -> Result:
+    """Send a message to ``guest/read_probe.sh``, and return the result of the last read. Earlier ones must succeed."""
+    await probe.tell(*map(str, arguments))
+    results: list[Result] = json.loads(await probe.announces("results"))
+    assert all(each in (read_ok(1), sg_io()) for each in results[:-1]), results
+    return results[-1]
+
+
+def read_ok(commands: int) -> Result:
+    return {"result": READ_BYTES, "commands": commands, "right_bytes": READ_BYTES}
+
+
+def read_fails(error: str, commands: int) -> Result:
+    return {"result": error, "commands": commands}
+
+
+def sg_io(sense: object = None, **fields: object) -> Result:
+    good = {"host_status": 0, "information": None, "resid": 0, "commands": 1, "right_bytes": READ_BYTES}
+    return {"status": ScsiStatus.CHECK_CONDITION if sense else ScsiStatus.GOOD, "sense": sense, **good, **fields}
+
+
+def describe(request: RequestRecord) -> str:
+    status = "no response" if request.status is None else request.status.name
+    return f"{request.name}: {request.sense or status}"
+
+
+def ready_after(unit_attention: str) -> list[str]:
+    return [f"TEST UNIT READY: {unit_attention}", "TEST UNIT READY: GOOD"]
+
+
+BUSY, LOST = "busy,on=read,times=1", "ignore,on=read,times=1"
+RETRY_IS_LOST = ["READ(10): BUSY", "READ(10): no response"]
+LADDER = {
+    "retry": ([BUSY], ["READ(10): BUSY"]),
+    "abort": ([BUSY, LOST], [*RETRY_IS_LOST, "ABORT TASK: COMPLETE"]),
+    "LU reset": (
+        [BUSY, LOST, "fail,on=ABORT TASK"],
+        [*RETRY_IS_LOST, "ABORT TASK: REJECTED", "LOGICAL UNIT RESET: COMPLETE", *ready_after("6/29/03")],
+    ),
+    "target reset": (
+        [BUSY, LOST, "fail,on=ABORT TASK+LOGICAL UNIT RESET"],
+        [
+            *(*RETRY_IS_LOST, "ABORT TASK: REJECTED", "LOGICAL UNIT RESET: REJECTED"),
+            *("TARGET WARM RESET: COMPLETE", *ready_after("6/29/02")),
+        ],
+    ),
+    "new session": (
+        [BUSY, LOST, "fail,on=ABORT TASK+LOGICAL UNIT RESET+TARGET WARM RESET"],
+        [
+            *(*RETRY_IS_LOST, "ABORT TASK: REJECTED", "LOGICAL UNIT RESET: REJECTED"),
+            *("TARGET WARM RESET: REJECTED", "LOGIN: SUCCESS", *ready_after("6/29/00")),
+        ],
+    ),
+    "new session without resets, if the abort times out": (
+        [BUSY, LOST, "ignore,on=ABORT TASK"],
+        [*RETRY_IS_LOST, "ABORT TASK: no response", "LOGIN: SUCCESS", *ready_after("6/29/00")],
+    ),
+}
+"""The faults that drive Linux to each rung, and the requests that precede the successful read."""
+
+
+@pytest.mark.parametrize("rung", LADDER)
+async def test_recovery_escalates_until_the_read_succeeds(probe: Step, array: IscsiArray, rung: str) -> None:
+    """error handling escalates to"""
+    faults, recovery = LADDER[rung]
+    for fault in faults:
+        array.fault(fault)
+    array.clear_commands()
+    timeout = SHORT_TIMEOUT_SECONDS if LOST in faults else DEFAULT_TIMEOUT_SECONDS
+    result = await read(probe, "pairvol", "read", 1, timeout)
+    assert [describe(request) for request in array.requests] == [*recovery, "READ(10): GOOD"]
+    assert result == read_ok(3 if LOST in faults else 2)
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """A fault in the terms of scsi_debug and of pairvol, and the results of the last of ``reads`` reads.
+
+    ``sg_io`` and ``read`` are the results from pairvol. Those from scsi_debug are equal, except for the fields in
+    ``sg_io_differs``, and for ``read_differs``, which replaces ``read``.
+    """
+
+    parameters: str
+    fault: str
+    sg_io: Result
+    read: Result
+    sg_io_differs: Result = field(default_factory=dict)
+    read_differs: Result = field(default_factory=dict)
+    reads: int = 3
+    timeout_seconds: int = DEFAULT_TIMEOUT_SECONDS
+
+
+NO_DATA: Result = {"resid": READ_BYTES, "right_bytes": 0}
+AFTER_THE_DATA: Result = {"resid": 0, "right_bytes": READ_BYTES}
+COMPARISONS = {
+    "medium error": Comparison(
+        "opts=0x2",
+        f"fail,on=read,lba={BAD_LBA},blocks=10",
+        sg_io("3/11/00", information=BAD_LBA, **NO_DATA),
+        read_fails("ENODATA", 1),
+        reads=1,
+    ),
+    "recovered error": Comparison(
+        "opts=0x8 every_nth=3",
+        "fail,on=read,sense=1/5D/00,every=3",
+        sg_io("1/5D/00", information=LBA),
+        read_ok(1),
+        {"information": None},
+    ),
+    "short transfer": Comparison(
+        "opts=0x100 every_nth=3", "short=2048,on=read,every=3", sg_io(resid=2048, right_bytes=2048), read_ok(2)
+    ),
+    "transport error": Comparison(
+        "opts=0x10 every_nth=3",
+        "fail,on=read,sense=B/4B/03,every=3",
+        sg_io("B/4B/03", **NO_DATA),
+        read_ok(2),
+        AFTER_THE_DATA,
+    ),
+    "permanent transport error": Comparison(
+        "opts=0x10 every_nth=1",
+        "fail,on=read,sense=B/4B/03",
+        sg_io("B/4B/03", **NO_DATA),
+        read_fails("EIO", 6),
+        AFTER_THE_DATA,
+        reads=1,
+    ),
+    "guard check error": Comparison(
+        "opts=0x20 every_nth=3",
+        "fail,on=read,sense=B/10/01,every=3",
+        sg_io("B/10/01", **NO_DATA),
+        read_fails("EILSEQ", 1),
+        {**AFTER_THE_DATA, "host_status": DID_ABORT},
+    ),
+    "unit attention": Comparison(
+        "virtual_gb=1",
+        "fail,on=read,sense=6/2A/09,times=1",
+        sg_io("6/2A/09", **NO_DATA),
+        read_ok(2),
+        {"resid": 0},
+        reads=1,
+    ),
+    "timeout": Comparison(
+        "opts=0x80 every_nth=10",  # scsi_debug also counts the commands of the recovery, which must not be hit again
+        "ignore,on=read,every=10",
+        sg_io(host_status=DID_TIME_OUT, **NO_DATA),
+        read_ok(2),
+        {"resid": 0},
+        reads=10,
+        timeout_seconds=SHORT_TIMEOUT_SECONDS,
+    ),
+    "TASK SET FULL, which Linux retries only for pairvol": Comparison(  # findings/scsi-debug-task-set-full.sh
+        "opts=0x800 every_nth=3",
+        "fail,on=read,status=TASK SET FULL,every=3",
+        sg_io(commands=2),
+        read_ok(2),
+        {"status": ScsiStatus.TASK_SET_FULL, "host_status": DID_ABORT, "commands": 1},
+        read_fails("EIO", 1),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", COMPARISONS)
+async def test_fault_has_the_same_result_as_in_scsi_debug(probe: Step, array: IscsiArray, name: str) -> None:
+    """compared with scsi_debug"""
+    case = COMPARISONS[name]
+    from_scsi_debug = {"sg_io": case.sg_io | case.sg_io_differs, "read": case.read_differs or case.read}
+    for method, from_pairvol in (("sg_io", case.sg_io), ("read", case.read)):
+        reads = (method, case.reads, case.timeout_seconds)
+        assert await read(probe, "scsi_debug", *reads, case.parameters) == from_scsi_debug[method]
+        with array.fault(case.fault):
+            assert await read(probe, "pairvol", *reads) == from_pairvol
