@@ -24,6 +24,12 @@ class RequestKind(Enum):
     LOGOUT = "logout"
 
 
+class NopStatus(IntEnum):
+    """The status that the request history gives a NOP, whose PDUs have no status field."""
+
+    PROCESSED = 0
+
+
 class RequestType(NamedTuple):
     """A SCSI command, a task management function or another iSCSI request.
 

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.faults.requests import NopStatus
 from storage_model.standards.iscsi_pdu import (
     NO_LUN,
     RESERVED_TAG,
@@ -567,12 +568,12 @@ class Connection:
         if pdu.itt == RESERVED_TAG:  # a reply to our ping, or only an acknowledgement
             if pdu.ttt == self._ping_ttt:
                 self._events.append(PingAnswered())
-            self._report_response(pdu.itt, None)
+            self._report_response(pdu.itt, NopStatus.PROCESSED)
             return
         data = pdu.data[: self.parameters.initiator_max_recv_data_segment_length]
         stat_sn = self._outgoing.take_stat_sn()
         self._outgoing.send(NopInPdu(NO_LUN, pdu.itt, RESERVED_TAG, stat_sn, *self._cmd_sn_window, data=data))
-        self._report_response(pdu.itt, None)
+        self._report_response(pdu.itt, NopStatus.PROCESSED)
 
     def _on_text_request(self, raw: RawPdu) -> None:
         pdu = TextRequestPdu.decode(raw.bhs, b"", raw.data)

@@ -322,14 +322,14 @@ class DeviceServer:
         return outcome if isinstance(outcome, TaskOutcome) else await outcome
 
     def _dispatch(self, context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
-        if self.faults.active and context.task.faults is None:
-            execute = partial(self._admit_and_dispatch, context.lu, context.task)
-            if (injected := inject_faults(self.faults, context, execute)) is not None:
-                return injected
         row, pair, io_stats = context.row, context.lu.pair, context.lu.io_stats
         if io_stats is not None and row.touches_medium and (row.writes or context.task.data_in_length):
             task = context.task
             io_stats.begin(task, 1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
+        if self.faults.active and context.task.faults is None:
+            execute = partial(self._admit_and_dispatch, context.lu, context.task)
+            if (injected := inject_faults(self.faults, context, execute)) is not None:
+                return injected
         flushes = row.handler is synchronize_cache
         if pair is not None and row.touches_medium and pair.must_forward(writes=row.writes, flushes=flushes):
             return self._forward(context, pair)

@@ -12,6 +12,7 @@ from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError
 from storage_model.faults.requests import RequestKind
 from storage_model.faults.syntax import parse_fault
+from storage_model.options.address import format_address
 from storage_model.options.secret import make_secret
 from storage_model.process.loop_thread import LoopThread
 from target.__main__ import load_configuration
@@ -273,16 +274,17 @@ def start_array(
     access: str | Sequence[str] = (),
     *,
     ports: int = 1,
+    address: str = "127.0.0.1",
     chap: Sequence[str] | None = None,
     login: Mapping[str, str | int | bool] | None = None,
     iqn: str | None = None,
     record: bool = True,
 ) -> IscsiArray:
-    """Start an array on free ports of 127.0.0.1. The caller must close it. Raises UserError.
+    """Start an array on free TCP ports. The caller must close it. Raises UserError.
 
     - ``volumes``: one ``--volume`` value such as ``"1GiB,block=4096"``, or a list of them. LUNs are numbered from 0.
     - ``access``: one ``--access`` value such as ``"read-only"``, or a list of them.
-    - ``ports``: the number of target ports.
+    - ``ports``, ``address``: the number of target ports, and the IP address at which they listen.
     - ``chap``: ``(user, secret)``, or ``(user, secret, target user, target secret)`` for mutual CHAP.
     - ``login``: the target's values for login keys, such as ``{"MaxBurstLength": 4096}``.
     - ``iqn``: the name of the target, which by default is unique.
@@ -291,7 +293,7 @@ def start_array(
     if not isinstance(ports, int) or not 1 <= ports <= MAX_PORTAL_GROUPS:
         raise UserError(f"ports={ports!r} must be a number from 1 to {MAX_PORTAL_GROUPS}")
     credentials = None if chap is None else _make_credentials(chap)
-    arguments = [f"--portal=127.0.0.1:0,{number}" for number in range(1, ports + 1)]
+    arguments = [f"--portal={format_address((address, 0))},{number}" for number in range(1, ports + 1)]
     arguments += [f"--volume={volume}" for volume in _as_list(volumes)]
     arguments += [f"--login={key}={_format_login_value(value)}" for key, value in (login or {}).items()]
     arguments += ["--allow-faults", *([f"--iqn={iqn}"] if iqn else [])]

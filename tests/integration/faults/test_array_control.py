@@ -200,7 +200,7 @@ def test_device_authenticates_with_the_chap_secret_of_the_array(iscsi_array_fact
 def test_history_describes_each_command(iscsi_array_factory: ArrayFactory) -> None:
     array, begun = iscsi_array_factory(["1M", "1M"], ports=2), time.time()
     disk = array.device(1, "a", port=2)
-    assert array.commands == ()
+    assert [each.name for each in array.requests] == ["LOGIN"]
     write(disk, 7, b"ab")
     disk.send("85" + "00" * 15)
     disk.send(FLUSH)
