@@ -22,6 +22,7 @@ from target.testbed.control import Testbed
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN, _PORT, _FAULT = r"/luns/{lun:\d{1,5}}", r"/ports/{port:\d{1,5}}", r"/faults/{id:\d{1,18}}"
+_PORT_SETTINGS = "alua|redirect|down|up"
 
 
 @asynccontextmanager
@@ -52,6 +53,7 @@ async def _check_and_explain(request: web.Request, handler: Handler) -> web.Stre
         status = request.match_info.http_exception.status
         return web.Response(status=status, text=f"{request.method} {request.path} is not supported; use\n{routes}")
     try:
+        _check_query(request)
         return await handler(request)
     except UserError as error:
         raise web.HTTPBadRequest(text=f"{error}\n") from None
@@ -59,11 +61,24 @@ async def _check_and_explain(request: web.Request, handler: Handler) -> web.Stre
         raise web.HTTPInternalServerError(text=f"the backing store failed: {error}\n") from None
 
 
+def _check_query(request: web.Request) -> None:
+    """Reject a query parameter that the handler would ignore, as in ``POST /faults?host=a``."""
+    takes_host = request.path.endswith(("/unit-attention", "/ping"))
+    takes_hits = request.method == "GET" and "id" in request.match_info
+    for name in request.query:
+        if not ((name == "host" and takes_host) or (name == "hits" and takes_hits)):
+            advice = (
+                "use ?hits=N, and limit the wait in the client" if takes_hits else "put options in the request body"
+            )
+            raise UserError(f"{request.method} {request.path} has no query parameter {name!r}; {advice}")
+
+
 def _describe_routes(application: web.Application) -> list[str]:
     methods: dict[str, list[str]] = {}
     for route in application.router.routes():
         if route.resource is not None and route.method != "HEAD":
-            methods.setdefault(route.resource.canonical, []).append(route.method)
+            path = route.resource.canonical.replace("{setting}", f"{{{_PORT_SETTINGS}}}")
+            methods.setdefault(path, []).append(route.method)
     return [f"{', '.join(names)} {path}" for path, names in methods.items()]
 
 
@@ -90,7 +105,7 @@ class _Resources:
             web.get(_FAULT, self._get_fault),
             web.delete(_FAULT, self._remove_fault),
             web.post(f"{_LUN}/size", self._resize),
-            web.post(f"{_PORT}/{{setting:alua|redirect|down|up}}", self._change_port),
+            web.post(f"{_PORT}/{{setting:{_PORT_SETTINGS}}}", self._change_port),
             web.post("/ping", self._ping),
             web.post("/drop-sessions", self._drop_sessions),
             web.post("/power-cut", self._cut_power),

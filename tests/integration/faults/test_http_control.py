@@ -97,3 +97,11 @@ async def test_request_from_a_web_page_is_rejected(http, headers: dict[str, str]
     async with http.post("/faults", data="busy", headers=headers) as response:
         assert response.status == 403
     assert await call(http, "GET", "/faults") == []
+
+
+async def test_query_parameter_that_would_be_ignored_is_rejected(array: IscsiArray, http) -> None:
+    for method, path in (("POST", "/faults?host=a"), ("POST", "/power-cut?seed=1"), ("GET", "/faults/1?timeout=1")):
+        async with http.request(method, path, data="busy") as response:
+            assert response.status == 400 and "has no query parameter" in await response.text()
+    assert read(array.device(host="a")).is_good
+    assert await call(http, "POST", "/ping?host=a") == {"answered": True}
