@@ -103,6 +103,15 @@ class IscsiArray:
         return self.ports[0].address
 
     @property
+    def alua(self) -> str:
+        """The ALUA state of the first port."""
+        return self.ports[0].alua
+
+    @alua.setter
+    def alua(self, state: str) -> None:
+        self.ports[0].alua = state
+
+    @property
     def iqn(self) -> str:
         """The iSCSI name of the target."""
         return self.array.config.iqn
@@ -112,16 +121,18 @@ class IscsiArray:
         """The target ports, in order of their numbers."""
         return [self.port(number) for number in self.array.server.port_groups.numbers]
 
-    def port(self, number: int) -> "Port":
+    def port(self, number: "int | Port") -> "Port":
         """Return a target port. The ports of :func:`start_array` are numbered from 1."""
-        return Port(self.thread, self._testbed, number)
+        if isinstance(number, Port) and number._testbed is not self._testbed:
+            raise UserError(f"{number} belongs to another array")
+        return Port(self.thread, self._testbed, number.number if isinstance(number, Port) else number)
 
     def device(
         self,
         lun: int = 0,
         host: str = "host-a",
         *,
-        port: int | None = None,
+        port: "int | Port | None" = None,
         chap: Sequence[str] | None = None,
         digests: bool = False,
         clear_unit_attention: bool = True,
@@ -146,6 +157,8 @@ class IscsiArray:
 
     def fault(self, text: str, **options: Option) -> InjectedFault:
         """Inject a fault in the syntax of a fault file, such as ``"lose-reply,on=write"``, with further ``options``."""
+        if isinstance(port := options.get("port"), Port):
+            options["port"] = self.port(port).number
         fault = parse_fault(format_fault(text, options), "fault")
         (added,) = self.thread.call(partial(self._testbed.faults.add, [fault]))
         return InjectedFault(self.thread, self._testbed.faults, added, self._inspected.add)
@@ -251,6 +264,8 @@ class Port:
 
         Another array then also accepts logins for this array's target name.
         """
+        if not isinstance(to, Port | IscsiArray | str | None):
+            raise UserError(f"cannot redirect to {to!r}; give a port such as array.port(2), an array or 'HOST:PORT'")
         to = to.ports[0] if isinstance(to, IscsiArray) else to
         if isinstance(to, Port):
             to._thread.call(partial(to._testbed.accept_target_name, self._testbed.array.config.iqn))

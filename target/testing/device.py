@@ -9,7 +9,7 @@ from initiator_shim.pyscsi_device import PyscsiDevice
 from storage_model.errors import UserError
 from storage_model.standards.scsi_cdb import cdb_length
 from storage_model.standards.scsi_sense import Sense
-from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from storage_model.volume import Buffer
 
 _MAX_CDB_BYTES = 16
@@ -31,7 +31,8 @@ class Reply:
 
     def __repr__(self) -> str:
         sense = f", {self.sense.description}" if self.sense else ""
-        return f"<Reply {self.status.name.replace('_', ' ')}{sense}, {len(self.data)} bytes>"
+        residual = f", residual {self.residual}" if self.residual else ""
+        return f"<Reply {self.status.name.replace('_', ' ')}{sense}, {len(self.data)} bytes{residual}>"
 
 
 class Device(PyscsiDevice):
@@ -62,7 +63,9 @@ class Device(PyscsiDevice):
         self, cdb: str | Buffer, *, read: int = 0, write: Buffer = b"", timeout: float | None = None
     ) -> Future[Reply]:
         """Start a command like :meth:`send`, without waiting. Cancelling the future aborts the command."""
-        if isinstance(write, str | int) or not 0 <= read <= _MAX_TRANSFER_BYTES or (read and write):
+        if isinstance(write, str | int):
+            raise UserError(f"write= must be the data as bytes, such as bytes(512), not {type(write).__name__}")
+        if not 0 <= read <= _MAX_TRANSFER_BYTES or (read and write):
             raise UserError("give either read=BYTE_COUNT or write=BYTES; no command transfers data in both directions")
         parsed, seconds = _parse_cdb(cdb), self._timeout if timeout is None else timeout
         return self._thread.submit(self._send(parsed, bytes(write), read, seconds))
@@ -71,6 +74,13 @@ class Device(PyscsiDevice):
         outcome = await self._session.execute(self._lun, cdb, data_out, data_in_length, timeout)
         sense = Sense(outcome.sense) if outcome.sense else None
         return Reply(ScsiStatus(outcome.status), sense, bytes(outcome.data_in), outcome.residual)
+
+    def task_management(self, function: TaskFunction) -> TaskFunctionResponse:
+        """Send a task management function, and return its response. Raises CommandTimeout or SessionLost."""
+        if function not in list(TaskFunction):
+            names = ", ".join(each.name for each in TaskFunction)
+            raise UserError(f"task management function {function!r} must be a member of TaskFunction: {names}")
+        return TaskFunctionResponse(PyscsiDevice.task_management(self, function))
 
     def ping(self, timeout: float | None = None) -> None:
         """Send a NOP-Out and wait for the reply. Raises CommandTimeout or SessionLost."""

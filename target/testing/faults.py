@@ -4,12 +4,18 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from functools import partial
-from typing import Self, TypeAlias
+from typing import Protocol, Self, TypeAlias
 
+from storage_model.errors import UserError
 from storage_model.process.loop_thread import LoopThread
 from target.faults.injector import FaultInjector, SetFault
 
-Option: TypeAlias = str | float | Enum | Sequence[str | int] | None
+
+class _Port(Protocol):
+    number: int
+
+
+Option: TypeAlias = str | float | Enum | Sequence[str | int] | _Port | None
 """The value of a fault option. None omits the option."""
 
 
@@ -81,4 +87,6 @@ def _format_value(key: str, value: Option) -> str:
             return f"{sense_key:X}/{asc_ascq >> 8:02X}/{asc_ascq & 0xFF:02X}"
         case "sense", [*numbers]:
             return "/".join(f"{each:02X}" if isinstance(each, int) else str(each) for each in numbers)
+        case "lba", [*_]:
+            raise UserError(f"lba={value} must be one number; for a range, give lba=FIRST and blocks=COUNT")
     return str(value)

@@ -1,0 +1,41 @@
+"""Arguments that a new user of ``target.testing`` is likely to try: each one works, or its error gives the fix."""
+
+from typing import Any
+
+import pytest
+
+from target.testing import ArrayFactory, TaskFunction, TaskFunctionResponse, UserError
+from tests.support.fault_commands import read, read_cdb
+
+
+def test_port_object_is_accepted_instead_of_its_number(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(ports=2)
+    array.fail(port=array.port(2))
+    assert [read(array.device(port=port)).sense for port in array.ports] == [None, "3/11/00"]
+    with pytest.raises(UserError, match="belongs to another array"):
+        array.fail(port=iscsi_array_factory().port(1))
+
+
+def test_alua_state_of_an_array_is_that_of_its_first_port(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(ports=2)
+    array.alua = "standby"
+    assert [array.alua, *(port.alua for port in array.ports)] == ["standby", "standby", "active/optimized"]
+
+
+def test_replies_show_the_residual_and_the_response_name(iscsi_array_factory: ArrayFactory) -> None:
+    disk = iscsi_array_factory().device()
+    assert repr(disk.send(read_cdb(0))) == "<Reply GOOD, 0 bytes, residual -512>"
+    assert disk.task_management(TaskFunction.LOGICAL_UNIT_RESET) is TaskFunctionResponse.COMPLETE
+
+
+def test_argument_of_the_wrong_type_is_rejected_with_the_fix(iscsi_array_factory: ArrayFactory) -> None:
+    array: Any = iscsi_array_factory(ports=2)
+    for call, fix in (
+        (lambda: array.fail(lba=range(10, 20)), "blocks=COUNT"),
+        (lambda: array.fail(lba=(10, 20)), "blocks=COUNT"),
+        (lambda: array.port(1).redirect(2), r"array\.port\(2\)"),
+        (lambda: array.device().send(read_cdb(0), write="x"), "as bytes"),
+        (lambda: array.device().task_management("LUN RESET"), "LOGICAL_UNIT_RESET"),
+    ):
+        with pytest.raises(UserError, match=fix):
+            call()
