@@ -1,0 +1,53 @@
+"""The persisted description of a snapshot."""
+
+from dataclasses import dataclass
+from enum import Enum
+
+MAX_SNAPSHOTS = 64
+"""The limit for the snapshots of one volume. A resync image does not count."""
+
+
+class SnapshotKind(Enum):
+    USER = "user"
+    RESYNC = "resync"
+    """A resync image: the last consistent state of a replica that a resync is overwriting."""
+
+
+class SnapshotState(Enum):
+    """The state of a snapshot. Each one is durable before the work that it names begins, so a crash can resume it."""
+
+    CREATING = "creating"
+    """The snapshot may receive copies, but its volume has not been flushed yet. After a crash, it is deleted."""
+    VALID = "valid"
+    RESTORING = "restoring"
+    """The volume is being rolled back to this snapshot, and is inconsistent until that has finished."""
+    MERGING = "merging"
+    """The snapshot is deleted, and its regions are being moved to the next older one."""
+    REMOVING = "removing"
+    """The snapshot is deleted, and no other one depends on its side file."""
+    INVALID = "invalid"
+    """The snapshot's data is lost. Only the record remains, until it is deleted."""
+
+    @property
+    def is_deleted(self) -> bool:
+        return self in (SnapshotState.MERGING, SnapshotState.REMOVING)
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotRecord:
+    """The snapshot of one volume.
+
+    The snapshots of a group that were taken together have the same ``number``, and a newer one has a higher number.
+    ``scope`` is the volume, pair or group that the operator named. ``created_at`` is a Unix time, and ``size_bytes``
+    the size of the volume at that time. ``problem`` says why the snapshot is INVALID.
+    """
+
+    number: int
+    volume: str
+    scope: str
+    name: str
+    kind: SnapshotKind
+    state: SnapshotState
+    created_at: float
+    size_bytes: int
+    problem: str = ""

@@ -1,0 +1,286 @@
+"""The snapshots of all volumes of an array: their records, and the operations on a group of volumes. [C]
+
+Every operation saves the state that names it before it starts. :meth:`ArraySnapshots.attach` resumes deletions after a
+crash; the array must call :meth:`ArraySnapshots.restore` again for each snapshot that is still RESTORING.
+"""
+
+import logging
+from asyncio import Lock, Task, create_task, gather, shield
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+
+from storage_model.errors import UserError
+from storage_model.snapshot import MAX_SNAPSHOTS, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.volume import Volume
+from target.runtime.background_tasks import gather_all
+from target.snapshots.chain import SnapshotChain
+from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, SnapshotLost, VolumeSnapshots
+from target.snapshots.snapshot_volume import SnapshotVolume
+
+log = logging.getLogger("pairvol.snapshot")
+
+MAX_PAUSE_SECONDS = 1.0
+"""The longest time that writes are held for those in flight. After that, the snapshot fails and the writes resume."""
+_PAUSE_POLL_SECONDS = 0.001
+_STORED_STATES = (SnapshotState.CREATING, SnapshotState.VALID, SnapshotState.RESTORING, SnapshotState.MERGING)
+
+
+class ArraySnapshots:
+    """The snapshots of one array. ``clock`` returns the Unix time.
+
+    A snapshot of a group has one record per volume, and is identified by their common number. The operations raise
+    ``UserError`` for an invalid request, and ``VolumeError`` if the storage fails.
+    """
+
+    def __init__(
+        self, catalog: SnapshotCatalog, clock: Callable[[], float], sleep: Callable[[float], Awaitable[None]]
+    ) -> None:
+        self._catalog = catalog
+        self._clock = clock
+        self._sleep = sleep
+        self._records = {(record.number, record.volume): record for record in catalog.load_snapshots()}
+        self._last_number = max((number for number, _ in self._records), default=0)
+        self.volumes: dict[str, SnapshotVolume] = {}
+        """The attached volumes, by name."""
+        self._creation_lock = Lock()
+        self._save_lock = Lock()
+        self._deletions: dict[tuple[int, str], Task[None]] = {}
+        self.on_changed: Callable[[], None] = lambda: None
+        """Called after a record has changed."""
+
+    def list_records(self, *, volume: str | None = None, number: int | None = None) -> list[SnapshotRecord]:
+        """Return the records of a volume, of a snapshot, or all, oldest first. This includes deleted snapshots."""
+        found = (self._records[key] for key in sorted(self._records))
+        return [each for each in found if volume in (None, each.volume) and number in (None, each.number)]
+
+    def get_used_bytes(self, record: SnapshotRecord) -> int:
+        """Return the space that a snapshot occupies. Older snapshots depend on that data too."""
+        return self.get_snapshots(record.volume).get_used_bytes(record.number) if record.volume in self.volumes else 0
+
+    def get_snapshots(self, volume: str) -> VolumeSnapshots:
+        """Return the snapshots of an attached volume, for reading them."""
+        if volume not in self.volumes:
+            raise UserError(f"volume {volume} is offline; pairctl health shows why")
+        return self.volumes[volume].chain
+
+    async def attach(
+        self,
+        name: str,
+        backing: Volume,
+        store: SideFileStore,
+        *,
+        problem: str = "",
+        has_atomic_writes: bool = True,
+        is_writing_now: Callable[[], bool] = lambda: False,
+    ) -> SnapshotVolume:
+        """Open the snapshots of a volume, and return the filter through which all its writes must pass.
+
+        ``problem``, unless empty, says why the volume is no longer the one that its snapshots were taken of.
+        """
+        chain = SnapshotChain(name, backing, store)
+        if problem:
+            await self._mark_invalid(name, [each.number for each in self.list_records(volume=name)], problem)
+        await chain.open(self.list_records(volume=name), partial(self._mark_invalid, name))
+        volume = self.volumes[name] = SnapshotVolume(
+            backing, chain, has_atomic_writes=has_atomic_writes, is_writing_now=is_writing_now
+        )
+        for record in self.list_records(volume=name):
+            if record.state is SnapshotState.CREATING or record.state.is_deleted:
+                self._start_deletion(record)
+        return volume
+
+    async def detach(self, name: str) -> None:
+        """Close the snapshots of a volume that is no longer written. Their records and side files remain."""
+        deletions = [task for (_, volume), task in self._deletions.items() if volume == name]
+        for task in deletions:
+            task.cancel()
+        await gather(*deletions, return_exceptions=True)
+        if name in self.volumes:
+            await self.volumes.pop(name).chain.close()
+
+    async def create(
+        self,
+        volumes: Sequence[str],
+        scope: str,
+        name: str,
+        kind: SnapshotKind = SnapshotKind.USER,
+        check: Callable[[], None] = lambda: None,
+    ) -> int:
+        """Take a crash-consistent snapshot of ``volumes``, and return its number once it is durable.
+
+        ``check`` runs at the snapshot point, and raises to cancel the snapshot.
+        """
+        async with self._creation_lock:
+            for volume in volumes:
+                self._check_can_create(volume, name, kind)
+            self._last_number = number = self._last_number + 1
+            fields = scope, name, kind, SnapshotState.CREATING, self._clock()
+            records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
+            try:
+                await self._take(records, check)
+            except BaseException:
+                for record in records:
+                    self._start_deletion(record)
+                raise
+        log.info("snapshot %s of %s: created", name, scope)
+        return number
+
+    def _check_can_create(self, volume: str, name: str, kind: SnapshotKind) -> None:
+        self.get_snapshots(volume)
+        existing = [each for each in self.list_records(volume=volume) if not each.state.is_deleted]
+        if any(each.state is SnapshotState.RESTORING for each in existing):
+            raise UserError(f"volume {volume} is being restored; wait until that has finished")
+        names = [each.name for each in existing if each.kind is SnapshotKind.USER]
+        if kind is SnapshotKind.USER and name in names:
+            raise UserError(f"volume {volume} already has a snapshot {name}; choose another name, or delete it first")
+        if kind is SnapshotKind.USER and len(names) >= MAX_SNAPSHOTS:
+            raise UserError(f"volume {volume} has {MAX_SNAPSHOTS} snapshots, which is the limit; delete one first")
+
+    async def _take(self, records: Sequence[SnapshotRecord], check: Callable[[], None]) -> None:
+        number, volumes = records[0].number, [self.volumes[each.volume] for each in records]
+        await gather_all(self.get_snapshots(each.volume).prepare(each) for each in records)
+        await self._save(records)
+        with ExitStack() as pauses:
+            for volume in volumes:
+                pauses.enter_context(volume.paused())
+            await self._wait_until_idle(volumes)
+            check()
+            if any(volume.size_bytes != each.size_bytes for volume, each in zip(volumes, records, strict=True)):
+                raise UserError("a volume has just grown; repeat the command")
+            for volume in volumes:
+                volume.chain.activate(number)
+        # The snapshot shares unchanged regions with the volume, so the writes before it must be durable there.
+        await gather_all(volume.flush() for volume in volumes)
+        await self._change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
+
+    async def _wait_until_idle(self, volumes: Collection[SnapshotVolume]) -> None:
+        for _ in range(round(MAX_PAUSE_SECONDS / _PAUSE_POLL_SECONDS)):
+            if all(volume.is_idle for volume in volumes):
+                return
+            await self._sleep(_PAUSE_POLL_SECONDS)
+        raise UserError(f"writes in flight did not finish within {MAX_PAUSE_SECONDS:g} s; check the disk, and retry")
+
+    async def restore(self, number: int, on_progress: Callable[[int], None] = lambda length_bytes: None) -> None:
+        """Roll the volumes of a snapshot back, or continue to. Nothing else may write to them until this returns.
+
+        All snapshots remain. If this fails after the state has become RESTORING, the volumes are inconsistent.
+        """
+        await self.begin_restore(number)
+        for record in self.list_records(number=number):
+            await self.get_snapshots(record.volume).restore(number, on_progress)
+        await self._change_state(number, SnapshotState.RESTORING, SnapshotState.VALID)
+
+    async def begin_restore(self, number: int) -> None:
+        """Check a snapshot, and durably change it to RESTORING unless it is already. No volume is changed yet."""
+        records = self.list_records(number=number)
+        if records and all(each.state is SnapshotState.RESTORING for each in records):
+            return
+        async with self._creation_lock:
+            self._require_state(number, SnapshotState.VALID)
+            for record in records:
+                with suppress(SnapshotLost):  # the state below has the reason
+                    await self.get_snapshots(record.volume).check_restore(number)
+            await self._change_state(number, SnapshotState.VALID, SnapshotState.RESTORING)
+
+    async def delete(self, number: int, *, wait: bool = True) -> None:
+        """Durably delete a snapshot. With ``wait``, return only after its space has been freed."""
+        async with self._save_lock:
+            records = self.list_records(number=number)
+            if any(each.state is SnapshotState.RESTORING for each in records):
+                raise UserError(f"snapshot {records[0].name} is being restored; wait until that has finished")
+            await self._save_locked([_as_deleted(each) for each in records])
+        attached = [each for each in records if each.volume in self.volumes]
+        for record in attached:
+            self._start_deletion(record)
+        if wait:
+            await gather_all([_wait_shielded(self._deletions[number, each.volume]) for each in attached])
+
+    async def invalidate(self, volume: str, reason: str) -> None:
+        """Discard the data of all snapshots of an attached volume at once. Their records remain, as INVALID."""
+        for record in reversed(self.list_records(volume=volume)):
+            await self.get_snapshots(volume).invalidate(record.number, reason)
+
+    def _start_deletion(self, record: SnapshotRecord) -> None:
+        key = record.number, record.volume
+        if key not in self._deletions:
+            task = self._deletions[key] = create_task(self._delete_record(*key))
+            task.add_done_callback(partial(self._on_deletion_ended, record))
+
+    async def _delete_record(self, number: int, volume: str) -> None:
+        snapshots = self.get_snapshots(volume)
+        await self._update([(number, volume)], _as_deleted)
+        await snapshots.merge(number)
+        await self._update([(number, volume)], lambda record: replace(record, state=SnapshotState.REMOVING))
+        await snapshots.remove(number)
+        await self._save((), self.list_records(volume=volume, number=number))
+
+    def _on_deletion_ended(self, record: SnapshotRecord, task: Task[None]) -> None:
+        del self._deletions[record.number, record.volume]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error(
+                "snapshot %s of volume %s: cannot free its space: %s; repeat pairctl snapshot delete",
+                record.name,
+                record.volume,
+                error,
+            )
+
+    async def _mark_invalid(self, volume: str, numbers: Collection[int], reason: str) -> None:
+        """Mark snapshots as INVALID, in memory even if the save fails."""
+        changed = []
+        async with self._save_lock:
+            for record in self.list_records(volume=volume):
+                if record.number in numbers and record.state is SnapshotState.MERGING:
+                    changed.append(replace(record, state=SnapshotState.REMOVING))
+                elif record.number in numbers and record.state in _STORED_STATES:
+                    changed.append(replace(record, state=SnapshotState.INVALID, problem=reason))
+                    log.error(
+                        "snapshot %s of volume %s: %s -> invalid: %s", record.name, volume, record.state.value, reason
+                    )
+            self._apply(changed, ())
+            await self._save_locked(changed)
+
+    def _require_state(self, number: int, state: SnapshotState) -> list[SnapshotRecord]:
+        if not (records := self.list_records(number=number)):
+            raise UserError("the snapshot has been deleted")
+        for record in records:
+            if record.state is not state:
+                detail = f": {record.problem}" if record.problem else ""
+                raise UserError(f"snapshot {record.name} of volume {record.volume} is {record.state.value}{detail}")
+        return records
+
+    async def _change_state(self, number: int, old: SnapshotState, new: SnapshotState) -> None:
+        async with self._save_lock:
+            await self._save_locked([replace(each, state=new) for each in self._require_state(number, old)])
+
+    async def _update(
+        self, keys: Iterable[tuple[int, str]], change: Callable[[SnapshotRecord], SnapshotRecord]
+    ) -> None:
+        async with self._save_lock:
+            records = [self._records[key] for key in keys if key in self._records]
+            await self._save_locked([new for each in records if (new := change(each)) != each])
+
+    async def _save(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord] = ()) -> None:
+        async with self._save_lock:
+            await self._save_locked(changed, removed)
+
+    async def _save_locked(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord] = ()) -> None:
+        if changed or removed:
+            await self._catalog.save_snapshots(changed, removed)
+            self._apply(changed, removed)
+
+    def _apply(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:
+        self._records |= {(record.number, record.volume): record for record in changed}
+        for record in removed:
+            del self._records[record.number, record.volume]
+        self.on_changed()
+
+
+def _as_deleted(record: SnapshotRecord) -> SnapshotRecord:
+    has_data = record.state in _STORED_STATES
+    return replace(record, state=SnapshotState.MERGING if has_data else SnapshotState.REMOVING)
+
+
+async def _wait_shielded(task: Task[None]) -> None:
+    await shield(task)

@@ -1,0 +1,351 @@
+"""The copy-before-write snapshots of one volume. [C]
+
+The side files form a chain from the oldest snapshot to the newest. Before a region of the volume changes for the first
+time since the newest snapshot, its data is copied to that snapshot's side file. The data of a snapshot is therefore in
+the first side file, from its own on, that has the region. If none has it, it is still in the volume.
+"""
+
+from asyncio import Lock, Semaphore, Task, create_task, gather, shield
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.zeros import find_zero_mask, split_at_zeros
+from storage_model.snapshot import SnapshotRecord, SnapshotState
+from storage_model.volume import Buffer, SpaceExhausted, Volume, VolumeError
+from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
+from target.snapshots.side_file import SideFile, SideFileDamaged, count_regions, has_copies, list_runs, side_file_bytes
+
+_BATCH_REGIONS = 64
+"""The most regions that one copy holds in memory, and makes durable with one pair of flushes."""
+_MAX_COPIES = 32
+
+
+class SnapshotChain:
+    """The ``VolumeSnapshots`` of the volume ``base``, which documents most of the methods.
+
+    Every other writer of ``base`` must call :meth:`preserve` first, unless :meth:`is_preserved` is True.
+    """
+
+    def __init__(self, name: str, base: Volume, store: SideFileStore) -> None:
+        self._name = name
+        self._base = base
+        self._store = store
+        self._files: list[SideFile] = []
+        self._prepared: dict[int, tuple[SideFile, bytearray]] = {}
+        self._merging: set[int] = set()
+        self._receiver: SideFile | None = None  # the newest file that is not being merged
+        self._preserved = bytearray()  # 1 for each region that is durably in the receiver or in a newer file
+        self._copies: dict[int, Task[None]] = {}  # by region
+        self._copy_slots = Semaphore(_MAX_COPIES)
+        self._merge_lock = Lock()
+        self._restoring: int | None = None
+        self._unrecorded_loss: Task[None] | None = None  # writes wait until the loss of the snapshots is durable
+        self._lost: tuple[list[SideFile], str] = [], ""  # the arguments for another attempt to record it
+        self._record_loss: Invalidate
+        self.on_changed: Callable[[], None] = lambda: None
+        """Called when :attr:`is_empty` may have changed."""
+
+    @property
+    def is_empty(self) -> bool:
+        """True if writes need no check."""
+        return self._receiver is None and self._unrecorded_loss is None
+
+    def is_preserved(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return True if the range may be overwritten now."""
+        first, end = offset_bytes // REGION_BYTES, -(-(offset_bytes + length_bytes) // REGION_BYTES)
+        return self._preserved.find(0, first, end) < 0 and self._unrecorded_loss is None
+
+    async def preserve(self, offset_bytes: int, length_bytes: int) -> None:
+        """Copy the regions of a range that are not preserved yet, or wait for their copies.
+
+        If the side file fails, the snapshots are invalidated. Raises ``VolumeError`` only if that cannot be recorded.
+        """
+        first, end = offset_bytes // REGION_BYTES, count_regions(offset_bytes + length_bytes)
+        while not self.is_preserved(offset_bytes, length_bytes):
+            if self._unrecorded_loss is not None:
+                await self._wait_loss_recorded()
+                continue
+            assert self._receiver is not None
+            needed = list(islice(_find_all(self._preserved, 0, first, end), _BATCH_REGIONS))
+            if new := [region for region in needed if region not in self._copies]:
+                self._copies |= dict.fromkeys(new, create_task(self._copy(self._receiver, new)))
+            await _wait_for_all([self._copies[region] for region in needed])
+
+    async def _copy(self, file: SideFile, regions: list[int]) -> None:
+        """Copy regions to ``file``. This is a task of its own, because several writes may wait for it."""
+        try:
+            async with self._copy_slots:
+                await self._store.check_space(len(regions) * REGION_BYTES)
+                await file.store(await self._read_base(file, regions))
+        except VolumeError as error:
+            if self._restoring is not None:
+                raise  # the restore depends on the snapshots
+            if file in self._files:
+                cause = "no space for its side file" if isinstance(error, SpaceExhausted) else "a copy failed"
+                self._drop(file, f"{cause}: {error}")
+        else:
+            if file in self._files and self._receiver in self._files[: self._files.index(file) + 1]:
+                for region in regions:
+                    self._set_preserved(region, 1)
+        finally:
+            for region in regions:
+                del self._copies[region]
+
+    async def _read_base(self, file: SideFile, regions: list[int]) -> dict[int, Buffer]:
+        found: dict[int, Buffer] = {}
+        for run in list_runs(regions):
+            start = run.start * REGION_BYTES
+            data = memoryview(await self._base.read(start, min(run.stop * REGION_BYTES, file.size_bytes) - start))
+            found |= {region: data[(region - run.start) * REGION_BYTES :][:REGION_BYTES] for region in run}
+        return found
+
+    async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
+        self._record_loss = invalidate
+        present, problem = set(await self._store.list_numbers()), ""
+        newest = max((record.number for record in records), default=0)
+        lost = []
+        for number in sorted(present.difference(record.number for record in records)):
+            if number > newest and await self._has_copies(number):
+                problem = "the state directory is older than the side files; was it restored from a backup?"
+            lost.append(number)
+        for record in reversed(records):
+            if record.state in (SnapshotState.INVALID, SnapshotState.REMOVING):
+                lost.append(record.number)
+            elif problem := problem or await self._load(record, is_present=record.number in present):
+                await invalidate([record.number], problem)
+                lost.append(record.number)
+        for number in lost:
+            await self._store.delete(number)
+        self._choose_receiver()
+
+    async def _load(self, record: SnapshotRecord, *, is_present: bool) -> str:
+        """Add the side file of ``record`` as the oldest. Return the problem that makes it unusable, or ""."""
+        if not is_present:
+            return f"the side file of snapshot {record.name} is missing"
+        file = None
+        try:
+            file = SideFile(await self._store.open(record.number), record)
+            await file.load()
+        except VolumeError as error:
+            if file is not None:
+                await _close(file)
+            return f"the side file of snapshot {record.name} is damaged: {error}"
+        self._files.insert(0, file)
+        if record.state is SnapshotState.MERGING:
+            self._merging.add(record.number)
+        return ""
+
+    async def _has_copies(self, number: int) -> bool:
+        """Return True unless the unknown side file ``number`` is unused, as a crash during its creation leaves it."""
+        try:
+            file = await self._store.open(number)
+        except VolumeError:
+            return False  # it has no size yet
+        try:
+            return await has_copies(file)
+        finally:
+            await file.close()
+
+    async def prepare(self, record: SnapshotRecord) -> None:
+        await self._store.check_space(REGION_BYTES)
+        file = SideFile(await self._store.create(record.number, side_file_bytes(record.size_bytes)), record)
+        self._prepared[record.number] = file, bytearray(file.region_count)
+        await file.format()
+
+    def activate(self, number: int) -> None:
+        self._receiver, self._preserved = self._prepared.pop(number)
+        self._files.append(self._receiver)
+        self.on_changed()
+
+    async def merge(self, number: int) -> None:
+        if number in self._prepared or (file := self._find(number)) is None:
+            return
+        self._merging.add(number)
+        async with self._merge_lock:
+            self._choose_receiver()
+            await _wait_for_all(list(self._copies.values()))  # some may still go to this file or the older one
+            if file in self._files and (index := self._files.index(file)):
+                await self._move_regions(file, self._files[index - 1])
+            if file in self._files:
+                self._files.remove(file)
+                self._merging.discard(number)
+                await _close(file)
+
+    async def _move_regions(self, source: SideFile, older: SideFile) -> None:
+        regions = (each for each in _find_all(source.expand_bitmap(), 1, 0, older.region_count) if each not in older)
+        while batch := list(islice(regions, _BATCH_REGIONS)):
+            try:
+                data = {each: memoryview(await source.read(each))[: older.region_bytes(each)] for each in batch}
+                await self._store.check_space(len(batch) * REGION_BYTES)
+                await older.store(data)
+            except VolumeError as error:
+                if older not in self._files:
+                    return
+                if not isinstance(error, SideFileDamaged):
+                    raise
+                await self.invalidate(older.number, f"the side file of a newer snapshot is damaged: {error}")
+                return
+
+    async def remove(self, number: int) -> None:
+        if number in self._prepared:
+            await _close(self._prepared.pop(number)[0])
+        await self._store.delete(number)
+
+    async def invalidate(self, number: int, reason: str) -> None:
+        if (file := self._find(number)) is not None:
+            self._drop(file, reason)
+        await self._wait_loss_recorded()
+
+    def _drop(self, file: SideFile, reason: str) -> None:
+        """Remove ``file`` and the older ones, which depend on it, from the chain, and start to record that."""
+        end = self._files.index(file) + 1
+        dropped, self._files = self._files[:end], self._files[end:]
+        self._unrecorded_loss = create_task(self._record_dropped(self._unrecorded_loss, dropped, reason))
+        self._choose_receiver()
+
+    async def _record_dropped(self, earlier: Task[None] | None, dropped: list[SideFile], reason: str) -> None:
+        """Make a loss durable. Either step suffices, because a snapshot without its side file is invalid too."""
+        if earlier is not None:
+            await gather(earlier, return_exceptions=True)  # these files are newer, so their loss implies that one
+        is_durable = False
+        with suppress(VolumeError):
+            for file in reversed(dropped):  # first, because the catalog may need the space
+                await self._store.delete(file.number)
+                is_durable = True
+        for file in dropped:
+            await _close(file)
+        self._lost = dropped, reason
+        try:
+            await self._record_loss([file.number for file in dropped], reason)
+        except VolumeError:
+            if not is_durable:
+                raise
+
+    async def _wait_loss_recorded(self) -> None:
+        if (task := self._unrecorded_loss) is None:
+            return
+        if task.done() and task.exception() is not None:  # try again for each write
+            task = self._unrecorded_loss = create_task(self._record_dropped(None, *self._lost))
+        await shield(task)
+        if self._unrecorded_loss is task:
+            self._unrecorded_loss = None
+            self.on_changed()
+
+    def _choose_receiver(self) -> None:
+        receiver = next((file for file in reversed(self._files) if file.number not in self._merging), None)
+        if receiver is not self._receiver:
+            self._receiver = receiver
+            self._preserved = bytearray() if receiver is None else self._unite_from(receiver)
+            for region in self._copies:  # their bits may not be durable yet
+                self._set_preserved(region, 0)
+        self.on_changed()
+
+    def _set_preserved(self, region: int, value: int) -> None:
+        if region < len(self._preserved):  # the volume may have grown since the receiver's snapshot
+            self._preserved[region] = value
+
+    def _unite_from(self, oldest: SideFile) -> bytearray:
+        """Return one byte per region of ``oldest``, which is 1 if that file or a newer one has the region."""
+        united = 0
+        for file in self._files[self._files.index(oldest) :]:
+            united |= int.from_bytes(file.expand_bitmap()[: oldest.region_count], "little")
+        return bytearray(united.to_bytes(oldest.region_count, "little"))
+
+    def _find(self, number: int) -> SideFile | None:
+        return next((file for file in self._files if file.number == number), None)
+
+    def _require(self, number: int) -> SideFile:
+        if (file := self._find(number)) is None or number in self._merging:
+            raise SnapshotLost(f"volume {self._name}: the snapshot is invalid or has been deleted")
+        return file
+
+    def _locate(self, number: int, region: int) -> SideFile | None:
+        """Return the side file with a snapshot's data for a region, or None if the volume still has that data."""
+        newer = self._files[self._files.index(self._require(number)) :]
+        return next((file for file in newer if region in file), None)
+
+    async def read(self, number: int, offset_bytes: int, length_bytes: int) -> Buffer:
+        end = offset_bytes + length_bytes
+        regions = range(offset_bytes // REGION_BYTES, count_regions(end))
+        is_needed = any(self._locate(number, region) is None for region in regions)
+        data = bytearray(await self._base.read(offset_bytes, length_bytes) if is_needed else length_bytes)
+        for region in regions:  # a region that is not in a side file now was unchanged during the read
+            if (old := await self._read_stored(number, region)) is not None:
+                start = region * REGION_BYTES
+                low, high = max(start, offset_bytes), min(start + REGION_BYTES, end)
+                data[low - offset_bytes : high - offset_bytes] = memoryview(old)[low - start : high - start]
+        return data
+
+    async def _read_stored(self, number: int, region: int) -> Buffer | None:
+        while (file := self._locate(number, region)) is not None:
+            try:
+                return await file.read(region)
+            except VolumeError as error:
+                if file in self._files:  # otherwise a merge has moved the region and closed the file
+                    await self.invalidate(file.number, f"a side file is damaged: {error}")
+        return None
+
+    def list_changes(self, number: int) -> Iterator[tuple[int, int]]:
+        file = self._require(number)
+        for run in list_runs(_find_all(self._unite_from(file), 1, 0, file.region_count)):
+            yield run.start * REGION_BYTES, min(run.stop * REGION_BYTES, file.size_bytes) - run.start * REGION_BYTES
+        if file.size_bytes < self._base.size_bytes:
+            yield file.size_bytes, self._base.size_bytes - file.size_bytes
+
+    async def check_restore(self, number: int) -> None:
+        file = self._require(number)
+        regions = list(_find_all(self._unite_from(file), 1, 0, file.region_count))
+        for region in regions:
+            await self._read_stored(number, region)
+        if to_copy := sum(not self.is_preserved(region * REGION_BYTES, 1) for region in regions):
+            await self._store.check_space(to_copy * REGION_BYTES)
+
+    async def restore(self, number: int, on_progress: Callable[[int], None]) -> None:
+        size_bytes, step = self._require(number).size_bytes, _BATCH_REGIONS * REGION_BYTES
+        self._restoring = number
+        try:
+            for offset_bytes, length_bytes in list(self.list_changes(number)):
+                for start in range(offset_bytes, offset_bytes + length_bytes, step):
+                    length = min(step, offset_bytes + length_bytes - start)
+                    await self.preserve(start, length)  # for the newer snapshots
+                    if start < size_bytes:
+                        await self._write_sparse(start, await self.read(number, start, length))
+                    else:  # the volume has grown since
+                        await self._base.unmap(start, length)
+                    on_progress(length)
+            await self._base.flush()
+        finally:
+            self._restoring = None
+
+    async def _write_sparse(self, offset_bytes: int, data: Buffer) -> None:
+        for run, is_zero in split_at_zeros(find_zero_mask(data), len(data)):
+            if is_zero:
+                await self._base.unmap(offset_bytes + run.start, len(run))
+            else:
+                await self._base.write(offset_bytes + run.start, memoryview(data)[run.start : run.stop])
+
+    def get_used_bytes(self, number: int) -> int:
+        return 0 if (file := self._find(number)) is None else file.used_bytes
+
+    async def close(self) -> None:
+        await gather(*self._copies.values(), *filter(None, [self._unrecorded_loss]), return_exceptions=True)
+        for file in (*self._files, *(file for file, _ in self._prepared.values())):
+            await _close(file)
+
+
+def _find_all(flags: bytes | bytearray, value: int, start: int, end: int) -> Iterator[int]:
+    """Yield the indexes from ``start`` to ``end`` at which ``flags`` has ``value``."""
+    while (start := flags.find(value, start, end)) >= 0:
+        yield start
+        start += 1
+
+
+def _wait_for_all(copies: Sequence[Task[None]]) -> Awaitable[object]:
+    return gather(*map(shield, dict.fromkeys(copies)))
+
+
+async def _close(file: SideFile) -> None:
+    with suppress(VolumeError):  # everything that matters has been flushed
+        await file.file.close()

@@ -1,0 +1,101 @@
+"""The interfaces between ``ArraySnapshots``, the snapshots of one volume, and their storage. [C]"""
+
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from typing import Protocol, TypeAlias
+
+from storage_model.snapshot import SnapshotRecord
+from storage_model.volume import Buffer, MediumFailure, Volume
+
+Invalidate: TypeAlias = Callable[[Collection[int], str], Awaitable[None]]
+"""A function that records, with a reason, that a volume's snapshots with these numbers are lost.
+
+It raises ``VolumeError`` if that record is not durable.
+"""
+
+
+class SnapshotLost(MediumFailure):
+    """The snapshot that is being read is invalid or has been deleted."""
+
+
+class SnapshotCatalog(Protocol):
+    """The durable list of all snapshots of an array."""
+
+    def load_snapshots(self) -> list[SnapshotRecord]: ...
+
+    async def save_snapshots(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:
+        """Apply both lists in one transaction. A record's key is its volume and number. Raises ``VolumeError``."""
+        ...
+
+
+class SideFileStore(Protocol):
+    """The storage for the side files of one volume, by snapshot number. The coroutines raise ``VolumeError``."""
+
+    async def list_numbers(self) -> Collection[int]: ...
+
+    async def create(self, number: int, size_bytes: int) -> Volume:
+        """Create a sparse file that reads as zeros, with 512-byte blocks. Its existence is durable on return."""
+        ...
+
+    async def open(self, number: int) -> Volume: ...
+
+    async def delete(self, number: int) -> None:
+        """Durably delete a file, which may be open or absent."""
+        ...
+
+    async def check_space(self, length_bytes: int) -> None:
+        """Raise ``SpaceExhausted`` if storing this much would use the space that is reserved for other data."""
+        ...
+
+
+class VolumeSnapshots(Protocol):
+    """The snapshots of one volume, as ``ArraySnapshots`` controls them. The coroutines raise ``VolumeError``.
+
+    ``target.snapshots.chain.SnapshotChain`` implements this by copy-before-write.
+    """
+
+    async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
+        """Load the existing snapshots, oldest first, before the volume is written. Invalidate the unusable ones."""
+        ...
+
+    async def prepare(self, record: SnapshotRecord) -> None:
+        """Do the slow part of creating a snapshot, while writes continue. :meth:`remove` undoes it."""
+        ...
+
+    def activate(self, number: int) -> None:
+        """Make the present contents the prepared snapshot. No write is in flight."""
+        ...
+
+    async def merge(self, number: int) -> None:
+        """Make all other snapshots independent of this one."""
+        ...
+
+    async def remove(self, number: int) -> None:
+        """Free the storage of a snapshot, if it has any. It was merged, is invalid, or was never activated."""
+        ...
+
+    async def invalidate(self, number: int, reason: str) -> None:
+        """Discard a snapshot at once, together with those that depend on it."""
+        ...
+
+    async def read(self, number: int, offset_bytes: int, length_bytes: int) -> Buffer:
+        """Read from a snapshot. Raises ``SnapshotLost``."""
+        ...
+
+    def list_changes(self, number: int) -> Iterable[tuple[int, int]]:
+        """Return the offset and length in bytes of ascending ranges, outside which the volume equals the snapshot."""
+        ...
+
+    async def check_restore(self, number: int) -> None:
+        """Check that a restore can succeed: the snapshot is undamaged, and there is space for it."""
+        ...
+
+    async def restore(self, number: int, on_progress: Callable[[int], None]) -> None:
+        """Durably roll the volume back, while nothing else writes to it. Repeating this is harmless.
+
+        ``on_progress`` receives the number of bytes of each step.
+        """
+        ...
+
+    def get_used_bytes(self, number: int) -> int: ...
+
+    async def close(self) -> None: ...

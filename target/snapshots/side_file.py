@@ -1,0 +1,166 @@
+"""The side file of one snapshot, which holds the old data of the regions that have changed since. [C]
+
+The file is sparse, and has three areas:
+
+1. The bitmap of stored regions, in sectors. Each sector has a checksum that also covers the snapshot's identity.
+2. One entry per region, with the region's checksum and whether it is all zeros.
+3. The data of each region, at its offset in the volume. A region of zeros takes no space.
+
+A region is stored in four steps: write its data and entry, flush, set its bit, flush. A bit that is set on disk
+therefore always has its data, and a checksum error is always damage. The device must write a sector atomically.
+"""
+
+from asyncio import Lock
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import groupby
+from struct import Struct
+
+from storage_model import checksum
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import SnapshotRecord
+from storage_model.volume import Buffer, MediumFailure, Volume
+
+SECTOR_BYTES = 512
+_SECTOR_HEADER = Struct("<II")  # the CRC32C of the rest, and the number of the sector's regions that are not zeros
+_BITMAP_BYTES_PER_SECTOR = SECTOR_BYTES - _SECTOR_HEADER.size
+_REGIONS_PER_SECTOR = 8 * _BITMAP_BYTES_PER_SECTOR
+_ENTRY = Struct("<II")  # _DATA or _ZEROS, and the CRC32C of the data
+_ENTRIES_PER_SECTOR = SECTOR_BYTES // _ENTRY.size
+_DATA, _ZEROS = 1, 2
+_IDENTITY = Struct("<8sQdQ")
+_MAGIC = b"PVSNAP01"
+_ZERO_REGION = bytes(REGION_BYTES)
+_BITS_AS_BYTES = [bytes(byte >> bit & 1 for bit in range(8)) for byte in range(256)]
+
+
+class SideFileDamaged(MediumFailure):
+    """A side file has a wrong checksum, or belongs to another snapshot."""
+
+
+def count_regions(size_bytes: int) -> int:
+    return -(-size_bytes // REGION_BYTES)
+
+
+def side_file_bytes(size_bytes: int) -> int:
+    """Return the apparent size of the side file for a volume of ``size_bytes``."""
+    return _find_areas(size_bytes)[2] + count_regions(size_bytes) * REGION_BYTES
+
+
+def _find_areas(size_bytes: int) -> tuple[int, int, int]:
+    """Return the number of bitmap sectors, and the offsets of the entries and of the data."""
+    regions = count_regions(size_bytes)
+    sectors = -(-regions // _REGIONS_PER_SECTOR)
+    entries_at = count_regions(sectors * SECTOR_BYTES) * REGION_BYTES
+    return sectors, entries_at, entries_at + count_regions(regions * _ENTRY.size) * REGION_BYTES
+
+
+async def has_copies(file: Volume) -> bool:
+    """Return True if any bit is set in the side file of an unknown snapshot. Raises ``VolumeError``."""
+    # The volume is smaller than the file, so this covers its bitmap. The entries that it may also cover are all zeros
+    # until the first copy.
+    length = min(_find_areas(file.size_bytes)[0] * SECTOR_BYTES, file.size_bytes)
+    sectors = bytes(await file.read(0, length))
+    return any(any(sectors[at + _SECTOR_HEADER.size : at + SECTOR_BYTES]) for at in range(0, length, SECTOR_BYTES))
+
+
+def list_runs(regions: Iterable[int]) -> Iterator[range]:
+    """Group ascending region numbers into runs of adjacent ones."""
+    for _, group in groupby(enumerate(regions), lambda pair: pair[1] - pair[0]):
+        run = [region for _, region in group]
+        yield range(run[0], run[-1] + 1)
+
+
+class SideFile:
+    """The side file ``file`` of the snapshot ``record``. Call :meth:`format` or :meth:`load` first.
+
+    All coroutines raise ``VolumeError``.
+    """
+
+    def __init__(self, file: Volume, record: SnapshotRecord) -> None:
+        self.file = file
+        self.number, self.size_bytes = record.number, record.size_bytes
+        self.region_count = count_regions(record.size_bytes)
+        self._sector_count, self._entries_at, self._data_at = _find_areas(record.size_bytes)
+        self._seed = checksum.crc32c(_IDENTITY.pack(_MAGIC, record.number, record.created_at, record.size_bytes))
+        self._bits = bytearray(self._sector_count * _BITMAP_BYTES_PER_SECTOR)
+        self._data_counts = [0] * self._sector_count
+        self._lock = Lock()  # held while a sector of the bitmap or of the entries is updated
+
+    def __contains__(self, region: int) -> bool:
+        """Return True if the region can be read from this file. Its bit may not be durable yet."""
+        return region < self.region_count and bool(self._bits[region >> 3] >> (region & 7) & 1)
+
+    @property
+    def used_bytes(self) -> int:
+        """The size of the stored data."""
+        return sum(self._data_counts) * REGION_BYTES
+
+    def expand_bitmap(self) -> bytes:
+        """Return one byte per region, which is 1 if the region is stored."""
+        return b"".join(map(_BITS_AS_BYTES.__getitem__, self._bits))[: self.region_count]
+
+    def region_bytes(self, region: int) -> int:
+        """Return the length of a region. Only the last one can be short."""
+        return min(REGION_BYTES, self.size_bytes - region * REGION_BYTES)
+
+    async def format(self) -> None:
+        """Durably write an empty bitmap to a new file."""
+        await self.file.write(0, b"".join(map(self._encode_sector, range(self._sector_count))))
+        await self.file.flush()
+
+    async def load(self) -> None:
+        """Read and check the bitmap."""
+        if self.file.size_bytes != side_file_bytes(self.size_bytes):
+            raise SideFileDamaged(f"it has {self.file.size_bytes} bytes, not {side_file_bytes(self.size_bytes)}")
+        await self.file.flush()  # a bit that a killed process has left in the cache must be durable before it is used
+        sectors = bytes(await self.file.read(0, self._sector_count * SECTOR_BYTES))
+        for index in range(self._sector_count):
+            sector, at = sectors[index * SECTOR_BYTES : (index + 1) * SECTOR_BYTES], index * _BITMAP_BYTES_PER_SECTOR
+            _, self._data_counts[index] = _SECTOR_HEADER.unpack_from(sector)
+            self._bits[at : at + _BITMAP_BYTES_PER_SECTOR] = sector[_SECTOR_HEADER.size :]
+            if self._encode_sector(index) != sector:
+                raise SideFileDamaged("its bitmap has a wrong checksum")
+
+    async def store(self, regions: Mapping[int, Buffer]) -> None:
+        """Durably add regions, given in ascending order, that are not stored yet. Concurrent calls share flushes."""
+        entries = {}
+        for region, data in regions.items():
+            is_zeros = _ZERO_REGION.startswith(data)
+            entries[region] = (_ZEROS, 0) if is_zeros else (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF))
+            if not is_zeros:
+                await self.file.write(self._data_at + region * REGION_BYTES, data)
+        async with self._lock:
+            await self._write_entries(entries)
+        await self.file.flush()
+        async with self._lock:
+            for region, (kind, _) in entries.items():
+                self._bits[region >> 3] |= 1 << (region & 7)
+                self._data_counts[region // _REGIONS_PER_SECTOR] += kind == _DATA
+            for index in dict.fromkeys(region // _REGIONS_PER_SECTOR for region in regions):
+                await self.file.write(index * SECTOR_BYTES, self._encode_sector(index))
+        await self.file.flush()
+
+    async def read(self, region: int) -> Buffer:
+        """Read and check a stored region."""
+        sector = await self.file.read(self._entries_at + region // _ENTRIES_PER_SECTOR * SECTOR_BYTES, SECTOR_BYTES)
+        kind, crc = _ENTRY.unpack_from(sector, region % _ENTRIES_PER_SECTOR * _ENTRY.size)
+        if (kind, crc) == (_ZEROS, 0):
+            return _ZERO_REGION[: self.region_bytes(region)]
+        data = await self.file.read(self._data_at + region * REGION_BYTES, self.region_bytes(region))
+        if (kind, crc) != (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF)):
+            raise SideFileDamaged(f"the data for offset {region * REGION_BYTES} has a wrong checksum")
+        return data
+
+    async def _write_entries(self, entries: Mapping[int, tuple[int, int]]) -> None:
+        for index, regions in groupby(entries, lambda region: region // _ENTRIES_PER_SECTOR):
+            offset = self._entries_at + index * SECTOR_BYTES
+            sector = bytearray(await self.file.read(offset, SECTOR_BYTES))
+            for region in regions:
+                _ENTRY.pack_into(sector, region % _ENTRIES_PER_SECTOR * _ENTRY.size, *entries[region])
+            await self.file.write(offset, sector)
+
+    def _encode_sector(self, index: int) -> bytes:
+        bits = self._bits[index * _BITMAP_BYTES_PER_SECTOR : (index + 1) * _BITMAP_BYTES_PER_SECTOR]
+        count = self._data_counts[index]
+        crc = checksum.crc32c(bits, checksum.crc32c(_SECTOR_HEADER.pack(index, count), self._seed))
+        return _SECTOR_HEADER.pack(crc, count) + bits

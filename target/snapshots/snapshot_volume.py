@@ -1,0 +1,170 @@
+"""The volume filter that copies data to snapshots before it is overwritten, and pauses writes for a new one. [C]"""
+
+from asyncio import Event
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, cast
+
+from storage_model.volume import (
+    AtomicVolume,
+    BatchVolume,
+    Buffer,
+    CachedVolume,
+    DirectVolume,
+    VectoredVolume,
+    Volume,
+)
+from target.snapshots.chain import SnapshotChain
+
+_UNFILTERED = (
+    "read_now file_range_now write_now readv_now submit_reads submit_flush read_allocated erase_atomic_journal"
+).split()
+"""The optional methods that need no check. ``write_now`` is covered by ``can_write_now``."""
+
+
+class SnapshotVolume:
+    """A filter over the backing store ``backing``, with the same optional interfaces.
+
+    While the volume has no snapshot, the synchronous methods are those of ``backing`` itself, and so cost nothing.
+    Callers must therefore look them up for each call. ``is_writing_now`` returns True while such a write is blocked in
+    another thread. Without ``has_atomic_writes``, the filter is no ``AtomicVolume``.
+    """
+
+    def __init__(
+        self,
+        backing: Volume,
+        chain: SnapshotChain,
+        *,
+        has_atomic_writes: bool = True,
+        is_writing_now: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.backing = backing
+        self.chain = chain
+        self.read, self.flush, self.block_status = backing.read, backing.flush, backing.block_status
+        for name in _UNFILTERED:
+            if hasattr(backing, name):
+                setattr(self, name, getattr(backing, name))
+        if has_atomic_writes and isinstance(backing, AtomicVolume):
+            self.write_atomic = self._write_atomic
+        if isinstance(backing, BatchVolume):
+            self.submit_writes = self._submit_writes
+        self._cached = backing if isinstance(backing, CachedVolume) else None
+        self._is_writing_now = is_writing_now
+        self._in_flight = 0
+        self._resumed: Event | None = None  # exists while writes are paused
+        self._is_checked = False
+        chain.on_changed = self._bind_methods
+        self._bind_methods()
+
+    @property
+    def size_bytes(self) -> int:
+        return self.backing.size_bytes
+
+    @property
+    def block_length(self) -> int:
+        return self.backing.block_length
+
+    @property
+    def has_lost_writes(self) -> bool:
+        return self._cached is not None and self._cached.has_lost_writes
+
+    def clear_lost_writes(self) -> bool:
+        return self._cached is not None and self._cached.clear_lost_writes()
+
+    @property
+    def is_idle(self) -> bool:
+        """True if no write is in flight at the backing store."""
+        return not self._in_flight and not self._is_writing_now()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Hold new writes during the block. Those in flight continue; see :attr:`is_idle`."""
+        assert self._resumed is None, "snapshots are created one at a time"
+        self._resumed = resumed = Event()
+        self._bind_methods()
+        try:
+            yield
+        finally:
+            self._resumed = None
+            self._bind_methods()
+            resumed.set()
+
+    def _bind_methods(self) -> None:
+        self._is_checked = self._resumed is not None or not self.chain.is_empty
+        backing: Any = self.backing
+        if hasattr(backing, "can_write_now"):
+            self.can_write_now = self._can_write_now if self._is_checked else backing.can_write_now
+        if hasattr(backing, "writev_now"):
+            self.writev_now = self._writev_now if self._is_checked else backing.writev_now
+
+    def _may_write(self, offset_bytes: int, length_bytes: int) -> bool:
+        return self._resumed is None and self.chain.is_preserved(offset_bytes, length_bytes)
+
+    def _can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
+        backing = cast(DirectVolume, self.backing)
+        return self._may_write(offset_bytes, len(data)) and backing.can_write_now(offset_bytes, data)
+
+    def _writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+        backing = cast(VectoredVolume, self.backing)
+        return self._may_write(offset_bytes, sum(map(len, parts))) and backing.writev_now(offset_bytes, parts)
+
+    def _submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
+    ) -> bool:
+        def on_written(error: Exception | None) -> None:
+            self._in_flight -= 1
+            done(error)
+
+        if self._is_checked and not all(self._may_write(offset, len(data)) for offset, data in writes):
+            return False
+        is_started = cast(BatchVolume, self.backing).submit_writes(writes, on_written, fua=fua)
+        self._in_flight += is_started
+        return is_started
+
+    async def _wait_until_writable(self, ranges: Sequence[tuple[int, int]]) -> None:
+        """Wait until all ranges, given as (offset, length), are preserved and writes are not paused."""
+        while not all(self._may_write(*each) for each in ranges):
+            if self._resumed is not None:
+                await self._resumed.wait()
+            for each in ranges:
+                await self.chain.preserve(*each)
+
+    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        if self._is_checked:
+            await self._wait_until_writable([(offset_bytes, len(data))])
+        self._in_flight += 1
+        try:
+            await self.backing.write(offset_bytes, data, fua=fua)
+        finally:
+            self._in_flight -= 1
+
+    async def _write_atomic(self, offset_bytes: int, data: Buffer) -> None:
+        await self._wait_until_writable([(offset_bytes, len(data))])
+        self._in_flight += 1
+        try:
+            await cast(AtomicVolume, self.backing).write_atomic(offset_bytes, data)
+        finally:
+            self._in_flight -= 1
+
+    async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
+        """Deallocate a range. If that needs copies, its holes are skipped, because they would not change."""
+        end = offset_bytes + length_bytes
+        if self._may_write(offset_bytes, length_bytes):
+            await self._unmap(offset_bytes, length_bytes)
+            return
+        while offset_bytes < end:
+            for extent in await self.backing.block_status(offset_bytes, end - offset_bytes):
+                if extent.is_mapped:
+                    await self._unmap(extent.offset_bytes, extent.length_bytes)
+                offset_bytes = extent.offset_bytes + extent.length_bytes
+
+    async def _unmap(self, offset_bytes: int, length_bytes: int) -> None:
+        await self._wait_until_writable([(offset_bytes, length_bytes)])
+        self._in_flight += 1
+        try:
+            await self.backing.unmap(offset_bytes, length_bytes)
+        finally:
+            self._in_flight -= 1
+
+    async def close(self) -> None:
+        await self.backing.close()

@@ -1,0 +1,125 @@
+"""Random snapshots, deletions and restores under random writes and power losses, compared with copies in memory."""
+
+import asyncio
+from itertools import count
+
+import pytest
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import SnapshotState
+from target.snapshots.array_snapshots import ArraySnapshots
+from target.volumes.memory_volume import MemoryVolume
+from tests.support.snapshot_storage import CachingFile, FakeCatalog, FakeSideFiles, Power
+
+NAMES = ("x", "y")
+SIZE_BYTES = 3 * REGION_BYTES + 1024
+
+
+class World:
+    """Two volumes of one array. ``expected`` has the contents of both at each snapshot point."""
+
+    def __init__(self, seed: int) -> None:
+        self.power = Power(seed)
+        self.random = self.power.random
+        self.disks = {name: CachingFile(self.power, SIZE_BYTES) for name in NAMES}
+        self.stores = {name: FakeSideFiles(self.power) for name in NAMES}
+        self.catalog = FakeCatalog(self.power)
+        self.expected: dict[str, dict[str, bytes]] = {}
+        self.must_exist: set[str] = set()
+        self.names = map(str, count())
+        self.writers: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        self.snapshots = ArraySnapshots(self.catalog, lambda: 0.0, lambda _: asyncio.sleep(0))
+        for name in NAMES:
+            await self.snapshots.attach(name, self.disks[name], self.stores[name])
+        for name, number in self.list_snapshots(SnapshotState.RESTORING).items():
+            await self.restore(name, number)
+
+    def list_snapshots(self, state: SnapshotState = SnapshotState.VALID) -> dict[str, int]:
+        return {each.name: each.number for each in self.snapshots.list_records() if each.state is state}
+
+    def read_disks(self) -> dict[str, bytes]:
+        """Read both disks at one instant. ``MemoryVolume.read`` never suspends."""
+        contents = {}
+        for name, disk in self.disks.items():
+            with pytest.raises(StopIteration) as result:
+                MemoryVolume.read(disk, 0, disk.size_bytes).send(None)
+            contents[name] = bytes(result.value.value)
+        return contents
+
+    async def write_forever(self) -> None:
+        while self.writers:
+            volume = self.snapshots.volumes[self.random.choice(NAMES)]
+            offset = self.random.randrange(0, volume.size_bytes, 512)
+            length = min(self.random.choice((512, 4096, REGION_BYTES)), volume.size_bytes - offset)
+            if self.random.random() < 0.2:
+                await volume.unmap(offset, length)
+            else:
+                await volume.write(offset, self.random.randbytes(1) * length)
+            for _ in range(self.random.randrange(40)):
+                await asyncio.sleep(0)
+
+    async def restore(self, name: str, number: int) -> None:
+        await self.snapshots.restore(number)
+        for volume, data in self.read_disks().items():
+            assert data == self.expected[name][volume].ljust(len(data), b"\0")
+
+    async def operate(self) -> None:
+        self.writers = self.writers or [asyncio.create_task(self.write_forever()) for _ in range(3)]
+        valid, choice = self.list_snapshots(), self.random.random()
+        if choice < 0.4 or not valid:
+            name = next(self.names)
+            await self.snapshots.create(
+                NAMES, "group", name, check=lambda: self.expected.update({name: self.read_disks()})
+            )
+            self.must_exist.add(name)
+        elif choice < 0.75:
+            self.must_exist.discard(name := self.random.choice(list(valid)))
+            await self.snapshots.delete(valid[name], wait=self.random.random() < 0.3)
+        elif choice < 0.8:
+            await (disk := self.disks["x"]).grow(disk.size_bytes + REGION_BYTES // 2)
+        else:
+            writers, self.writers = self.writers, []
+            await asyncio.gather(*writers)
+            await self.restore(*self.random.choice(list(valid.items())))
+        await self.check()
+
+    async def check(self) -> None:
+        valid = self.list_snapshots()
+        assert self.must_exist <= valid.keys() and not self.list_snapshots(SnapshotState.INVALID)
+        for name, number in valid.items():
+            for volume, data in self.expected[name].items():
+                assert await self.snapshots.get_snapshots(volume).read(number, 0, len(data)) == data
+
+    async def run_until_power_loss(self, before: set[asyncio.Task]) -> None:
+        async def operate_forever() -> None:
+            while True:
+                await self.operate()
+
+        operator = asyncio.create_task(operate_forever())
+        for _ in range(self.random.randrange(1500)):
+            await asyncio.sleep(0)
+        failed = [task for task in (operator, *self.writers) if task.done()]
+        while tasks := asyncio.all_tasks() - before:
+            for task in tasks:
+                task.cancel()
+            await asyncio.sleep(0)
+        await asyncio.gather(*failed)
+        self.writers = []
+        for file in (*self.disks.values(), *(file for store in self.stores.values() for file in store.files.values())):
+            await file.lose_power()
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_snapshots_keep_their_contents(seed: int) -> None:
+    world, before = World(seed), asyncio.all_tasks()
+    for _ in range(4):
+        await world.start()
+        await world.check()
+        await world.run_until_power_loss(before)
+    await world.start()
+    await world.check()
+    for number in {each.number for each in world.snapshots.list_records()}:
+        await world.snapshots.delete(number)
+    assert not world.catalog.records and not any(store.files for store in world.stores.values())
