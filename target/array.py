@@ -117,6 +117,8 @@ class Array:
         """The digests of the secret and certificate files in effect. ``changed_secrets`` compares two values."""
         self.on_web_token: Callable[[Secret | None], None] = lambda token: None
         """Receives the web UI's password after each reload."""
+        self.on_unit_changed: Callable[[], None] = lambda: None
+        """Called when a reload has added an LU or detached its pair, before hosts can use it."""
         self.events: EventBus | None = None
         self._server = DeviceServer(self._visible_units)
         groups = all_portal_groups(config.portals, config.portal_groups)
@@ -383,6 +385,7 @@ class Array:
         set_paired(volume, False)
         unit.set_offline(None)
         unit.pair, unit.volume = None, self._backends.wrap_volume(pair.volume, volume)
+        self.on_unit_changed()
         self._pair_factory.close_bitmap(pair.name)
         if self.events is not None:
             self.events.remove_pair(pair.name)
@@ -533,6 +536,7 @@ class Array:
         if self.peer is not None:
             self._apply_hold()  # it may have changed since the volume was staged
         self._attach_unit(unit, config, volume_id)
+        self.on_unit_changed()
         self._sanitize_store.resume(unit)
         self.update_visibility(config)
         log.info("volume %s: added as LUN %d", config.name, config.lun)
@@ -574,6 +578,7 @@ class Array:
         """Stop serving a volume and close it. Commands in flight are aborted after ``DRAIN_TIMEOUT_SECONDS``."""
         unit = self.units.pop(config.lun)
         self.update_visibility(config)
+        self._server.faults.remove(self._server.faults.list_for_lun(config.lun))  # or they would hit the next volume
         try:
             if not await self.try_drain(unit):
                 await self._server.abort_all(unit)

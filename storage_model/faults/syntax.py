@@ -10,10 +10,11 @@ from enum import IntEnum
 
 from storage_model.errors import UserError
 from storage_model.faults import requests
-from storage_model.faults.fault import MAX_FAULTS, MAX_SECONDS, Effect, Fault, Match, Schedule
+from storage_model.faults.fault import MAX_FAULTS, MAX_SECONDS, Effect, Fault, Match, Schedule, is_host
 from storage_model.faults.requests import RequestKind, RequestType, normalise_words, select_requests
 from storage_model.options.address import format_address, split_address
 from storage_model.options.suggestion import did_you_mean
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunctionResponse
@@ -164,7 +165,15 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
             raise UserError(f"lun={named} contradicts LUN {lun}, for which the fault is set; omit lun")
         lun = named
     port = _parse_int("port", options["port"], 1, 0xFFFF) if "port" in options else None
-    return Match(types, blocks, options.get("host"), port, lun)
+    return Match(types, blocks, _parse_host(options["host"]) if "host" in options else None, port, lun)
+
+
+def _parse_host(text: str) -> str:
+    if re.search(r"[*?+#\s]", text):
+        raise UserError(f"host={text} is not one iSCSI name or its end after a colon; set one fault for each host")
+    if is_host(text, PAIRCTL_INITIATOR_NAME):
+        raise UserError(f"host={text} would never fire, because no fault matches pairctl")
+    return text
 
 
 def _default_on(fault: Fault) -> str:

@@ -20,6 +20,9 @@ from target.faults.history import RequestHistory
 
 log = logging.getLogger("pairvol.faults")
 
+CanApply = Callable[[Fault], bool]
+"""A function that returns False if the effect of a matching fault would not change the request."""
+
 
 class Timer(Protocol):
     """A cancellable timer, such as ``asyncio.TimerHandle``."""
@@ -68,6 +71,8 @@ class SetFault:
         """True after the fault was removed or its duration has passed."""
         self.paused: dict[Event, None] = {}
         """The events that wake the requests that this fault delays or holds, oldest first."""
+        self.shadowed_by: Fault | None = None
+        """An older fault that has hit a request that this one matches."""
         self.expiry: Timer | None = None
         self._changed = Event()
 
@@ -103,6 +108,8 @@ class SetFault:
         """Return one line that reports that the fault never fired, and why."""
         if self.matches:
             return f"fault {self.fault} never fired: its schedule skipped all {self.matches} matching requests"
+        if self.shadowed_by is not None:
+            return f"fault {self.fault} never fired: the older fault {self.shadowed_by} hit its requests first"
         needs_digest = f" on a session with {self.fault.argument} digests" * (self.fault.effect is Effect.BAD_DIGEST)
         return f"fault {self.fault} never fired: no matching request reached it{needs_digest}"
 
@@ -179,25 +186,41 @@ class FaultInjector:
         """Return True if an active fault can match a SCSI command for ``lun``."""
         return any(each.fault.match.lun in (None, lun) and each.fault.match.has_commands for each in self.active)
 
-    def select(self, request: Request, can_apply: Callable[[Fault], bool] = lambda fault: True) -> tuple[SetFault, ...]:
-        """Count a request against the active faults, and return those that hit it.
+    def is_exempt(self, initiator_name: str) -> bool:
+        """Return True if faults are set, but must not affect this initiator: ``pairctl``, which removes them."""
+        return bool(self.faults) and initiator_name == PAIRCTL_INITIATOR_NAME
 
-        The result has any number of waits, followed by at most one other effect: that of the oldest fault that hits.
-        Requests from ``pairctl`` never match, so that it can always remove the faults.
+    def select_waits(self, request: Request, can_apply: CanApply = lambda fault: True) -> list[SetFault]:
+        """Count a request that has just arrived against the delays and hangs, and return all that hit it."""
+        waits = [each for each in self._list_matching(request, can_apply) if each.fault.effect.is_wait]
+        return [each for each in waits if self._count_match(each, request)]
+
+    def select_effect(self, request: Request, can_apply: CanApply = lambda fault: True) -> Fault | None:
+        """Count a request against the other faults, oldest first, until one hits it. Return that fault.
+
+        Call this after the waits of the request, so that a request that is aborted meanwhile uses up no hit.
         """
-        if request.initiator_name == PAIRCTL_INITIATOR_NAME:
-            return ()
-        matching = [each for each in self.active if each.fault.match.includes(request) and can_apply(each.fault)]
-        hits = [each for each in matching if each.fault.effect.is_wait and each.count_match()]
-        for each in matching:
-            if not each.fault.effect.is_wait and each.count_match():
-                hits.append(each)
-                break
-        for each in hits:
-            log.debug("fault %d: hit %d: %s from %s", each.number, each.hits, request.type, request.initiator_name)
-        if hits:
-            self._update_active()
-        return tuple(hits)
+        hit = None
+        for each in self._list_matching(request, can_apply):
+            if each.fault.effect.is_wait:
+                continue
+            if hit is not None:
+                each.shadowed_by = hit
+            elif self._count_match(each, request):
+                hit = each.fault
+        return hit
+
+    def _list_matching(self, request: Request, can_apply: CanApply) -> list[SetFault]:
+        if self.is_exempt(request.initiator_name):
+            return []
+        return [each for each in self.active if each.fault.match.includes(request) and can_apply(each.fault)]
+
+    def _count_match(self, matched: SetFault, request: Request) -> bool:
+        if not matched.count_match():
+            return False
+        log.debug("fault %d: hit %d: %s from %s", matched.number, matched.hits, request.type, request.initiator_name)
+        self._update_active()
+        return True
 
     async def pause(self, hit: SetFault, wake: Event) -> None:
         """Wait for the end of a DELAY or HANG, or until the caller sets ``wake``. Sets ``wake`` in either case."""

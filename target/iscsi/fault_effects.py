@@ -52,16 +52,16 @@ class RequestFaults:
         self._has_seen_login = True
         if request is None:
             return False
-        hits = faults.select(request) if len(self._paused) < MAX_PAUSED_REQUESTS else ()
         if faults.history is not None:
             self.on_ended(raw.itt, None)  # an earlier request with this ITT will not be answered
-            record = self._unanswered[raw.itt] = faults.history.begin(request)
-            record.faults = tuple(str(hit.fault) for hit in hits)
-        if hits and hits[0].fault.effect.is_wait:
-            self._driver.run_in_background(self._pause_and_apply(raw, hits))
-        elif hits:
-            self._apply(raw, hits[0].fault)
-        return bool(hits)
+            self._unanswered[raw.itt] = faults.history.begin(request)
+        if len(self._paused) >= MAX_PAUSED_REQUESTS:
+            return False
+        if waits := faults.select_waits(request):
+            self._record_hits(raw, [hit.fault for hit in waits])
+            self._driver.run_in_background(self._pause_and_apply(raw, request, waits))
+            return True
+        return self._apply_effect(raw, request)
 
     def on_ended(self, itt: int, status: IntEnum | None) -> None:
         """Complete the record of the request with this ITT, if there is one."""
@@ -95,11 +95,11 @@ class RequestFaults:
             found = _PLAIN_REQUESTS.get(raw.opcode)
         return found and Request(found, normalise_name(self._connection.initiator_name), port, lun)
 
-    async def _pause_and_apply(self, raw: RawPdu, hits: Sequence[SetFault]) -> None:
+    async def _pause_and_apply(self, raw: RawPdu, request: Request, waits: Sequence[SetFault]) -> None:
         connection = self._connection
         connection.set_login_deadline(None)
-        for hit in hits:
-            if hit.fault.effect.is_wait and connection.phase is not Phase.ENDED:
+        for hit in waits:
+            if connection.phase is not Phase.ENDED:
                 self._paused.add(wake := Event())
                 try:
                     await self._faults.pause(hit, wake)
@@ -107,7 +107,19 @@ class RequestFaults:
                     self._paused.discard(wake)
         if connection.phase is not Phase.ENDED:
             connection.set_login_deadline(self._clock())
-            self._apply(raw, hits[-1].fault)
+            if not self._apply_effect(raw, request):
+                connection.process(raw)
+
+    def _record_hits(self, raw: RawPdu, faults: Sequence[Fault]) -> None:
+        if (record := self._unanswered.get(raw.itt)) is not None:
+            record.faults += tuple(map(str, faults))
+
+    def _apply_effect(self, raw: RawPdu, request: Request) -> bool:
+        """Match a request against the faults that are not waits. Return True if one has taken it over."""
+        if (fault := self._faults.select_effect(request)) is not None:
+            self._record_hits(raw, [fault])
+            self._apply(raw, fault)
+        return fault is not None
 
     def _apply(self, raw: RawPdu, fault: Fault) -> None:
         connection = self._connection
@@ -129,8 +141,6 @@ class RequestFaults:
                 self._driver.reset()
             case Effect.POWER_CUT:
                 self._faults.environment.cut_power(fault.seconds, fault.schedule.seed)
-            case _:  # the end of a delay or hang
-                connection.process(raw)
 
 
 _PLAIN_REQUESTS: dict[int, requests.RequestType] = {

@@ -14,8 +14,7 @@ from storage_model.volume import (
     SpaceExhausted,
     VolumeError,
 )
-from target.scsi.commands.table import ROWS_BY_OPCODE
-from target.scsi.unit.command_row import CommandRow
+from target.scsi.commands.table import find_row
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
@@ -41,8 +40,8 @@ def map_volume_error(error: VolumeError, task: ScsiTask, lu: LogicalUnit) -> Che
         case NotReady():
             return CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_NOT_READY_CAUSE_NOT_REPORTABLE)
         case MediumFailure():
-            entry = ROWS_BY_OPCODE[task.cdb[0]]
-            writes = isinstance(entry, CommandRow) and (entry.writes or entry.operation_code in _FLUSH_OPCODES)
+            row = find_row(task.cdb)
+            writes = row is not None and (row.writes or row.operation_code in _FLUSH_OPCODES)
             lu.error_counters.count(task.cdb[0], writes=writes)
             return CheckCondition(
                 SenseKey.MEDIUM_ERROR,

@@ -438,14 +438,11 @@ class DeviceServer:
         if task.attribute is TaskAttribute.ACA:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_MESSAGE_ERROR)
         blockers = lu.tasks.find_blockers(task)
-        if blockers:
+        if blockers and not self.faults.is_exempt(task.nexus.initiator_name):  # a fault may be holding a blocker
             enabled = Event()
             lu.tasks.call_when_ended(blockers, enabled.set)
-            lu.tasks.dormant.append(task)
-            try:
+            with lu.tasks.keeping_dormant(task):
                 await enabled.wait()
-            finally:
-                lu.tasks.dormant = [other for other in lu.tasks.dormant if other is not task]
         if task.is_aborted:
             raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # never sent to the initiator
 

@@ -19,7 +19,7 @@ from storage_model.volume import Buffer, MediumFailure, OutcomeUnknown, VolumeEr
 from target.faults.injector import FaultInjector, SetFault
 from target.scsi.check_condition import build_check_condition, map_volume_error
 from target.scsi.unit.command_context import CommandContext
-from target.scsi.unit.task import CopyManagerTask, InjectedOutcome, ScsiTask, TaskOutcome
+from target.scsi.unit.task import OUTCOME_UNKNOWN, CopyManagerTask, InjectedOutcome, ScsiTask, TaskOutcome
 
 Execute = Callable[[], Awaitable[TaskOutcome] | TaskOutcome]
 """A function that repeats the admission check of the command and starts it."""
@@ -38,28 +38,19 @@ def describe_command(task: ScsiTask) -> Request:
 def inject_faults(faults: FaultInjector, context: CommandContext, execute: Execute) -> Awaitable[TaskOutcome] | None:
     """Match an admitted command against the faults. Return its outcome if any of them hits, otherwise None."""
     task, request = context.task, describe_command(context.task)
+    task.faults = ()
     if request.type == _SET_FAULTS and not task.data_out:  # the command that removes the faults
-        task.faults = ()
         return None
-    hits = faults.select(request, lambda fault: _can_apply(faults, fault, task))
-    task.faults = tuple(str(hit.fault) for hit in hits)
-    return _FaultyCommand(faults, context, request, execute).run(hits) if hits else None
-
-
-def _can_apply(faults: FaultInjector, fault: Fault, task: ScsiTask) -> bool:
-    """Return False if the effect would not change this command, so that it must not count as a hit."""
-    if isinstance(task, CopyManagerTask):  # an internal read or write of EXTENDED COPY, which sees only bad blocks
-        return fault.effect is Effect.FAIL and fault.match.blocks is not None and not fault.reports_success
-    if fault.effect in (Effect.SHORT, Effect.CORRUPT):
-        return (len(task.data_out) or task.data_in_length) > fault.length_bytes
-    if fault.effect is Effect.BAD_DIGEST:
-        has_segment = fault.argument == "header" or task.data_in_length > 0
-        return has_segment and faults.environment.uses_digest(task.nexus, fault.argument)
-    return True
+    command = _FaultyCommand(faults, context, request, execute)
+    if waits := faults.select_waits(request, command.can_apply):
+        task.faults = tuple(str(hit.fault) for hit in waits)
+        return command.run_after(waits)
+    fault = command.select_effect()
+    return None if fault is None else command.run(fault)
 
 
 class _FaultyCommand:
-    """One command that faults have hit."""
+    """One command that is being matched against the faults, or that they have hit."""
 
     def __init__(self, faults: FaultInjector, context: CommandContext, request: Request, execute: Execute) -> None:
         self._faults = faults
@@ -67,17 +58,41 @@ class _FaultyCommand:
         self._request = request
         self._start = execute
 
-    async def run(self, hits: Sequence[SetFault]) -> TaskOutcome:
-        task, last = self._task, hits[-1].fault
-        task.can_zero_copy = False
+    def can_apply(self, fault: Fault) -> bool:
+        """Return False if the effect would not change this command, so that it must not count as a hit."""
+        task = self._task
+        if isinstance(task, CopyManagerTask):  # an internal read or write of EXTENDED COPY, which sees only bad blocks
+            return fault.effect is Effect.FAIL and fault.match.blocks is not None and not fault.reports_success
+        if fault.effect in (Effect.SHORT, Effect.CORRUPT):
+            in_cdb = (blocks * self._lu.block_length for _, blocks in self._request.ranges)
+            return min([len(task.data_out) or task.data_in_length, *in_cdb]) > fault.length_bytes
+        if fault.effect is Effect.BAD_DIGEST:
+            has_segment = fault.argument == "header" or task.data_in_length > 0
+            return has_segment and self._faults.environment.uses_digest(task.nexus, fault.argument)
+        return True
+
+    def select_effect(self) -> Fault | None:
+        """Return the fault that hits the command and is not a wait, and add it to the faults of the task."""
+        fault = self._faults.select_effect(self._request, self.can_apply)
+        if fault is not None:
+            self._task.faults = (*(self._task.faults or ()), str(fault))
+        return fault
+
+    async def run_after(self, waits: Sequence[SetFault]) -> TaskOutcome:
+        """Wait for each delay and hang, and then match the command against the other faults."""
+        task = self._task
         if self._lu.pair is not None and task.peer_heartbeat is None:
             task.peer_heartbeat = self._lu.pair.peer_heartbeat  # so that the peer can determine how long it has waited
-        for hit in hits:
-            if hit.fault.effect.is_wait and not task.is_aborted:
-                await self._wait(hit)
-        if task.is_aborted:
+        for hit in waits:
+            await self._wait(hit)
+        return await self.run(None if task.is_aborted else self.select_effect())
+
+    async def run(self, fault: Fault | None) -> TaskOutcome:
+        """Apply the effect of ``fault``, or execute the command unchanged if that is None."""
+        if self._task.is_aborted:
             return TaskOutcome(ScsiStatus.BUSY)  # never sent to the initiator
-        return await (self._execute() if last.effect.is_wait else self._apply(last))
+        self._task.can_zero_copy = False
+        return await (self._execute() if fault is None else self._apply(fault))
 
     async def _apply(self, fault: Fault) -> TaskOutcome:
         environment = self._faults.environment
@@ -90,6 +105,8 @@ class _FaultyCommand:
                 return await self._corrupt(fault)
             case Effect.BAD_DIGEST:
                 outcome = await self._execute()
+                if outcome.status is OUTCOME_UNKNOWN:  # as an InjectedOutcome, it would be sent as TASK ABORTED
+                    return outcome
                 fields = outcome.status, outcome.data_in, outcome.sense, outcome.transfer_length_bytes
                 return InjectedOutcome(*fields, bad_digest=fault.argument)
             case Effect.POWER_CUT:
@@ -101,16 +118,18 @@ class _FaultyCommand:
                     await self._execute()
                 if not self._task.is_aborted:  # otherwise the nexus may have a new connection
                     environment.reset_connection(self._task.nexus)
-        if not self._task.is_aborted:
-            await self._wait(None)
+        await self._wait(None)
         return TaskOutcome(ScsiStatus.BUSY)  # never sent to the initiator
 
     async def _wait(self, hit: SetFault | None) -> None:
         """Wait until the task is aborted, or until ``hit``, a delay or hang, lets it continue."""
+        if self._task.is_aborted:
+            return
         wake = Event()
         self._task.on_abort = wake.set
         try:
-            await (wake.wait() if hit is None else self._faults.pause(hit, wake))
+            with self._lu.tasks.keeping_dormant(self._task):
+                await (wake.wait() if hit is None else self._faults.pause(hit, wake))
         finally:
             self._task.on_abort = None
 

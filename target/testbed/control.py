@@ -244,6 +244,8 @@ class Testbed:
                 raise UserError(f"{operation} cannot be simulated, because LUN {unit.lun} is shared with another array")
 
     def _add_write_caches(self) -> None:
+        """Give each unshared LU a write cache, now and when a reload changes the LUs."""
+        self.array.on_unit_changed = self._add_write_caches
         for unit in self.array.units.values():
             if unit.coordinator is None and not isinstance(unit.volume, WriteCache):
                 unit.volume = add_write_cache(unit.volume)

@@ -29,7 +29,7 @@ class FaultFileWatcher:
     def __init__(self, array: Array) -> None:
         self._array = array
         self._files: Mapping[int, Path] = {}
-        self._versions: dict[int, tuple[int, ...]] = {}
+        self._versions: dict[int, object] = {}  # by LUN
         self._poll_task: asyncio.Task[None] | None = None
 
     def start(self, config: ArrayConfig) -> None:
@@ -42,6 +42,7 @@ class FaultFileWatcher:
         """Poll the fault files of ``config`` instead of the previous ones, and apply new or changed files now."""
         self.stop()
         self._files = _fault_file_paths(config)
+        self._versions = {lun: each for lun, each in self._versions.items() if lun in self._files}
         if self._files:
             self._apply_changes()
             self._poll_task = asyncio.create_task(self._poll())
@@ -59,14 +60,18 @@ class FaultFileWatcher:
     def _apply_changes(self) -> None:
         for lun, path in self._files.items():
             try:
-                if _file_version(path) != self._versions.get(lun):
+                if lun in self._array.units and self._get_version(lun, path) != self._versions.get(lun):
                     self._apply(lun, path)
             except UserError as error:
                 log.error("LUN %d: cannot load the fault file: %s; the previous faults remain active", lun, error)
 
     def _apply(self, lun: int, path: Path) -> None:
-        self._versions[lun] = _file_version(path)
+        self._versions[lun] = self._get_version(lun, path)
         self._array.server.faults.replace(lun, _read_faults(lun, path))
+
+    def _get_version(self, lun: int, path: Path) -> object:
+        """Return a value that changes with the file, and when a reload puts another LU at ``lun``."""
+        return self._array.units.get(lun), _file_version(path)
 
 
 def _fault_file_paths(config: ArrayConfig) -> dict[int, Path]:

@@ -1,6 +1,7 @@
 """The task set of one logical unit: task ordering and aborts (SAM-5 7 and 8)."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from storage_model.nexus import ITNexus
@@ -29,10 +30,11 @@ class TaskSet:
         self._batches: dict[TaskBatch, None] = {}  # batches that have not been split
         self._batched_count = 0  # number of tasks in those batches
         self._watchers: list[tuple[set[int], Callable[[], None]]] = []
+        self.dormant: set[int] = set()
+        """The id() of each task that waits for older tasks or for an injected fault."""
         self._limit = MAX_TASKS
         self.ordered: list[ScsiTask] = []
         """The ORDERED tasks that have not completed. Later tasks wait for them (SAM-5 8.7)."""
-        self.dormant: list[ScsiTask] = []
         self.stalled: dict[int, ScsiTask] = {}
         """Tasks, by id(), that normally bypass the task set but were added because they stalled or await a retry."""
 
@@ -142,7 +144,16 @@ class TaskSet:
         return None
 
     def is_dormant(self, task: ScsiTask) -> bool:
-        return any(other is task for other in self.dormant)
+        return id(task) in self.dormant
+
+    @contextmanager
+    def keeping_dormant(self, task: ScsiTask) -> Iterator[None]:
+        """Flag a task that waits in the block without accessing the LU, so that other commands need not wait for it."""
+        self.dormant.add(id(task))
+        try:
+            yield
+        finally:
+            self.dormant.discard(id(task))
 
     def find_by_nexus(self, nexus: ITNexus) -> list[ScsiTask]:
         return [task for task in self.all() if task.nexus == nexus]

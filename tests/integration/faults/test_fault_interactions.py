@@ -1,0 +1,127 @@
+"""Faults in combination with each other, with task attributes, with pairs, and with configuration changes."""
+
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.pairctl.__main__ import main as pairctl
+from storage_model.nexus import ITNexus
+from storage_model.standards.scsi_task import TaskAttribute
+from target.__main__ import load_configuration
+from target.configuration.config import ArrayConfig
+from target.reload import reload_array
+from target.scsi.unit.task import OUTCOME_UNKNOWN, ScsiTask, TaskOutcome
+from target.testing import CommandTimeout, IscsiArray, ScsiStatus, SessionLost, UnusedFaultWarning, start_array
+from tests.support.fault_commands import read, read_cdb, read_letters, write, write_cdb
+
+WRITE_ATOMIC = "9c 00 0000000000000008 0000 0001 00 00"
+
+
+def load(directory: Path, *volumes: str) -> ArrayConfig:
+    """Return a configuration with a state directory and these volumes, which are given as inline TOML tables."""
+    tables = ", ".join(f'{{size = "1M", {each}}}' for each in volumes)
+    text = f'volumes = [{tables}]\n[array]\nportals = ["127.0.0.1:0"]\nstate_dir = "state"\n'
+    (path := directory / "array.toml").write_text(text)
+    return load_configuration([f"--config={path}"])[0]
+
+
+def reload(array: IscsiArray, config: ArrayConfig) -> None:
+    array.thread.run(reload_array(array.array, config))
+    array.thread.call(lambda: array._fault_files.watch(config))
+
+
+def test_command_that_is_aborted_while_held_does_not_use_up_another_fault(iscsi_array: IscsiArray) -> None:
+    disk, _, busy = iscsi_array.device(), iscsi_array.hold(times=1), iscsi_array.busy(times=1)
+    with pytest.raises(CommandTimeout):
+        disk.send(read_cdb(0), read=512, timeout=0.02)
+    assert (busy.hits, read(disk).status) == (0, ScsiStatus.BUSY)
+
+
+def test_released_command_is_matched_against_the_faults_active_at_its_release(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    with iscsi_array.hold() as held, iscsi_array.fault("ignore") as removed:
+        pending = disk.submit(read_cdb(0), read=512, timeout=5)
+        held.wait()
+        iscsi_array.busy()
+    assert (pending.result().status, removed.hits) == (ScsiStatus.BUSY, 0)
+
+
+def test_held_ping_is_matched_against_the_faults_active_at_its_release(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    with iscsi_array.hold(on="nop") as held:
+        with pytest.raises(CommandTimeout):
+            disk.ping(0.02)
+        held.wait()
+        reset = iscsi_array.fault("disconnect", on="nop")
+    reset.wait()
+    assert iscsi_array.requests[-1].faults == ("hang,on=nop", "disconnect,on=nop")
+
+
+def test_warning_names_the_older_fault_that_took_the_requests() -> None:
+    with start_array() as array:
+        array.busy()
+        array.fail()
+        read(array.device())
+        with pytest.warns(UnusedFaultWarning, match="the older fault busy hit"):
+            array.close()
+
+
+def test_held_read_does_not_hold_an_atomic_write(iscsi_array: IscsiArray) -> None:
+    with iscsi_array.hold(on="read") as held:
+        iscsi_array.device(host="a").submit(read_cdb(0), read=512)
+        held.wait()
+        assert iscsi_array.device(host="b").send(WRITE_ATOMIC, write=bytes(512), timeout=5).is_good
+
+
+def test_pairctl_removes_a_fault_that_holds_an_ordered_command(iscsi_array: IscsiArray) -> None:
+    nexus = ITNexus("iqn.2026-11.org.example:a", bytes(6), 1)
+    task, held = ScsiTask(nexus, 0, 1, read_cdb(0), b"", 512, TaskAttribute.ORDERED), iscsi_array.hold(lun=0)
+    pending = iscsi_array.thread.submit(iscsi_array.array.server.execute(task))
+    held.wait()
+    assert pairctl(["-a", iscsi_array.url, "fault", "0", "none"]) == 0
+    assert pending.result().status is ScsiStatus.GOOD
+
+
+def test_bad_digest_does_not_report_an_unknown_outcome_as_aborted(iscsi_array: IscsiArray, monkeypatch) -> None:
+    """The peer of a pair can return such an outcome, and the connection must then close without a response."""
+    disk, server = iscsi_array.device(digests=True), iscsi_array.array.server
+    dispatch = server._dispatch
+
+    def dispatch_to_peer(context):
+        return dispatch(context) if context.task.faults is None else TaskOutcome(OUTCOME_UNKNOWN)
+
+    monkeypatch.setattr(server, "_dispatch", dispatch_to_peer)
+    iscsi_array.fault("bad-digest=header")
+    with pytest.raises(SessionLost):
+        disk.send(write_cdb(0), write=bytes(512))
+    assert iscsi_array.commands[-1].outcome == "ended without status"
+
+
+def test_short_does_not_hit_a_read_that_is_short_enough_but_has_a_large_buffer(iscsi_array: IscsiArray) -> None:
+    disk, fault = iscsi_array.device(), iscsi_array.fault("short=512", times=1)
+    disk.send(read_cdb(0), read=4096)
+    assert (fault.hits, read(disk, 0, 2).residual) == (0, 512)
+
+
+def test_failed_sanitize_reports_a_write_error(iscsi_array: IscsiArray) -> None:
+    iscsi_array.fail(on="write")
+    assert iscsi_array.device().send("48 02 0000000000 0000 00").sense == "3/0C/00"
+
+
+def test_power_cut_discards_the_writes_to_a_volume_that_a_reload_added(tmp_path: Path) -> None:
+    with IscsiArray(load(tmp_path, 'name = "a"')) as array:
+        reload(array, load(tmp_path, 'name = "a"', 'name = "b"'))
+        assert write(array.device(1)).is_good
+        array.power_cut()
+        array.restart()
+        assert read_letters(array.device(1)) == b"\0"
+
+
+def test_new_volume_does_not_inherit_the_faults_of_its_lun(tmp_path: Path) -> None:
+    (tmp_path / "faults").write_text("busy")
+    with IscsiArray(load(tmp_path, 'name = "a", faults = "faults"')) as array:
+        assert read(array.device(host="a")).status is ScsiStatus.BUSY
+        reload(array, load(tmp_path, 'name = "b", faults = "faults"'))
+        assert read(array.device(host="b")).status is ScsiStatus.BUSY
+        reload(array, load(tmp_path, 'name = "c"'))
+        assert read(array.device(host="c")).is_good
