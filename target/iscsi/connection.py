@@ -361,7 +361,7 @@ class Connection:
             self.send_ping()
 
     def set_login_deadline(self, now: float | None) -> None:
-        """Restart the login timeout at ``now``. None suspends it, because the target itself is holding the login."""
+        """Restart the timeout of a login or logout at ``now``. None suspends it while the target holds the login."""
         self._login_deadline = None if now is None else now + self._limits.login_timeout
 
     def redirect_login(self, address: str) -> None:

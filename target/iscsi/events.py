@@ -31,13 +31,12 @@ class TargetDescription:
     portals: tuple[tuple[str, int], ...] = ()
     tpgt: int = 1
     redirect: str = ""
+    login: tuple[tuple[str, str], ...] = ()
     other_names: frozenset[str] = frozenset()
     """Further target names that a login may ask for. Discovery does not report them."""
 
     def has_name(self, name: str) -> bool:
         return any(name.lower() == each.lower() for each in (self.iqn, *self.other_names))
-
-    login: tuple[tuple[str, str], ...] = ()
 
 
 class LoginRedirected(RemoteProtocolError):

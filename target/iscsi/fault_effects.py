@@ -41,11 +41,15 @@ class RequestFaults:
         self._driver = driver
         self._clock = clock
         self._has_seen_login = False
+        self._is_login_unanswered = False
         self._paused: set[Event] = set()
         self._unanswered: dict[int, RequestRecord] = {}  # by ITT
 
     def intercept(self, raw: RawPdu) -> bool:
         """Record a request and match it against the faults. Return True if a fault has taken it over."""
+        if self._is_login_unanswered:  # this PDU would overtake the first one, and so evade the fault
+            self._connection.end("PDU received before the Login Response")
+            return True
         faults, request = self._faults, None
         if faults.active or faults.history is not None:
             request = self._describe(raw)
@@ -97,7 +101,7 @@ class RequestFaults:
 
     async def _pause_and_apply(self, raw: RawPdu, request: Request, waits: Sequence[SetFault]) -> None:
         connection = self._connection
-        connection.set_login_deadline(None)
+        self._stall_login(raw)
         for hit in waits:
             if connection.phase is not Phase.ENDED:
                 self._paused.add(wake := Event())
@@ -106,9 +110,17 @@ class RequestFaults:
                 finally:
                     self._paused.discard(wake)
         if connection.phase is not Phase.ENDED:
-            connection.set_login_deadline(self._clock())
+            self._is_login_unanswered = False
             if not self._apply_effect(raw, request):
                 connection.process(raw)
+            if not self._is_login_unanswered:  # the wait does not count against the time for a login or logout
+                connection.set_login_deadline(self._clock())
+
+    def _stall_login(self, raw: RawPdu) -> None:
+        """Suspend the login timeout if ``raw`` is a login, so that the initiator's timeout is the one under test."""
+        if raw.opcode == Opcode.LOGIN_REQUEST:
+            self._is_login_unanswered = True
+            self._connection.set_login_deadline(None)
 
     def _record_hits(self, raw: RawPdu, faults: Sequence[Fault]) -> None:
         if (record := self._unanswered.get(raw.itt)) is not None:
@@ -135,8 +147,7 @@ class RequestFaults:
                 connection.process(raw)
             case Effect.IGNORE:
                 self.on_ended(raw.itt, None)
-                if raw.opcode == Opcode.LOGIN_REQUEST:
-                    connection.set_login_deadline(None)  # so that the initiator's timeout is the one under test
+                self._stall_login(raw)
             case Effect.DISCONNECT:
                 self._driver.reset()
             case Effect.POWER_CUT:

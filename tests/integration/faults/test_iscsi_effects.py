@@ -8,7 +8,15 @@ import pytest
 
 from initiator_shim.initiator.transport import discover
 from storage_model.options.address import split_address
-from storage_model.standards.iscsi_pdu import NO_LUN, RESERVED_TAG, NopInPdu, NopOutPdu, ScsiCommandPdu
+from storage_model.standards.iscsi_pdu import (
+    NO_LUN,
+    RESERVED_TAG,
+    LogoutRequestPdu,
+    LogoutResponsePdu,
+    NopInPdu,
+    NopOutPdu,
+    ScsiCommandPdu,
+)
 from target.iscsi.fault_effects import MAX_PAUSED_REQUESTS
 from target.testing import (
     ArrayFactory,
@@ -23,7 +31,7 @@ from target.testing import (
 )
 from tests.support.client_tools import run_tool
 from tests.support.fault_commands import read, read_letters, write, write_cdb
-from tests.support.raw_initiator import RawInitiator
+from tests.support.raw_initiator import RUDE, RawInitiator
 
 CHAP = ("user", "secret123456")
 
@@ -161,6 +169,26 @@ def test_unanswered_login_leaves_nothing_behind(iscsi_array: IscsiArray, effect:
     assert read(iscsi_array.device()).is_good
     iscsi_array.drop_sessions()
     assert iscsi_array.requests[0].outcome == "ended without status"
+
+
+@pytest.mark.parametrize("effect", ["ignore", "hang"])
+async def test_repeated_login_request_does_not_evade_the_fault(iscsi_array: IscsiArray, effect: str) -> None:
+    iscsi_array.fault(effect, on="login")
+    async with RawInitiator.connection(split_address(iscsi_array.address)) as raw:
+        request = raw.login_request({"InitiatorName": RUDE, "TargetName": iscsi_array.iqn})
+        raw.send(request, request)
+        assert await raw.hung_up() == []
+
+
+@pytest.mark.slow
+async def test_slow_logout_outlasts_the_logout_timeout_of_the_array(iscsi_array: IscsiArray) -> None:
+    assert iscsi_array.array.portal is not None
+    iscsi_array.array.portal.limits = replace(iscsi_array.array.portal.limits, login_timeout=1.0)
+    iscsi_array.delay(1.1, on="logout")
+    async with RawInitiator.connection(split_address(iscsi_array.address)) as raw:
+        await raw.log_in(iscsi_array.iqn)
+        raw.send(LogoutRequestPdu(immediate=True, itt=1, cmd_sn=raw.cmd_sn))
+        await raw.expect(LogoutResponsePdu)
 
 
 @pytest.mark.parametrize("chap", [None, CHAP])
