@@ -45,6 +45,7 @@ class Testbed:
         self.faults = FaultInjector(self, RequestHistory(time.time) if records else None)
         self._down_ports: set[int] = set()
         self._is_powered = True
+        self._power_switch = asyncio.Lock()  # otherwise a restart would end a power cut that was requested after it
         self._power_loss: asyncio.Task[None] | None = None  # discards the volatile state after a power cut
         self._power_return: asyncio.Task[None] | None = None
 
@@ -228,15 +229,17 @@ class Testbed:
         self._check_standalone("a power cut")
         if not any(isinstance(unit.volume, WriteCache) for unit in self.array.units.values()):
             raise UserError("a power cut needs an array that records its unflushed writes; omit record=False")
-        self.cut_power(None, seed)
-        await self._wait_state_lost()
+        async with self._power_switch:
+            self.cut_power(None, seed)
+            await self._wait_state_lost()
 
     async def restart(self) -> None:
         """End a power cut. An array that has power is shut down cleanly first, and so loses no writes."""
         self._check_standalone("a restart")
-        self._begin_outage("simulated restart", loses_cache=False)
-        await self._wait_state_lost()
-        self._power_on()
+        async with self._power_switch:
+            self._begin_outage("simulated restart", loses_cache=False)
+            await self._wait_state_lost()
+            self._power_on()
 
     def _check_standalone(self, operation: str) -> None:
         for unit in self.array.units.values():

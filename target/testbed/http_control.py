@@ -3,6 +3,7 @@
 It has no authentication, and therefore listens only on a loopback address and rejects requests from web pages.
 """
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -54,7 +55,10 @@ async def _check_and_explain(request: web.Request, handler: Handler) -> web.Stre
         return web.Response(status=status, text=f"{request.method} {request.path} is not supported; use\n{routes}")
     try:
         _check_query(request)
-        return await handler(request)
+        if request.method != "POST":
+            return await handler(request)
+        await request.read()
+        return await asyncio.shield(handler(request))  # a client that disconnects must not leave half of a restart
     except UserError as error:
         raise web.HTTPBadRequest(text=f"{error}\n") from None
     except VolumeError as error:

@@ -1,6 +1,7 @@
 """The HTTP control interface."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 
 import aiohttp
@@ -62,7 +63,7 @@ async def test_array_is_controlled(array: IscsiArray, http) -> None:
     for (path, body), sense in zip(changes, ("6/3F/0E", "6/2A/09", "6/2A/06"), strict=True):
         await call(http, "POST", path, body)
         assert read(disk).sense == sense
-    assert await call(http, "POST", "/ping") == {"answered": True} and write(disk).is_good
+    assert await call(http, "POST", "/ping?host=host-a") == {"answered": True} and write(disk).is_good
     for outage, body, end in (("/power-cut", "seed=1", "/restart"), ("/ports/1/down", "", "/ports/1/up")):
         await call(http, "POST", outage, body)
         with pytest.raises(SessionLost):
@@ -70,6 +71,39 @@ async def test_array_is_controlled(array: IscsiArray, http) -> None:
         await call(http, "POST", end)
         disk.reconnect()
     assert read_letters(disk) == b"\0"
+
+
+def test_power_cut_during_a_restart_lasts(array: IscsiArray) -> None:
+    async def request_both() -> None:
+        await asyncio.gather(array._testbed.restart(), array._testbed.power_off())
+
+    array.thread.run(request_both())
+    with pytest.raises(SessionLost):
+        array.device()
+
+
+async def test_restart_completes_after_its_client_has_disconnected(array: IscsiArray, http, monkeypatch) -> None:
+    has_begun, can_continue, has_ended = threading.Event(), asyncio.Event(), threading.Event()
+    restart = array._testbed.restart
+
+    async def restart_slowly() -> None:
+        try:
+            has_begun.set()
+            await can_continue.wait()
+            await restart()
+        finally:
+            has_ended.set()
+
+    monkeypatch.setattr(array._testbed, "restart", restart_slowly)
+    array.power_cut()
+    request = asyncio.create_task(call(http, "POST", "/restart"))
+    assert await asyncio.to_thread(has_begun.wait, 10)
+    request.cancel()
+    await asyncio.wait([request])
+    for _ in range(2):  # the server has seen the disconnect when it answers later requests
+        await call(http, "GET", "/faults")
+    array.thread.call(can_continue.set)
+    assert await asyncio.to_thread(has_ended.wait, 10) and read(array.device()).is_good
 
 
 @pytest.mark.parametrize(
