@@ -405,6 +405,8 @@ async def running_array(
 ) -> AsyncIterator[RunningArray]:
     """Run an array and its services until the block ends. ``hang_up`` triggers a reload. Raises UserError."""
     control_address = _parse_fault_control(options, config)
+    if options.config or config.state_dir:
+        import_deferred_modules()
     log_accept_failures(log)
     read_fault_files(config)  # validate before any file is created
     running = RunningArray(array := Array(config), testbed := Testbed(records=control_address is not None), "")
@@ -569,8 +571,6 @@ def _run(arguments: list[str] | None) -> int:
                 asyncio.run(check_start(config, options.control_socket))
                 print(f"{config.source}: configuration is valid")
                 return 0
-            if options.config or config.state_dir:
-                import_deferred_modules()
             configure_logging(options.log_level)
             _raise_descriptor_limit()
             tune_malloc()

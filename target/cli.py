@@ -115,7 +115,7 @@ def _run_command(arguments: list[str]) -> int:
     end = arguments.index("--") if "--" in arguments else len(arguments)
     if {"-h", "--help"}.intersection(arguments[:end]):
         argument_parser().parse_args(["run", "--help"])
-    if not arguments[end + 1 :]:
+    if not any(arguments[end + 1 : end + 2]):
         raise UserError("run: give the command after --, as in pairvol run --volume 64M -- make test")
     from target.run import run  # imported lazily, because the other verbs need no array
 

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from urllib.parse import urlsplit
 
 from storage_model.errors import UserError
 from storage_model.process.service import configure_logging
@@ -35,15 +36,18 @@ def run(array_arguments: Sequence[str], command: Sequence[str]) -> int:
     defaults = [f"--{name.replace('_', '-')}={_DEFAULTS[name]}" for name in wanted if not getattr(options, name)]
     options = parser.parse_args(["--log-level=error", "--allow-faults", *defaults, *array_arguments])
     configure_logging(options.log_level)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the command's exit status
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(_serve_command(options, command))
 
 
 async def _serve_command(options: argparse.Namespace, command: Sequence[str]) -> int:
     child = _Child()
-    with handle_signals({number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}):
+    handlers = {number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}
+    # A shell or a debugger survives Ctrl-C, and still needs its array afterwards.
+    with handle_signals(handlers, can_force_exit=lambda: not child.is_running):
         async with running_array(options, build_configuration(options), hang_up=asyncio.Event()) as running:
-            status = await child.run(command, {**os.environ, **_describe(running)})
+            status = await child.run(command, {**os.environ, **_describe(running), **_bypass_proxy(running)})
             for fault in running.testbed.faults.list_unfired():
                 print(f"pairvol: warning: {fault.explain_no_hits()}", file=sys.stderr)
             return status
@@ -61,12 +65,26 @@ def _describe(running: RunningArray) -> dict[str, str]:
     }
 
 
+def _bypass_proxy(running: RunningArray) -> dict[str, str]:
+    """Return the variables that keep HTTP clients from sending their requests for the control interface to a proxy."""
+    if not any(name.lower() in ("http_proxy", "all_proxy") for name in os.environ):
+        return {}
+    hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+    if hosts != "*":  # which is a wildcard only on its own
+        hosts = ",".join(filter(None, [hosts, urlsplit(running.control_url).hostname]))
+    return {"no_proxy": hosts, "NO_PROXY": hosts}
+
+
 class _Child:
     """The process of the command, which inherits the standard streams and the process group."""
 
     def __init__(self) -> None:
         self._pid: int | None = None
         self._early_signal: signal.Signals | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._pid is not None
 
     async def run(self, command: Sequence[str], environment: dict[str, str]) -> int:
         """Start the command, wait for it, and return its exit status as a shell would report it."""

@@ -20,15 +20,19 @@ _STOP_THREAD_SIGNAL = signal.SIGURG
 
 
 @contextmanager
-def handle_signals(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Iterator[None]:
+def handle_signals(
+    handlers: Mapping[signal.Signals, Callable[[], None]], can_force_exit: Callable[[], bool] = lambda: True
+) -> Iterator[None]:
     """Call each signal's function from ``handlers`` in the running event loop, for the duration of the ``with`` block.
 
     Enter the block in the main thread before any other thread is started. It blocks the signals so that one dedicated
-    thread can receive them, and only threads that start later inherit that signal mask.
+    thread can receive them, and only threads that start later inherit that signal mask. That thread calls
+    ``can_force_exit``; a signal counts towards a forced exit only while the result is True.
     """
     old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*handlers, _STOP_THREAD_SIGNAL})
     loop = asyncio.get_running_loop()
-    signal_thread = threading.Thread(target=_wait_for_signals, args=(loop, handlers), name="signals", daemon=True)
+    arguments = loop, handlers, can_force_exit
+    signal_thread = threading.Thread(target=_wait_for_signals, args=arguments, name="signals", daemon=True)
     signal_thread.start()
     try:
         yield
@@ -38,11 +42,15 @@ def handle_signals(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Ite
         signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)  # child processes would inherit the mask
 
 
-def _wait_for_signals(loop: asyncio.AbstractEventLoop, handlers: Mapping[signal.Signals, Callable[[], None]]) -> None:
+def _wait_for_signals(
+    loop: asyncio.AbstractEventLoop,
+    handlers: Mapping[signal.Signals, Callable[[], None]],
+    can_force_exit: Callable[[], bool],
+) -> None:
     first_exit_signal_at = float("inf")
     while (number := signal.Signals(signal.sigwait({*handlers, _STOP_THREAD_SIGNAL}))) is not _STOP_THREAD_SIGNAL:
-        if time.monotonic() - first_exit_signal_at > FORCE_EXIT_AFTER_SECONDS and number in _EXIT_SIGNALS:
-            os._exit(128 + number)
-        if number in _EXIT_SIGNALS:
+        if number in _EXIT_SIGNALS and can_force_exit():
+            if time.monotonic() - first_exit_signal_at > FORCE_EXIT_AFTER_SECONDS:
+                os._exit(128 + number)
             first_exit_signal_at = min(first_exit_signal_at, time.monotonic())
         loop.call_soon_threadsafe(handlers[number])

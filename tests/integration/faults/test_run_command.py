@@ -1,5 +1,6 @@
 """``pairvol run``, and the options with which ``pairvol-array`` enables the HTTP control interface."""
 
+import shlex
 import signal
 import socket
 import subprocess
@@ -17,6 +18,14 @@ from initiator_shim.pyscsi_device import PyscsiDevice
 urllib.request.urlopen(os.environ["PAIRVOL_CONTROL"] + "/faults", b"fail,on=any,times=1\\nfull")
 PyscsiDevice(os.environ["ISCSI_URL"]).close()
 print(os.environ["ISCSI_PORTAL"], len(os.environ["ISCSI_URLS"].split()), sys.argv[1:])
+sys.exit(7)
+"""
+SURVIVE_SIGNALS = """
+import signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+for _ in range(3):
+    print("waiting")
+    signal.sigtimedwait([signal.SIGTERM], 20) or sys.exit(1)
 sys.exit(7)
 """
 
@@ -41,11 +50,43 @@ def test_signal_is_forwarded_to_the_command(number: signal.Signals) -> None:
         assert process.wait(30) == 128 + number
 
 
+def build_run(prelude: str, *arguments: str) -> list[str]:
+    """Return the command line of a ``pairvol run`` whose process first executes the Python code ``prelude``."""
+    return [sys.executable, "-c", f"{prelude}; import target.cli; exit(target.cli.main())", "run", *arguments]
+
+
+@pytest.mark.slow
+def test_array_outlives_signals_that_the_command_survives() -> None:
+    prelude = "import target.runtime.signals as signals; signals.FORCE_EXIT_AFTER_SECONDS = 0"
+    command = build_run(prelude, "--", sys.executable, "-uc", SURVIVE_SIGNALS)
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, start_new_session=True) as process:
+        assert process.stdout is not None
+        for _ in range(3):
+            process.stdout.readline()
+            process.send_signal(signal.SIGTERM)
+        assert process.wait(30) == 7
+
+
+@pytest.mark.slow
+def test_exit_status_is_reported_if_the_parent_ignores_sigchld() -> None:
+    command = build_run("import signal; signal.signal(signal.SIGCHLD, signal.SIG_IGN)", "--", "sh", "-c", "exit 7")
+    assert subprocess.call(command, cwd=ROOT, timeout=30) == 7
+
+
+@pytest.mark.slow
+def test_control_interface_is_reached_despite_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
+    monkeypatch.setenv("no_proxy", "example.org")
+    script = f'test "$no_proxy" = example.org,127.0.0.1 && exec {shlex.quote(sys.executable)} -c "$0"'
+    assert subprocess.call(build_run("pass", "--", "sh", "-c", script, USE_THE_ARRAY), cwd=ROOT, timeout=30) == 7
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "status", "message"),
     [
         (["true"], 2, "give the command after --"),
+        (["--", ""], 2, "give the command after --"),
         (["--volume", "big", "--", "true"], 2, "'big' is not a size"),
         (["--check", "--", "true"], 2, "use pairvol-array --check"),
         (["--", "/no/such/program"], 127, "cannot execute /no/such/program"),
