@@ -6,6 +6,8 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
+from storage_model.errors import UserError
+
 _Result = TypeVar("_Result")
 
 
@@ -22,7 +24,13 @@ class LoopThread:
         return self.submit(coroutine).result()
 
     def submit(self, coroutine: Coroutine[Any, Any, _Result]) -> Future[_Result]:
-        """Start a coroutine on the loop. Cancelling the returned future cancels the coroutine."""
+        """Start a coroutine on the loop. Cancelling the returned future cancels the coroutine.
+
+        Raises UserError after :meth:`stop`.
+        """
+        if self._loop.is_closed():
+            coroutine.close()
+            raise UserError(f"the {self._thread.name} is closed; use it before close() or the end of its with block")
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
     def call(self, function: Callable[[], _Result]) -> _Result:

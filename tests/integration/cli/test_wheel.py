@@ -34,6 +34,15 @@ def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
     assert "configuration is valid" in output(array, "--config", config, "--portal", "127.0.0.1:0", "--check")
 
 
+def test_fixtures_need_only_pytest(prefix: Path, tmp_path: Path) -> None:
+    output(sys.executable, "-m", "pip", "--python", prefix / "bin/python", "install", "pytest")
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["target.testing"]')
+    (tmp_path / "test_it.py").write_text(
+        "def test_it(iscsi_array, stretched_pair): assert iscsi_array.device().send(bytes(6)).is_good"
+    )
+    assert "1 passed" in output(prefix / "bin/pytest", tmp_path)
+
+
 @pytest.mark.parametrize(
     ("command", "expected"),
     [

@@ -232,3 +232,11 @@ def test_fault_file_of_a_volume_applies_to_a_fixture(iscsi_array_factory: ArrayF
     with pytest.raises(UserError, match="no port 2"):
         iscsi_array_factory(f"1M,faults={file}")
     assert read(iscsi_array_factory(f"1M,faults={file}", ports=2).device(port=2)).status is ScsiStatus.BUSY
+
+
+def test_use_of_a_closed_array_is_explained() -> None:
+    with start_array() as array:
+        pass
+    for use in (array.restart, array.device, lambda: array.commands):
+        with pytest.raises(UserError, match="the iSCSI array is closed"):
+            use()
