@@ -45,7 +45,7 @@ class Testbed:
         self.faults = FaultInjector(self, RequestHistory(time.time) if records else None)
         self._down_ports: set[int] = set()
         self._is_powered = True
-        self._power_switch = asyncio.Lock()  # otherwise a restart would end a power cut that was requested after it
+        self._operation_lock = asyncio.Lock()  # runs concurrent power cuts, restarts and resizes in order of arrival
         self._power_loss: asyncio.Task[None] | None = None  # discards the volatile state after a power cut
         self._power_return: asyncio.Task[None] | None = None
 
@@ -157,6 +157,10 @@ class Testbed:
 
     async def resize(self, lun: int, size: str) -> None:
         """Grow an unpaired volume. Hosts get the unit attention CAPACITY DATA HAS CHANGED (6/2A/09)."""
+        async with self._operation_lock:
+            await self._grow(lun, size)
+
+    async def _grow(self, lun: int, size: str) -> None:
         unit, size_bytes = self.find_unit(lun), parse_size(size, "size")
         if unit.coordinator is not None:
             raise UserError(f"LUN {lun} is shared with another array; use pairctl volume grow")
@@ -229,14 +233,14 @@ class Testbed:
         self._check_standalone("a power cut")
         if not any(isinstance(unit.volume, WriteCache) for unit in self.array.units.values()):
             raise UserError("a power cut needs an array that records its unflushed writes; omit record=False")
-        async with self._power_switch:
+        async with self._operation_lock:
             self.cut_power(None, seed)
             await self._wait_state_lost()
 
     async def restart(self) -> None:
         """End a power cut. An array that has power is shut down cleanly first, and so loses no writes."""
         self._check_standalone("a restart")
-        async with self._power_switch:
+        async with self._operation_lock:
             self._begin_outage("simulated restart", loses_cache=False)
             await self._wait_state_lost()
             self._power_on()

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -80,6 +81,15 @@ def test_power_cut_during_a_restart_lasts(array: IscsiArray) -> None:
     array.thread.run(request_both())
     with pytest.raises(SessionLost):
         array.device()
+
+
+def test_concurrent_resizes_do_not_shrink_the_volume(iscsi_array_factory: ArrayFactory, tmp_path: Path) -> None:
+    array = iscsi_array_factory(f"1M,file={tmp_path}/disk")
+    larger, smaller = array.thread.call(
+        lambda: [array.thread.submit(array._testbed.resize(0, n)) for n in ("4M", "2M")]
+    )
+    larger.result()
+    assert "can only grow" in str(smaller.exception())
 
 
 async def test_restart_completes_after_its_client_has_disconnected(array: IscsiArray, http, monkeypatch) -> None:
