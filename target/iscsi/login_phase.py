@@ -35,12 +35,12 @@ class LoginPhase:
             # Login is an immediate command, so the first SCSI command has the same CmdSN (§11.12.8).
             self._outgoing.window.exp_cmd_sn = request.cmd_sn
         login = self._negotiation
+        refused = LoginResponsePdu(csg=request.csg, isid=request.isid, tsih=request.tsih, itt=request.itt)
+        if refusal is not None:
+            return self._fail(refused, refusal)
         try:
-            if refusal is not None:
-                raise refusal
             response = login.receive(request)
         except RemoteProtocolError as error:
-            refused = LoginResponsePdu(csg=request.csg, isid=request.isid, tsih=request.tsih, itt=request.itt)
             return self._fail(refused, error)
         if not login.is_complete:
             self._send(response)

@@ -112,6 +112,7 @@ class TracedConnection(PortalConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
+        self._begin = self._portal.scsi_target.begin  # breaks a reference cycle
         if self._tcp_stream is not None:
             self._trace.write([self._tcp_stream.end(by_server=False), self._tcp_stream.end(by_server=True)])
 

@@ -1,6 +1,7 @@
 """The effects of faults on connections, logins, NOPs and task management."""
 
 import asyncio
+import gc
 import time
 from dataclasses import replace
 
@@ -17,6 +18,7 @@ from storage_model.standards.iscsi_pdu import (
     NopOutPdu,
     ScsiCommandPdu,
 )
+from target.iscsi.connection import Connection
 from target.iscsi.fault_effects import MAX_PAUSED_REQUESTS
 from target.testing import (
     ArrayFactory,
@@ -169,6 +171,23 @@ def test_unanswered_login_leaves_nothing_behind(iscsi_array: IscsiArray, effect:
     assert read(iscsi_array.device()).is_good
     iscsi_array.drop_sessions()
     assert iscsi_array.requests[0].outcome == "ended without status"
+
+
+@pytest.mark.parametrize("fault", ["fail,on=login", "disconnect,on=nop"])
+def test_ended_connection_is_freed_without_the_garbage_collector(iscsi_array: IscsiArray, fault: str) -> None:
+    def count() -> int:
+        return sum(type(each) is Connection for each in gc.get_objects())
+
+    iscsi_array.fault(fault)
+    gc.disable()
+    try:
+        before = count()
+        with pytest.raises(SessionError):
+            iscsi_array.device().ping()
+        iscsi_array.drop_sessions()
+        assert iscsi_array.thread.call(count) <= before
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize("effect", ["ignore", "hang"])
