@@ -234,7 +234,7 @@ def _parse_status(text: str, kind: RequestKind) -> int:
     wanted = normalise_words(text).removeprefix("FUNCTION")  # RFC 7143 writes "Function rejected"
     for code in _ERROR_CODES[kind]:
         hexadecimal = re.fullmatch(f"0X0*{code:X}|0*{code:X}H", wanted)
-        if hexadecimal or wanted in (normalise_words(code.name), str(int(code))):
+        if hexadecimal or wanted == normalise_words(code.name):
             return code
     names = ", ".join(code.name.replace("_", " ") for code in _ERROR_CODES[kind])
     raise UserError(f"status={text} is not an error status of a {kind.value}; use one of {names}")

@@ -10,8 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 import pytest_asyncio
 
-from target.__main__ import load_configuration
-from target.testing import IscsiArray, RequestRecord, ScsiStatus
+from target.testing import IscsiArray, RequestRecord, ScsiStatus, start_array
 from tests.system.linux.guest import Guest, Step
 from tests.system.linux.network import HOST_ADDRESS, Network
 
@@ -31,8 +30,7 @@ Result = dict[str, object]
 
 @pytest.fixture(scope="module")
 def running_array(network: Network) -> Iterator[IscsiArray]:
-    config, _ = load_configuration(["--portal", f"{HOST_ADDRESS}:0", "--volume", "8MiB", "--allow-faults"])
-    array = network.call(lambda: IscsiArray(config))
+    array = network.call(lambda: start_array("8MiB", address=HOST_ADDRESS))
     yield array
     array.close()
 

@@ -114,6 +114,7 @@ def test_fault_is_parsed_and_round_trips(text: str, fields: dict[str, object]) -
         ("fail,sense=13/11/00", "key from 0 to F"),
         ("fail,sense=3/11/00,status=BUSY", "only CHECK CONDITION has sense data"),
         ("fail,on=login,sense=3/11/00", "only SCSI commands have sense data"),
+        ("fail,status=40", "not an error status"),
         ("fail,status=GOOD", "use one of CHECK CONDITION, CONDITION MET, BUSY"),
         ("fail,on=login,status=BUSY", "not an error status of a login"),
         ("fail,on=login+read,status=BUSY", "set two faults"),
