@@ -6,7 +6,7 @@ crash; the array must call :meth:`ArraySnapshots.restore` again for each snapsho
 
 import logging
 from asyncio import Lock, Task, create_task, gather, shield
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -142,15 +142,15 @@ class ArraySnapshots:
         number, volumes = records[0].number, [self.volumes[each.volume] for each in records]
         await gather_all(self.get_snapshots(each.volume).prepare(each) for each in records)
         await self._save(records)
-        with ExitStack() as pauses:
-            for volume in volumes:
-                pauses.enter_context(volume.paused())
+        with ExitStack() as stack:
+            pauses = {volume: stack.enter_context(ExitStack()) for volume in volumes}
+            for volume, pause in pauses.items():
+                pause.enter_context(volume.paused())
             await self._wait_until_idle(volumes)
             check()
             if any(volume.size_bytes != each.size_bytes for volume, each in zip(volumes, records, strict=True)):
                 raise UserError("a volume has just grown; repeat the command")
-            for volume in volumes:
-                volume.chain.activate(number)
+            await _activate(number, pauses)
         # The snapshot shares unchanged regions with the volume, so the writes before it must be durable there.
         await gather_all(volume.flush() for volume in volumes)
         await self._change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
@@ -275,6 +275,25 @@ class ArraySnapshots:
         for record in removed:
             del self._records[record.number, record.volume]
         self.on_changed()
+
+
+async def _activate(number: int, pauses: Mapping[SnapshotVolume, ExitStack]) -> None:
+    """Take the snapshots of paused, idle volumes, and end the pause of each as soon as it has its snapshot.
+
+    That is still one point in time, because no volume changes between the common pause and its own snapshot.
+    """
+
+    async def resume_after(activation: Awaitable[None], pause: ExitStack) -> None:
+        with pause:
+            await activation
+
+    pending = []
+    for volume, pause in pauses.items():
+        if (activation := volume.chain.activate(number)) is None:
+            pause.close()
+        else:
+            pending.append(resume_after(activation, pause))
+    await gather_all(pending)
 
 
 def _as_deleted(record: SnapshotRecord) -> SnapshotRecord:

@@ -11,11 +11,11 @@ from contextlib import suppress
 from itertools import islice
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.snapshot import SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, SpaceExhausted, Volume, VolumeError
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
 from target.snapshots.side_file import SideFile, SideFileDamaged, count_regions, has_copies, list_runs, side_file_bytes
+from target.snapshots.write_back import write_back
 
 _BATCH_REGIONS = 64
 """The most regions that one copy holds in memory, and makes durable with one pair of flushes."""
@@ -287,12 +287,15 @@ class SnapshotChain:
                     await self.invalidate(file.number, f"a side file is damaged: {error}")
         return None
 
-    def list_changes(self, number: int) -> Iterator[tuple[int, int]]:
+    async def list_changes(self, number: int) -> list[tuple[int, int]]:
         file = self._require(number)
-        for run in list_runs(_find_all(self._unite_from(file), 1, 0, file.region_count)):
-            yield run.start * REGION_BYTES, min(run.stop * REGION_BYTES, file.size_bytes) - run.start * REGION_BYTES
+        changes = [
+            (run.start * REGION_BYTES, min(run.stop * REGION_BYTES, file.size_bytes) - run.start * REGION_BYTES)
+            for run in list_runs(_find_all(self._unite_from(file), 1, 0, file.region_count))
+        ]
         if file.size_bytes < self._base.size_bytes:
-            yield file.size_bytes, self._base.size_bytes - file.size_bytes
+            changes.append((file.size_bytes, self._base.size_bytes - file.size_bytes))
+        return changes
 
     async def check_restore(self, number: int) -> None:
         file = self._require(number)
@@ -303,28 +306,11 @@ class SnapshotChain:
             await self._store.check_space(to_copy * REGION_BYTES)
 
     async def restore(self, number: int, on_progress: Callable[[int], None]) -> None:
-        size_bytes, step = self._require(number).size_bytes, _BATCH_REGIONS * REGION_BYTES
         self._restoring = number
         try:
-            for offset_bytes, length_bytes in list(self.list_changes(number)):
-                for start in range(offset_bytes, offset_bytes + length_bytes, step):
-                    length = min(step, offset_bytes + length_bytes - start)
-                    await self.preserve(start, length)  # for the newer snapshots
-                    if start < size_bytes:
-                        await self._write_sparse(start, await self.read(number, start, length))
-                    else:  # the volume has grown since
-                        await self._base.unmap(start, length)
-                    on_progress(length)
-            await self._base.flush()
+            await write_back(self, number, self._require(number).size_bytes, self._base, on_progress)
         finally:
             self._restoring = None
-
-    async def _write_sparse(self, offset_bytes: int, data: Buffer) -> None:
-        for run, is_zero in split_at_zeros(find_zero_mask(data), len(data)):
-            if is_zero:
-                await self._base.unmap(offset_bytes + run.start, len(run))
-            else:
-                await self._base.write(offset_bytes + run.start, memoryview(data)[run.start : run.stop])
 
     def get_used_bytes(self, number: int) -> int:
         return 0 if (file := self._find(number)) is None else file.used_bytes

@@ -1,6 +1,6 @@
 """The interfaces between ``ArraySnapshots``, the snapshots of one volume, and their storage. [C]"""
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from typing import Protocol, TypeAlias
 
 from storage_model.snapshot import SnapshotRecord
@@ -53,6 +53,22 @@ class VolumeSnapshots(Protocol):
     ``target.snapshots.chain.SnapshotChain`` implements this by copy-before-write.
     """
 
+    on_changed: Callable[[], None]
+    """Called when :attr:`is_empty` may have changed."""
+
+    @property
+    def is_empty(self) -> bool:
+        """True if writes need no check."""
+        ...
+
+    def is_preserved(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return True if the range may be overwritten now."""
+        ...
+
+    async def preserve(self, offset_bytes: int, length_bytes: int) -> None:
+        """Save the data of a range that the snapshots need, so that it may be overwritten."""
+        ...
+
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
         """Load the existing snapshots, oldest first, before the volume is written. Invalidate the unusable ones."""
         ...
@@ -61,8 +77,12 @@ class VolumeSnapshots(Protocol):
         """Do the slow part of creating a snapshot, while writes continue. :meth:`remove` undoes it."""
         ...
 
-    def activate(self, number: int) -> None:
-        """Make the present contents the prepared snapshot. No write is in flight."""
+    def activate(self, number: int) -> Coroutine[None, None, None] | None:
+        """Make the present contents the prepared snapshot. No write is in flight.
+
+        Storage that cannot do this at once returns a coroutine, which must limit its own duration, because the writes
+        to this volume stay paused until it ends.
+        """
         ...
 
     async def merge(self, number: int) -> None:
@@ -81,8 +101,11 @@ class VolumeSnapshots(Protocol):
         """Read from a snapshot. Raises ``SnapshotLost``."""
         ...
 
-    def list_changes(self, number: int) -> Iterable[tuple[int, int]]:
-        """Return the offset and length in bytes of ascending ranges, outside which the volume equals the snapshot."""
+    async def list_changes(self, number: int) -> list[tuple[int, int]]:
+        """Return the offset and length in bytes of ascending ranges, outside which the volume equals the snapshot.
+
+        If the volume has grown since, the added part is a range of its own.
+        """
         ...
 
     async def check_restore(self, number: int) -> None:

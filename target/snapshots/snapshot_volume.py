@@ -14,7 +14,7 @@ from storage_model.volume import (
     VectoredVolume,
     Volume,
 )
-from target.snapshots.chain import SnapshotChain
+from target.snapshots.interfaces import VolumeSnapshots
 
 _UNFILTERED = (
     "read_now file_range_now write_now readv_now submit_reads submit_flush read_allocated erase_atomic_journal"
@@ -33,7 +33,7 @@ class SnapshotVolume:
     def __init__(
         self,
         backing: Volume,
-        chain: SnapshotChain,
+        chain: VolumeSnapshots,
         *,
         has_atomic_writes: bool = True,
         is_writing_now: Callable[[], bool] = lambda: False,
