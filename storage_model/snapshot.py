@@ -1,6 +1,7 @@
 """The persisted description of a snapshot."""
 
-from dataclasses import dataclass
+import json
+from dataclasses import asdict, dataclass
 from enum import Enum
 
 MAX_SNAPSHOTS = 64
@@ -51,3 +52,15 @@ class SnapshotRecord:
     created_at: float
     size_bytes: int
     problem: str = ""
+
+    def encode(self) -> str:
+        return json.dumps(asdict(self) | {"kind": self.kind.value, "state": self.state.value})
+
+    @classmethod
+    def decode(cls, text: str) -> "SnapshotRecord":
+        """Parse the result of :meth:`encode`. Raises ValueError."""
+        try:
+            fields = json.loads(text)
+            return cls(**fields | {"kind": SnapshotKind(fields["kind"]), "state": SnapshotState(fields["state"])})
+        except (KeyError, TypeError) as error:
+            raise ValueError(f"not a snapshot record: {error!r}") from None

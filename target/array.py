@@ -51,6 +51,7 @@ from target.remote_copy.throttle import Throttle
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskResult
+from target.snapshots.array_snapshots import ArraySnapshots
 from target.state.lun_identity_store import LunIdentityStore
 from target.state.metadata_store import MetadataStore, ServedFile, VolumeReservationStore
 from target.state.offline_changes import OfflineChangeDetector
@@ -59,6 +60,7 @@ from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
 from target.state.wwid_store import check_unique_wwids, retain_wwid
 from target.units import find_hold, make_unit
+from target.volume_filters import VolumeFilters
 from target.volumes.file_volume import FileVolume
 from target.volumes.shutdown import close_volumes, flush_all
 from target.witness.registers import NoWitness, WitnessClient
@@ -242,6 +244,7 @@ class Array:
         serial = self._store.serial
         self._config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
         self._sanitize_store = SanitizeStore(self._store, config.background_rate)
+        self.filters = VolumeFilters(self._store, path)
         self.served_files = ServedFiles(self._store, base_directory(config))
         self._offline = OfflineVolumes(self._store, self.served_files, self._backends, self.open_volume)
 
@@ -256,6 +259,7 @@ class Array:
         config = self._config = offline.remove_from(configured)
         pairs = {pair.volume: pair for pair in config.pairs}
         for volume in config.volumes:
+            await self.filters.attach(volume, self._volumes[volume.name])
             self._add_unit(volume, pairs.get(volume.name))
         check_unique_wwids(self._volumes.values(), self._store)
         await self._offline.fence(offline.pairs)
@@ -364,14 +368,16 @@ class Array:
         self._backends.attach(unit, self._volumes[config.name], self._server)
 
     def _make_unit(self, config: VolumeConfig, stored: BackingStore, volume_id: str) -> LogicalUnit:
-        volume = self._backends.wrap_volume(config.name, stored, encrypted=config.encrypted)
+        volume = self._backends.wrap_volume(
+            config.name, self.snapshots.volumes[config.name], encrypted=config.encrypted
+        )
         is_persistent = bool(persistent_volume_id(stored)) and self._state_dir is not None
         return make_unit(config, volume, volume_id, self.metadata, is_persistent=is_persistent)
 
     def _attach_pair(self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig) -> None:
         """Create the pair's local replica on the LU's volume, and route the LU's I/O and reservations through it."""
         assert self.peer is not None and self._pair_factory is not None
-        volume, throttle = self._volumes[config.name], self._select_throttle(pair.copy_rate)
+        volume, throttle = self.snapshots.volumes[config.name], self._select_throttle(pair.copy_rate)
         control = self._pair_factory.attach(
             self._config, config, pair, unit=unit, volume=volume, peer=self.peer, throttle=throttle
         )
@@ -381,10 +387,10 @@ class Array:
     def detach_pair(self, unit: LogicalUnit, pair: PairConfig) -> None:
         """Detach a pair from its LU, which then serves the plain volume. The replica must no longer be in use."""
         assert self.peer is not None and self._pair_factory is not None
-        volume = self.peer.remove(pair.name).replica.volume
-        set_paired(volume, False)
+        self.peer.remove(pair.name)
+        set_paired(self._volumes[pair.volume], False)
         unit.set_offline(None)
-        unit.pair, unit.volume = None, self._backends.wrap_volume(pair.volume, volume)
+        unit.pair, unit.volume = None, self.snapshots.volumes[pair.volume]
         self.on_unit_changed()
         self._pair_factory.close_bitmap(pair.name)
         if self.events is not None:
@@ -474,8 +480,12 @@ class Array:
 
     @property
     def volumes(self) -> Mapping[str, BackingStore]:
-        """The open backing stores, by volume name."""
+        """The open backing stores, by volume name. Writes must go through ``snapshots.volumes`` instead."""
         return self._volumes
+
+    @property
+    def snapshots(self) -> ArraySnapshots:
+        return self.filters.snapshots
 
     @property
     def metadata(self) -> MetadataStore:
@@ -516,6 +526,8 @@ class Array:
             check_sizes(config, sizes)
             if self._pair_factory is not None:
                 await self._pair_factory.create_bitmaps(config.pairs, sizes)
+            for volume in added:
+                await self.filters.attach(volume, opened[volume.name])
             ids = {name: get_volume_id(volume) for name, volume in opened.items()}
             staged = [
                 StagedVolume(volume, self._make_unit(volume, opened[volume.name], ids[volume.name]), ids[volume.name])
@@ -526,6 +538,7 @@ class Array:
         except BaseException:
             for name, stored in opened.items():
                 self._volumes.pop(name, None)
+                await self.filters.detach(name)
                 await stored.close()
             raise
 
@@ -583,6 +596,7 @@ class Array:
             if not await self.try_drain(unit):
                 await self._server.abort_all(unit)
             await self._sanitize_store.detach(unit)
+            await self.filters.detach(config.name)
         except asyncio.CancelledError:  # the array is stopping; put the LU back so that stop() closes it
             self.units[config.lun] = unit
             raise
@@ -639,7 +653,7 @@ class Array:
         await self.witness.close()
         if self.events is not None:
             await self.events.stop()
-        closed = await close_volumes(self._volumes)
+        closed = await close_volumes(self._volumes, lambda name: self.filters.detach(name))
         if self._store is not None and not self._has_crashed and closed == self._volumes.keys():
             self._store.record_clean_shutdown()
         if self._offline_changes is not None and not self._has_crashed:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias, cast
 
 from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, Volume
@@ -17,8 +17,7 @@ from target.configuration.volumes import VolumeConfig
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.block_device import is_block_device
-from target.volumes.device_volume import DeviceVolume
-from target.volumes.encrypted_volume import EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
+from target.volumes.encrypted_volume import EncryptableVolume, EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.nbd_volume import NbdVolume
@@ -133,16 +132,9 @@ class Backends:
 
             GatewayUnit(gateway, server, unit)
 
-    def wrap_volume(self, name: str, store: Volume, *, encrypted: bool = False) -> Volume:
-        """Return the ``Volume`` that serves host I/O for an unpaired volume.
-
-        An encrypted volume is wrapped in ``EncryptedVolume``, and an unencrypted block device in ``DeviceVolume``. Any
-        other backing store is returned unchanged.
-        """
-        if encrypted:
-            assert isinstance(store, FileVolume | MemoryVolume)
-            return EncryptedVolume(store, self._keys[name])
-        return DeviceVolume(store) if isinstance(store, FileVolume) and is_block_device(store.path) else store
+    def wrap_volume(self, name: str, volume: Volume, *, encrypted: bool = False) -> Volume:
+        """Return the ``Volume`` that serves host I/O for the unpaired ``volume``, which decrypts it if necessary."""
+        return EncryptedVolume(cast(EncryptableVolume, volume), self._keys[name]) if encrypted else volume
 
     def on_closed(self, store: BackingStore) -> None:
         """Remember which ranges of a closed file volume were lost to writeback errors.

@@ -5,7 +5,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from storage_model.errors import UserError
 from storage_model.pair.change_log import describe_lost_record
@@ -44,6 +44,7 @@ from target.scsi.unit.active_nexuses import ActiveNexuses
 from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
+from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import MetadataStore
 from target.state.wwid_store import reset_if_other_volume
 from target.volumes.bitmap_file import BitmapFile
@@ -78,7 +79,7 @@ def _may_have_lost_writes(replica: Replica) -> bool:
 
     Until that flush, acknowledged writes may turn out to be lost locally and to exist only on the peer.
     """
-    volume = replica.volume
+    volume = cast(SnapshotVolume, replica.volume).backing
     return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
 
 
@@ -87,7 +88,7 @@ def _replace_command(array: ArrayConfig, pair: PairConfig) -> str:
 
 
 def _make_identity(
-    array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str, volume: BackingStore
+    array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str, volume: Volume
 ) -> PairIdentity:
     assert array.remote_copy is not None
     return PairIdentity(
@@ -197,11 +198,11 @@ class PairFactory:
         pair: PairConfig,
         *,
         unit: LogicalUnit,
-        volume: BackingStore,
+        volume: SnapshotVolume,
         peer: Peer,
         throttle: Throttle,
     ) -> PairControl:
-        """Build the pair's local replica on ``volume``, the backing store of ``unit``, from the persisted state.
+        """Build the pair's local replica on ``volume``, the snapshot filter of ``unit``, from the persisted state.
 
         Routes the I/O and reservations of ``unit`` through the replica, and returns the pair's control, which the
         caller adds to ``peer``. Raises UserError if the backing store cannot be used.
@@ -212,8 +213,8 @@ class PairFactory:
         file = BitmapFile(self._state_dir / f"{pair.name}.bitmap", self._store.watchdog)
         self._bitmaps[pair.name] = file
         record = reset_if_other_volume(self._store.load_pair(pair.name), array.serial, wwid)
-        record, parameters = self._verify_backing_store(array, config, pair, volume, record)
-        record = self._check_marker(identity, volume, record)
+        record, parameters = self._verify_backing_store(array, config, pair, volume.backing, record)
+        record = self._check_marker(identity, volume.backing, record)
         paired = record.state is not PairState.SMPL
         bitmap = DirtyBitmap(record.required_bytes or volume.size_bytes)
         if not file.load(bitmap, paired=paired) and paired:
@@ -245,12 +246,12 @@ class PairFactory:
             throttle=throttle,
             grace_seconds=RECONNECT_GRACE_SECONDS,
         )
+        set_paired(volume.backing, True)
         return self._connect(unit, replica, group)
 
     def _connect(self, unit: LogicalUnit, replica: Replica, group: PairGroup) -> PairControl:
         reservations = PairReservations(replica, self._store.load_pair_reservation(replica.identity.name), self._store)
         control = PairControl(replica, group, reservations)
-        set_paired(replica.volume, True)
         unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
         replica.owner.attach(ActiveNexuses(self._server, unit))
@@ -267,7 +268,7 @@ class PairFactory:
         peer_groups = self._server.peer_port_groups
         return not peer_groups or peer_groups.has_groups_outside(self._server.port_groups)
 
-    def _check_marker(self, identity: PairIdentity, volume: BackingStore, record: PairRecord) -> PairRecord:
+    def _check_marker(self, identity: PairIdentity, volume: Volume, record: PairRecord) -> PairRecord:
         """Return ``record``, marked as rolled back if it is blank although the volume's file is marked as a replica."""
         if not isinstance(volume, FileVolume):
             return record

@@ -46,13 +46,14 @@ async def swap_store(array: Array, control: PairControl, volume: VolumeConfig, *
     The caller holds off the hosts and reloads.
     """
     assert array.peer is not None
-    name, old = control.replica.identity.name, control.replica.volume
+    name, old = control.replica.identity.name, array.volumes[volume.name]
     config = _with_volume(array.config, volume)
     store = await array.open_volume(volume, config)
     try:
         await hand_over_p_vol(control)
         async with locked_for_store_change(control, force=force):
             await _renew_wwid(array, name)
+            await array.filters.attach(volume, store, "the backing store of the volume was replaced")
             control.abandon()
             array.set_config(config)
             array.set_store(volume, store)

@@ -77,8 +77,10 @@ class ArraySnapshots:
     ) -> SnapshotVolume:
         """Open the snapshots of a volume, and return the filter through which all its writes must pass.
 
-        ``problem``, unless empty, says why the volume is no longer the one that its snapshots were taken of.
+        ``problem``, unless empty, says why the volume is no longer the one that its snapshots were taken of. If the
+        volume is attached already, the new filter replaces the old one, which the caller closes.
         """
+        await self._stop_deletions(name)
         chain = SnapshotChain(name, backing, store)
         if problem:
             await self._mark_invalid(name, [each.number for each in self.list_records(volume=name)], problem)
@@ -93,12 +95,19 @@ class ArraySnapshots:
 
     async def detach(self, name: str) -> None:
         """Close the snapshots of a volume that is no longer written. Their records and side files remain."""
+        await self._stop_deletions(name)
+        if name in self.volumes:
+            await self.volumes.pop(name).chain.close()
+
+    async def forget(self, name: str) -> None:
+        """Delete the records of a volume that is not attached."""
+        await self._save((), self.list_records(volume=name))
+
+    async def _stop_deletions(self, name: str) -> None:
         deletions = [task for (_, volume), task in self._deletions.items() if volume == name]
         for task in deletions:
             task.cancel()
         await gather(*deletions, return_exceptions=True)
-        if name in self.volumes:
-            await self.volumes.pop(name).chain.close()
 
     async def create(
         self,

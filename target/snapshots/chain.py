@@ -12,7 +12,7 @@ from itertools import islice
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord, SnapshotState
-from storage_model.volume import Buffer, SpaceExhausted, Volume, VolumeError
+from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume, VolumeError
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
 from target.snapshots.side_file import SideFile, SideFileDamaged, count_regions, has_copies, list_runs, side_file_bytes
 from target.snapshots.write_back import write_back
@@ -41,6 +41,7 @@ class SnapshotChain:
         self._copy_slots = Semaphore(_MAX_COPIES)
         self._merge_lock = Lock()
         self._restoring: int | None = None
+        self._is_closed = False
         self._unrecorded_loss: Task[None] | None = None  # writes wait until the loss of the snapshots is durable
         self._lost: tuple[list[SideFile], str] = [], ""  # the arguments for another attempt to record it
         self._record_loss: Invalidate
@@ -67,6 +68,8 @@ class SnapshotChain:
             if self._unrecorded_loss is not None:
                 await self._wait_loss_recorded()
                 continue
+            if self._is_closed:  # a copy would fail, and so invalidate the snapshots
+                raise MediumFailure(f"volume {self._name} is closed")
             assert self._receiver is not None
             needed = list(islice(_find_all(self._preserved, 0, first, end), _BATCH_REGIONS))
             if new := [region for region in needed if region not in self._copies]:
@@ -117,7 +120,8 @@ class SnapshotChain:
                 await invalidate([record.number], problem)
                 lost.append(record.number)
         for number in lost:
-            await self._store.delete(number)
+            with suppress(VolumeError):  # the catalog does not list it as valid, so it only wastes space
+                await self._store.delete(number)
         self._choose_receiver()
 
     async def _load(self, record: SnapshotRecord, *, is_present: bool) -> str:
@@ -316,6 +320,7 @@ class SnapshotChain:
         return 0 if (file := self._find(number)) is None else file.used_bytes
 
     async def close(self) -> None:
+        self._is_closed = True
         await gather(*self._copies.values(), *filter(None, [self._unrecorded_loss]), return_exceptions=True)
         for file in (*self._files, *(file for file, _ in self._prepared.values())):
             await _close(file)

@@ -23,6 +23,7 @@ from storage_model.pair.record import PairRecord, decode_nexuses, encode_nexuses
 from storage_model.pair.states import PairState
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
+from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.runtime.state_watchdog import StateWatchdog
@@ -79,6 +80,10 @@ CREATE TABLE IF NOT EXISTS retained_wwid (volume_id TEXT PRIMARY KEY, wwid TEXT 
 -- Every volume file or URL that the array has served. served is 1 if the last configuration had it.
 CREATE TABLE IF NOT EXISTS volume_file (
     file TEXT PRIMARY KEY, served INTEGER NOT NULL, volume_id TEXT NOT NULL, size_bytes INTEGER NOT NULL
+) STRICT;
+-- The SnapshotRecord of each snapshot of each volume, as JSON.
+CREATE TABLE IF NOT EXISTS snapshot (
+    volume TEXT NOT NULL, number INTEGER NOT NULL, record TEXT NOT NULL, PRIMARY KEY (volume, number)
 ) STRICT;
 -- Data that is never read: it tests the disk, and reserves space.
 CREATE TABLE IF NOT EXISTS scratch (id INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
@@ -477,6 +482,20 @@ class MetadataStore:
         ]
         if statements:
             await self._execute_all("the size and mtime of paired volume files", statements)
+
+    def load_snapshots(self) -> list[SnapshotRecord]:
+        """Return the records of all snapshots (``SnapshotCatalog``). Raises UserError."""
+        try:
+            return [SnapshotRecord.decode(record) for (record,) in self._fetch_all("SELECT record FROM snapshot")]
+        except ValueError as error:
+            raise self._unreadable_error("the list of snapshots", error) from None
+
+    async def save_snapshots(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:
+        """Durably store and delete records in one transaction (``SnapshotCatalog``). Raises MediumFailure."""
+        store, delete = "REPLACE INTO snapshot VALUES (?, ?, ?)", "DELETE FROM snapshot WHERE (volume, number) = (?, ?)"
+        statements: list[_Statement] = [(store, (each.volume, each.number, each.encode())) for each in changed]
+        statements += [(delete, (each.volume, each.number)) for each in removed]
+        await self._execute_all("the list of snapshots", statements)
 
     def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""

@@ -96,6 +96,7 @@ class FileVolume:
         read_only: bool,
         thin: bool,
         volume_id: str,
+        workers: WorkerThreads | None = None,
     ) -> None:
         self._descriptor = descriptor
         self.path = path
@@ -106,7 +107,7 @@ class FileVolume:
         self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if thin else _FALLOC_FL_ZERO_RANGE)
         self._size_bytes = size_bytes
         self._block_length = block_length
-        self._workers = WorkerThreads(_MAX_THREADS, f"volume-{path.name}")
+        self._workers = WorkerThreads(_MAX_THREADS, f"volume-{path.name}") if workers is None else workers
         self._is_in_memory = is_on_memory_fs(descriptor)
         self._cache = PageCache(descriptor)
         self._supports_nowait = not self._is_in_memory  # until RWF_NOWAIT fails with EOPNOTSUPP
@@ -195,6 +196,11 @@ class FileVolume:
         return self._is_writing_inline or any(
             now - since > _HUNG_SECONDS for since in self._changing_since.copy().values()
         )
+
+    @property
+    def is_writing(self) -> bool:
+        """True while another thread is in a write, even one that no coroutine awaits."""
+        return self._is_writing_inline or bool(self._changing_since)
 
     @cached_property
     def _handoff(self) -> Handoff | None:

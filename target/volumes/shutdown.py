@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 
 from storage_model.volume import Volume, VolumeError
@@ -14,16 +14,23 @@ _MAX_PARALLEL_CLOSES = 16
 _SLOW_CLOSE_SECONDS = 2.0
 
 
-async def close_volumes(volumes: Mapping[str, Volume]) -> set[str]:
+async def close_volumes(
+    volumes: Mapping[str, Volume], detach: Callable[[str], Awaitable[None]] | None = None
+) -> set[str]:
     """Close all volumes in parallel, and return the names of those that closed without error.
 
-    If a disk hangs, log a warning and keep waiting for it.
+    ``detach`` is awaited first, with each name. If a disk hangs, log a warning and keep waiting for it.
     """
     slots, closed = asyncio.Semaphore(_MAX_PARALLEL_CLOSES), set[str]()
 
+    async def detach_and_close(name: str, volume: Volume) -> None:
+        if detach is not None:
+            await detach(name)
+        await volume.close()
+
     async def close(name: str, volume: Volume) -> None:
         async with slots:  # a hung volume gives up its slot after the timeout
-            closing = asyncio.create_task(volume.close())
+            closing = asyncio.create_task(detach_and_close(name, volume))
             await asyncio.wait([closing], timeout=_SLOW_CLOSE_SECONDS)
         try:
             await closing

@@ -71,6 +71,36 @@ class WorkerThreads:
             thread.join()
 
 
+class SharedWorkerThreads(WorkerThreads):
+    """One user's share of ``pool``. Shutting it down waits only for that user's work, and leaves the pool running."""
+
+    def __init__(self, pool: WorkerThreads) -> None:
+        super().__init__(0, "")
+        self._pool = pool
+        self._unfinished: list[threading.Lock] = []  # each is held until its work has run
+
+    def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
+        def run_and_release() -> _T:
+            try:
+                return work()
+            finally:
+                self._unfinished.remove(lock)
+                lock.release()
+
+        if self._is_closed or self._pool._is_closed:
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+        lock = threading.Lock()
+        lock.acquire()
+        self._unfinished.append(lock)
+        return self._pool.run(run_and_release)
+
+    def shut_down(self) -> None:
+        self._is_closed = True
+        for lock in self._unfinished.copy():
+            with lock:
+                pass
+
+
 def _run_worker(queue: "SimpleQueue[_Work | None]") -> None:
     while (item := queue.get()) is not None:
         work, future, finished = item

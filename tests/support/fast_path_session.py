@@ -200,8 +200,9 @@ class Disk:
         return write
 
     def freeze(self, unit: LogicalUnit) -> None:
-        assert isinstance(unit.volume, FileVolume)
-        self.frozen_descriptor = unit.volume._descriptor
+        store = getattr(unit.volume, "backing", unit.volume)
+        assert isinstance(store, FileVolume)
+        self.frozen_descriptor = store._descriptor
         self._thawed.clear()
 
     def thaw(self) -> None:

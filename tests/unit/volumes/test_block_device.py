@@ -7,7 +7,10 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, DirectVolume, Extent
-from target.volumes.device_volume import DeviceVolume
+from target.backends import has_atomic_writes
+from target.snapshots.chain import SnapshotChain
+from target.snapshots.memory_store import MemorySideFiles
+from target.snapshots.snapshot_volume import SnapshotVolume
 from target.volumes.file_volume import FileVolume
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 
@@ -95,7 +98,8 @@ async def test_volume_id_does_not_depend_on_the_device_number(attach_loop: Attac
 async def test_device_does_not_support_atomic_writes(attach_loop: AttachLoop) -> None:
     """The log would be next to the device in /dev, which does not survive a power failure."""
     stored = FileVolume.open(attach_loop())
-    volume = DeviceVolume(stored)
+    chain = SnapshotChain("device", stored, MemorySideFiles())
+    volume = SnapshotVolume(stored, chain, has_atomic_writes=has_atomic_writes(stored))
     assert isinstance(volume, DirectVolume) and not isinstance(volume, AtomicVolume)
     await volume.write(0, b"x" * 512)
     assert await volume.read(0, 512) == b"x" * 512 and volume.size_bytes == SIZE
