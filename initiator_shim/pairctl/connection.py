@@ -27,6 +27,7 @@ from storage_model.volume import Buffer
 
 _ANY_SITE_VERBS = frozenset(
     {"health", "status", "display", "watch", "wait", "evtwait", "events", "split", "resync", "volume list", "host list"}
+    | {"snapshot list"}
 )
 """The commands that mean the same at both sites, and so go to a profile's second array if the first is unreachable."""
 _ONE_SITE_VERBS = frozenset({"create", "takeover", "volchk", "curchk", "rate", "fault", "activate", "reload"})

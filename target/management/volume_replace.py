@@ -10,7 +10,6 @@ import os
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.health.site_findings import site_argument
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
@@ -22,6 +21,7 @@ from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.context import Arguments, Context
 from target.management.new_store import choose_new_file, is_generated_name, is_store_intact, prepare_new_file
+from target.management.volume_steps import is_this_site
 from target.pairs.control import PairControl
 from target.pairs.store_change import (
     check_dispensable,
@@ -45,7 +45,7 @@ SETTLE_SECONDS = 10.0
 async def replace_volume(context: Context, arguments: Arguments) -> JsonObject:
     """Replace the store of the volume ``name`` at ``site``, and wait for the resync unless ``no_wait`` is set."""
     _, pair = _find_replica(context.reloader.config, arguments.take("name", str, required=True))
-    is_here = _is_this_site(context.array.config, arguments.take("site", str, required=True))
+    is_here = is_this_site(context.array.config, arguments.take("site", str, required=True))
     file, should_wait = arguments.take("file", str, None), not arguments.take("no_wait", bool, False)
     options = {key: arguments.take(key, bool, False) for key in ("overwrite", "force")}
     if file is not None and not (is_here and context.is_local):
@@ -86,14 +86,6 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
     if name in volumes:
         raise UserError(f"volume {name} is not replicated, so it has no second copy to rebuild from")
     raise UserError(f"{config.site_name} has no volume {name[:40]!r}; see pairctl volume list")
-
-
-def _is_this_site(config: ArrayConfig, site: str) -> bool:
-    assert config.remote_copy is not None
-    here, there = site_argument(config.site_name), site_argument(config.peer_site_name)
-    if site not in (here, config.serial, there, config.remote_copy.peer_serial):
-        raise UserError(f"--site {site[:40]}: no such site; use {here} or {there}")
-    return site in (here, config.serial)
 
 
 def _find_control(context: Context, pair: str) -> PairControl | None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.health.site_findings import site_argument
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.states import PairRole
 from storage_model.protocol.management import JsonObject
@@ -120,6 +121,16 @@ class Site:
 def take_name(arguments: Arguments) -> str:
     """Return the argument ``name``. Raises UserError."""
     return check_name(arguments.take("name", str, required=True), "volume name")
+
+
+def is_this_site(config: ArrayConfig, site: str) -> bool:
+    """Return True if the value of ``--site`` names this array, and False if it names the peer. Raises UserError."""
+    here, there = site_argument(config.site_name), site_argument(config.peer_site_name)
+    if site in (here, config.serial):
+        return True
+    if config.remote_copy is not None and site in (there, config.remote_copy.peer_serial):
+        return False
+    raise UserError(f"--site {site[:40]}: no such site; use {here}" + (f" or {there}" if config.remote_copy else ""))
 
 
 def find_volume(config: ArrayConfig, name: str) -> VolumeConfig | None:

@@ -1,7 +1,7 @@
 """The definition of a management command of ``pairctl``: its arguments, its request and the text of its result. [IO]"""
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +14,7 @@ NOUNS = {
     "link": "change the replication link",
     "portal": "change the iSCSI addresses",
     "site": "replace a lost site",
+    "snapshot": "create, list, export, restore and delete snapshots",
     "volume": "add, grow, replace, remove and list volumes",
     "witness": "change the witness",
 }
@@ -36,6 +37,12 @@ class CliCommand:
     build_request: Callable[[argparse.Namespace], JsonObject] = lambda args: {}
     exit_status: Callable[[JsonObject], int] = lambda result: OK
     epilog: str | None = None
+
+
+def format_table(rows: Sequence[Sequence[str]]) -> str:
+    """Return ``rows`` as lines with aligned columns."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
 def add_commands(verbs: Any, commands: list[CliCommand]) -> list[Any]:

@@ -4,7 +4,7 @@ import argparse
 import os
 
 from initiator_shim.pairctl.exit_codes import OK
-from initiator_shim.pairctl.management.registry import CliCommand
+from initiator_shim.pairctl.management.registry import CliCommand, format_table
 from storage_model.protocol.management import JsonObject
 
 _NOT_REPLICATED = 1
@@ -82,8 +82,7 @@ def _format_list(result: JsonObject) -> str:
         (*(str(each.get(key, "-")) for key in ("name", "lun", "size", "mode", "group", "wwid")), _describe_state(each))
         for each in result["volumes"]
     ]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return format_table(rows)
 
 
 COMMANDS = [

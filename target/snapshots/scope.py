@@ -1,0 +1,57 @@
+"""The lookup of the volumes and the snapshot that an operator has named. [IO]"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from storage_model.errors import UserError
+from storage_model.options.suggestion import did_you_mean
+from storage_model.snapshot import SnapshotRecord
+from target.configuration.config import ArrayConfig
+
+if TYPE_CHECKING:
+    from target.array import Array
+
+
+def find_volumes(array: Array, name: str) -> list[str]:
+    """Return the volumes of the consistency group, volume or pair ``name``. Raises UserError.
+
+    A group that is named after one of its own volumes or pairs is selected as a whole. A name that is offline or no
+    longer configured selects the volumes of its snapshots.
+    """
+    config, records = array.config, array.snapshots.list_records()
+    group = [pair.volume for pair in config.pairs if pair.group == name]
+    single = [volume.name for volume in config.volumes if volume.name == name]
+    single = single or [pair.volume for pair in config.pairs if pair.name == name]
+    found = group if set(single) <= set(group) else single
+    if found := found or list(dict.fromkeys(each.volume for each in records if name in (each.scope, each.volume))):
+        return found
+    hint = did_you_mean(name, _list_names(config)) or "; see pairctl volume list"
+    raise UserError(f"{config.site_name} serves no volume, pair or group {name[:40]}{hint}")
+
+
+def _list_names(config: ArrayConfig) -> set[str]:
+    names = {each for pair in config.pairs for each in (pair.name, pair.group) if each}
+    return names | {volume.name for volume in config.volumes}
+
+
+def find_snapshot(array: Array, name: str, snapshot: str, *, is_partial: bool = False) -> list[SnapshotRecord]:
+    """Return the records, one per volume, of the snapshot ``snapshot`` of ``name``. Raises UserError.
+
+    With ``is_partial``, ``name`` may select some volumes of a larger snapshot, and only their records are returned.
+    """
+    volumes, site = find_volumes(array, name), array.config.site_name
+    known = [each for each in array.snapshots.list_records() if each.volume in volumes or each.scope == name]
+    known = [each for each in known if not each.state.is_deleted]
+    records = [each for each in known if each.name == snapshot]
+    records = [each for each in records if each.scope == name] or records
+    if not records:
+        hint = did_you_mean(snapshot, {each.name for each in known}) or f"; see pairctl snapshot list {name}"
+        raise UserError(f"{name} has no snapshot {snapshot[:40]} at {site}{hint}")
+    if len({each.number for each in records}) > 1:
+        scopes = ", ".join(sorted({each.scope for each in records}))
+        raise UserError(f"several snapshots are called {snapshot}; instead of {name}, give one of {scopes}")
+    if not is_partial and len(array.snapshots.list_records(number=records[0].number)) > len(records):
+        scope = records[0].scope
+        raise UserError(f"snapshot {snapshot} covers all of {scope}; give {scope} instead of {name}")
+    return records
