@@ -377,9 +377,9 @@ class Array:
     def _attach_pair(self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig) -> None:
         """Create the pair's local replica on the LU's volume, and route the LU's I/O and reservations through it."""
         assert self.peer is not None and self._pair_factory is not None
-        volume, throttle = self.snapshots.volumes[config.name], self._select_throttle(pair.copy_rate)
+        throttle = self._select_throttle(pair.copy_rate)
         control = self._pair_factory.attach(
-            self._config, config, pair, unit=unit, volume=volume, peer=self.peer, throttle=throttle
+            self._config, config, pair, unit=unit, snapshots=self.snapshots, peer=self.peer, throttle=throttle
         )
         unit.set_offline(self._find_hold(control.replica))
         self.peer.add(control)

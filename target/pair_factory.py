@@ -44,6 +44,7 @@ from target.scsi.unit.active_nexuses import ActiveNexuses
 from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
+from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import MetadataStore
 from target.state.wwid_store import reset_if_other_volume
@@ -198,16 +199,16 @@ class PairFactory:
         pair: PairConfig,
         *,
         unit: LogicalUnit,
-        volume: SnapshotVolume,
+        snapshots: ArraySnapshots,
         peer: Peer,
         throttle: Throttle,
     ) -> PairControl:
-        """Build the pair's local replica on ``volume``, the snapshot filter of ``unit``, from the persisted state.
+        """Build the pair's local replica on the volume's filter in ``snapshots``, from the persisted state.
 
         Routes the I/O and reservations of ``unit`` through the replica, and returns the pair's control, which the
         caller adds to ``peer``. Raises UserError if the backing store cannot be used.
         """
-        wwid = unit.identity.serial
+        wwid, volume = unit.identity.serial, snapshots.volumes[config.name]
         assert self._state_dir
         identity = _make_identity(array, config, pair, wwid, volume)
         file = BitmapFile(self._state_dir / f"{pair.name}.bitmap", self._store.watchdog)
@@ -222,7 +223,7 @@ class PairFactory:
         file.reserve(volume.size_bytes)
         self._store.save_pair_parameters(pair.name, parameters, record.rolled_back)
         dirty_regions = DirtyRegions(bitmap, file)
-        group = self._find_or_create_group(pair.group, peer)
+        group = self._find_or_create_group(pair.group, peer, snapshots)
         hooks = ReplicaHooks(
             is_busy=lambda: (
                 unit.operation is not None or _may_have_lost_writes(replica) or self._is_reloading(pair.name)
@@ -288,12 +289,13 @@ class PairFactory:
         self._update_marker(replica.identity.name, replica.record)
         self._on_changed(replica)
 
-    def _find_or_create_group(self, name: str, peer: Peer) -> PairGroup:
+    def _find_or_create_group(self, name: str, peer: Peer, snapshots: ArraySnapshots) -> PairGroup:
         """Return the consistency group ``name`` if ``peer`` already has it, or else a new group."""
         group = peer.find_group(name)
         if group is None:
             group = PairGroup(name, self._store, _wait_shielded, lambda: int(time.time()))
             group.enable_auto_resync(asyncio.sleep)
+            group.enable_resync_images(snapshots)
         return group
 
     def _verify_backing_store(

@@ -96,6 +96,11 @@ class PairEpoch:
     """
     size_bytes: int = 0
     """The capacity that hosts see at both arrays, or 0 in SMPL. It never decreases. Either volume may be larger."""
+    is_restored: bool = False
+    """True from a forced takeover that restores the resync image until the next resync.
+
+    The superseded replica has newer data, even if none of its dirty bits is set.
+    """
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -148,6 +153,7 @@ class PairEpoch:
                 **({"should_rebuild": True} if self.should_rebuild else {}),
                 **({"is_joining": True} if self.is_joining else {}),
                 **({"size_bytes": self.size_bytes} if self.size_bytes else {}),
+                **({"is_restored": True} if self.is_restored else {}),
             }
         )
 
@@ -180,6 +186,7 @@ class PairEpoch:
                 should_rebuild=bool(fields.get("should_rebuild")),
                 is_joining=bool(fields.get("is_joining")),
                 size_bytes=_check_size(fields.get("size_bytes", 0)),
+                is_restored=bool(fields.get("is_restored")),
             )
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
             raise ValueError(f"not a pair epoch: {text[:80]!r}: {error!r}") from None
@@ -258,6 +265,12 @@ class PairRecord:
 
     The lost data may be readable from a cache, so a resync must write even the regions that compare equal.
     """
+    image: int = 0
+    """The snapshot number of the local replica's resync image, or 0 (``storage_model.pair.resync_image``)."""
+    image_problem: str = ""
+    """The reason why the inconsistent local replica has lost its resync image, or did not get one."""
+    is_restoring: bool = False
+    """True from a forced takeover until the local replica equals its resync image. It serves no host until then."""
 
     @property
     def is_blank(self) -> bool:
@@ -282,11 +295,20 @@ class PairRecord:
         """Return True if the replica at the array ``serial`` is known to lack acknowledged writes."""
         return self.is_stale(serial) and not self.is_peer_ahead_assumed
 
+    def is_complete(self, serial: str) -> bool:
+        """Return False if the replica at the array ``serial`` is the target of a copy that has not reached PAIR."""
+        return self.was_in_sync or (self.committed.source is Side.P_VOL) is (serial == self.committed.p_serial)
+
+    def has_restored(self, serial: str) -> bool:
+        """Return True if the local array ``serial`` has taken over, and has finished restoring its resync image."""
+        return self.committed.is_restored and self.committed.p_serial == serial and not self.is_restoring
+
     def may_lack_data(self, serial: str) -> bool:
         """Return True if the replica at the array ``serial`` is superseded, stale, inconsistent or rolled back."""
         committed = self.committed
         own_side = Side.P_VOL if serial == committed.p_serial else Side.S_VOL
-        is_consistent = (self.was_in_sync or committed.source is own_side) and serial not in self.rolled_back
+        is_restoring = self.is_restoring and own_side is Side.P_VOL
+        is_consistent = self.is_complete(serial) and serial not in self.rolled_back and not is_restoring
         is_stale = (own_side is Side.S_VOL or not committed.superseded) and self.is_stale(serial)
         return not is_consistent or is_stale or committed.superseded == serial
 
@@ -307,6 +329,9 @@ class PairRecord:
             "is_peer_ahead_assumed": self.is_peer_ahead_assumed,
             "mismatches": self.mismatches,
             "needs_rewrite": self.needs_rewrite,
+            "image": self.image,
+            "image_problem": self.image_problem,
+            "is_restoring": self.is_restoring,
         }
         return json.dumps({name: value for name, value in fields.items() if value})
 
@@ -402,6 +427,9 @@ _RECORD_FIELDS: dict[str, Callable[[Any], Any]] = {
     "is_clean": bool,
     "is_peer_ahead_assumed": bool,
     "needs_rewrite": bool,
+    "image": int,
+    "image_problem": str,
+    "is_restoring": bool,
 }
 """The function that decodes each field of ``PairRecord`` from the stored JSON object."""
 
@@ -414,12 +442,12 @@ def transition_in_epoch(record: PairRecord, epoch: int, states: tuple[PairState,
     """Return ``record`` with its pair state changed to ``to``, as a compare-and-set that starts no new epoch.
 
     The record is returned unchanged unless its epoch number is ``epoch`` and its state is one of ``states``. A change
-    to PAIR also sets ``was_in_sync`` and clears ``disk_failed`` and ``needs_rewrite``.
+    to PAIR also sets ``was_in_sync`` and clears ``disk_failed``, ``needs_rewrite`` and ``image_problem``.
     """
     if record.committed.epoch != epoch or record.state not in states:
         return record
     if to is PairState.PAIR:
-        return replace(record, state=to, was_in_sync=True, disk_failed=(), needs_rewrite=False)
+        return replace(record, state=to, was_in_sync=True, disk_failed=(), needs_rewrite=False, image_problem="")
     return replace(record, state=to)
 
 
@@ -526,7 +554,10 @@ def _starts_in_sync(record: PairRecord, value: PairEpoch) -> bool:
     """Return True if the replicas count as having reached PAIR when the epoch ``value`` begins.
 
     An epoch that begins in PAIR does. A split, RELEASE or takeover keeps the previous answer, and a new copy resets it.
+    After a takeover that restores the resync image, the source of the interrupted copy is still complete.
     """
+    if value.is_restored and value.superseded:
+        return record.state is not PairState.SMPL and record.is_complete(value.superseded)
     suspended = value.state in (PairState.PSUS, PairState.PSUE)
     return value.state is PairState.PAIR or (suspended and record.was_in_sync)
 

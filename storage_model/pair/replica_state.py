@@ -53,6 +53,8 @@ class DataState(Enum):
 
     ROLLED_BACK = auto()
     """The replica was restored to an earlier state, for example from a backup. Hosts cannot use it."""
+    RESTORING = auto()
+    """A forced takeover is restoring the replica's resync image. Hosts cannot use the replica."""
     FAILED = auto()
     """The disk has lost acknowledged writes."""
     INCONSISTENT = auto()
@@ -157,6 +159,8 @@ def compute_replica_state(
 def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
     if serial in record.rolled_back:
         return DataState.ROLLED_BACK
+    if record.is_restoring:
+        return DataState.RESTORING
     if serial in record.disk_failed:
         return DataState.FAILED
     if is_copy_target(record, role):

@@ -18,6 +18,8 @@ from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused,
 from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 
 _RESYNC_VERBS = (PairVerb.RESYNC, PairVerb.SWAP_RESYNC, PairVerb.RECOVER, PairVerb.SWAP_RECOVER)
+_LEADER_FIELDS = ("arbiter", "size_bytes", "images")
+"""The fields of a request that are never forwarded, because only the array that commits it sets them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +50,13 @@ class PairRequest:
     """The new arbiter, for SELECT_ARBITER."""
     size_bytes: int = 0
     """The size of the pair, for GROW and CREATE. The leader fills it in."""
+    images: tuple[int, ...] = ()
+    """The resync images that a TAKEOVER restores. The array that takes over fills them in."""
 
     def encode(self) -> str:
         """Return the request as one line of JSON for the link."""
         claim = None if self.claim is None else nexus_to_json(self.claim)
-        # The last two fields are omitted, because only the leader sets them.
-        fields = {name: getattr(self, name) for name in self.__slots__ if name not in ("arbiter", "size_bytes")}
+        fields = {name: getattr(self, name) for name in self.__slots__ if name not in _LEADER_FIELDS}
         fields.update(
             verb=self.verb.name, claim=claim, fence=self.fence and self.fence.name, good_side=self.good_side.name
         )
@@ -117,6 +120,8 @@ def next_epoch(
         )
     if request.claim is not None and not quorum:
         raise PairRefused(Refusal.NOT_QUORUM)
+    if record.is_restoring and not (request.force or request.verb is PairVerb.TAKEOVER):
+        raise PairRefused(Refusal.RESTORING)
     if is_swap_in_pair(record, request):
         return replace(
             committed, epoch=committed.epoch + 1, state=record.state, p_serial=request.serial, group="", is_forced=False
@@ -250,6 +255,7 @@ def _resync_epoch(
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
     arm = committed.should_arm and request.claim is None  # a fault delayed the split after a release
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
+    base = replace(base, is_restored=False)
     return replace(
         base, s_vol_writable=False, superseded="", is_repair=request.is_repair, empty_at="", should_rebuild=False
     )
@@ -280,7 +286,8 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
     Raises PairRefused if the local replica is known to be superseded, stale, inconsistent or rolled back, or has lost
     writes, unless ``request.force`` is set. In that case the volume gets a new WWID, because a host with paths to both
     arrays would otherwise continue on old data without an error. A replica that only may be stale is accepted and keeps
-    the WWID; with ``request.force``, it is treated as stale.
+    the WWID; with ``request.force``, it is treated as stale. A replica whose image is among ``request.images`` is
+    accepted too, and gets a new WWID.
     """
     committed = record.committed
     if committed.empty_at == request.serial:
@@ -288,7 +295,9 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
     owner = committed.owner if committed.owner is not None and committed.owner.serial == request.serial else None
     known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not request.force else record
     is_up_to_date = not known.may_lack_data(request.serial) and request.serial not in record.disk_failed
-    if not is_up_to_date and not request.force:
+    restores = record.image in request.images
+    is_up_to_date = is_up_to_date and not restores
+    if not (is_up_to_date or restores or request.force):
         raise PairRefused(Refusal.STALE)
     number = next_unused_epoch(record)
     return PairEpoch(
@@ -303,6 +312,7 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
         empty_at=committed.empty_at,
         should_rebuild=committed.should_rebuild,
         size_bytes=record.required_bytes,
+        is_restored=restores or record.has_restored(request.serial),
     )
 
 
@@ -370,7 +380,8 @@ def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
         case PairVerb.HAND_OVER:  # P-VOLs move together or not at all
             return role is PairRole.S_VOL and state is not PairState.PAIR
         case PairVerb.TAKEOVER:  # a P-VOL that already accepts writes needs no takeover
-            return role is PairRole.P_VOL and (state is PairState.PSUS or _accepts_writes_alone(record))
+            is_writable = role is PairRole.P_VOL and (state is PairState.PSUS or _accepts_writes_alone(record))
+            return is_writable and record.image not in request.images
     return role is PairRole.P_VOL
 
 

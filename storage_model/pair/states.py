@@ -126,6 +126,7 @@ class Refusal(Enum):
     IN_DOUBT = (0x2, 0x8011, "an earlier change of this pair is in doubt")
     NO_VOTE = (0x2, 0x8012, "the peer did not confirm the change in time")
     BUSY = (0x2, 0x8013, "another change of this pair is in progress")
+    RESTORING = (0x2, 0x8033, "the restore of the resync image has not finished")
     ISOLATED = (0x2, 0x8029, "the array cannot write to its state directory")
 
     def __init__(self, sense_key: int, asc_ascq: int, text: str) -> None:

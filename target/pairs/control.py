@@ -381,6 +381,8 @@ class PairControl:
         suspended or, if it is failover-ready, starts a tiebreak.
         """
         self.quorum_owner.on_restart()
+        if self.group.replicas.images is not None:
+            self.group.replicas.images.start(self.replica)
         await self.replica.handle_link_loss("the array was restarted")
 
     async def retire(self) -> None:

@@ -20,7 +20,9 @@ from target.pairs.reconnection import Reconnection
 from target.pairs.requests import Requests
 from target.pairs.votes import Votes
 from target.remote_copy.replica_group import RecordStore, ReplicaGroup, Tiebreaker
+from target.remote_copy.resync_images import ResyncImages
 from target.runtime.background_tasks import WaitWithTimeout
+from target.snapshots.array_snapshots import ArraySnapshots
 
 
 class GroupTiebreak(Tiebreaker, Protocol):
@@ -70,6 +72,14 @@ class PairGroup:
         """Resync automatically after a fault whenever that discards no data."""
         self.auto_resync = AutoResync(self.pairs, self.requests, sleep)
         self._reconnection.on_connected = self._on_connected
+
+    def enable_resync_images(self, snapshots: ArraySnapshots) -> None:
+        """Preserve each consistent replica that a resync overwrites. Call before the pairs are started.
+
+        ``snapshots`` must have the volume of each replica attached, under the name ``PairIdentity.volume_name``.
+        """
+        tasks = self.requests.tasks
+        self.replicas.images = ResyncImages(self.replicas, snapshots, tasks, self.wait_for, self.start_auto_resync)
 
     @property
     def problem(self) -> str:

@@ -130,13 +130,21 @@ class Requests:
 
         The whole group is affected by a group request, and by a swap that claims the group's only quorum volume. So it
         is by the swap of a failover-ready pair and by the takeover of a stretched pair, because one arbiter decides for
-        the group and its P-VOLs stay together.
+        the group and its P-VOLs stay together. A takeover that restores a resync image affects all pairs of that image.
         """
         quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
         follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
         follow = follow or is_swap_in_pair(replica.record, request)
         follow = follow or (request.verb is PairVerb.TAKEOVER and replica.identity.is_stretched)
         scope = self._replicas if request.group or follow else {replica.identity.name: replica}
+        images, number = self._replicas.images, replica.record.image
+        if (
+            scope is not self._replicas
+            and images is not None
+            and _may_restore(request)
+            and images.is_restorable(number)
+        ):
+            scope = {each.identity.name: each for each in images.list_holders(number)}
         return _Change(replica, request, scope, written)
 
     def _find_leader(self, names: Collection[str]) -> str:
@@ -292,6 +300,8 @@ class Requests:
         def value(name: str, record: PairRecord, asked: PairRequest) -> PairEpoch:
             replica = self._replicas[name]
             identity = replica.identity
+            if self._replicas.images is not None and self._replicas.images.restore.is_running(replica):
+                raise PairRefused(Refusal.RESTORING)
             if asked.verb is PairVerb.CREATE:
                 asked = replace(asked, size_bytes=replica.volume.size_bytes)
             return next_epoch(
@@ -350,6 +360,8 @@ class Requests:
         if verb is PairVerb.TAKEOVER:
             for name in change.names:
                 self._pairs[name].handshake.check_unreachable()
+        if _may_restore(change.request):
+            change = replace(change, request=replace(change.request, images=self._find_restorable(change.names)))
         epochs = {name: _forced_epoch(self._replicas[name], value) for name, value in self._next_epochs(change).items()}
         self._check_not_reserved(change, epochs)
         for name in epochs if verb is PairVerb.DELETE else ():
@@ -363,6 +375,16 @@ class Requests:
         if verb is PairVerb.DELETE:
             self._send_status()  # in a split brain the link may be up although the pair is disconnected
         return epochs[change.pair_name].epoch
+
+    def _find_restorable(self, names: Collection[str]) -> tuple[int, ...]:
+        """Return the resync images that a takeover of the pairs ``names`` must restore, and can restore as a whole."""
+        if (images := self._replicas.images) is None:
+            return ()
+        return tuple(
+            number
+            for number in sorted({self._replicas[name].record.image for name in names})
+            if images.is_restorable(number) and all(each.identity.name in names for each in images.list_holders(number))
+        )
 
     # Preconditions
 
@@ -432,6 +454,11 @@ class Requests:
             raise PairRefused(Refusal.PEER_UNREACHABLE) from None
         if reply.flags != Answer.DONE:
             raise decode_refusal(reply)
+
+
+def _may_restore(request: PairRequest) -> bool:
+    """Return True for a forced takeover whose operator has not accepted inconsistent data."""
+    return request.verb is PairVerb.TAKEOVER and not request.force
 
 
 def _is_owner_renewal(replica: Replica, request: PairRequest) -> bool:

@@ -165,7 +165,10 @@ class Votes:
                     pair.resync.prepare(epochs[name], peer_bitmaps.get(name), has_peer_kept_cache=has_peer_kept_cache)
                     for name, pair in pairs.items()
                 )
-                await self._replicas.save(committed, [*epochs, *aborted])
+                if self._replicas.images is None:
+                    await self._replicas.save(committed, [*epochs, *aborted])
+                else:
+                    await self._replicas.images.commit(epochs, committed, [*epochs, *aborted])
                 await self._finish_apply(epochs)
         if group := next(iter(epochs.values())).group:
             log.info("group %s: committed atomically: %s", group, ", ".join(epochs))

@@ -182,6 +182,8 @@ async def check_up_to_date(replica: Replica) -> None:
 
 
 def _is_authoritative(replica: Replica) -> bool:
+    if replica.record.is_restoring:
+        return False
     if replica.role is not PairRole.P_VOL:
         return replica.role is PairRole.SMPL
     return (

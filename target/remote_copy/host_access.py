@@ -50,6 +50,7 @@ class AccessCase(Enum):
     FENCED = "fenced P-VOL of a stretched pair, after the peer took over"
     ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
     ROLLED_BACK = "rolled-back replica, or the stretched S-VOL of one"
+    RESTORING = "replica whose resync image is being restored after a forced takeover"
 
 
 class Verdict(Enum):
@@ -88,6 +89,7 @@ ACCESS_TABLE = {
     AccessCase.FENCED: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.ISOLATED: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.ROLLED_BACK: AccessRule(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
+    AccessCase.RESTORING: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
 }
 _NOT_CURRENT = frozenset(
     case for case, rule in ACCESS_TABLE.items() if rule.reads in (Verdict.NO_DATA, Verdict.NEEDS_OPERATOR)
@@ -98,6 +100,8 @@ def classify_access(replica: Replica) -> AccessCase:
     """Return the access case of ``replica``. If several apply, the most restrictive one is returned."""
     if replica.is_rolled_back:
         return AccessCase.ROLLED_BACK
+    if replica.record.is_restoring:
+        return AccessCase.RESTORING
     if replica.is_fenced:
         return AccessCase.FENCED
     if replica.is_isolated:

@@ -188,7 +188,8 @@ class Replica:
         Fast-path writes need it.
         """
         is_writable = self.forwards_writes if now.role is PairRole.S_VOL else now.write is not WriteMode.BLOCK
-        self.allows_all_access = is_writable and not (self.is_rolled_back or self.identity.is_won_by_claim)
+        is_usable = not (self.is_rolled_back or self.record.is_restoring)
+        self.allows_all_access = is_writable and is_usable and not self.identity.is_won_by_claim
         """True if the pair's state lets every host read and write, so that commands skip the access check."""
 
     def apply_record(self, record: PairRecord, fault: str = "") -> None:
@@ -380,6 +381,8 @@ class Replica:
         """
         if self.record.committed.empty_at == self.identity.serial:
             return False
+        if self.record.committed.is_restored and self.record.committed.superseded == self.identity.serial:
+            return True  # the peer has discarded the writes since its resync image
         if (self.state is PairState.PSUE and self.record.was_in_sync) or self.is_failover_ready:
             return self.identity.serial in self.record.ahead
         return self.has_unsynced_data

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import replace
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from storage_model.pair.agreement import RecordsByPair, lock_order
 from storage_model.pair.protection import Protection
@@ -18,6 +18,9 @@ from storage_model.pair.tiebreak import is_failover_ready, possible_arbiters
 from storage_model.volume import MediumFailure, VolumeError
 from target.remote_copy.replica import Replica
 from target.remote_copy.write_gate import WriteGate
+
+if TYPE_CHECKING:
+    from target.remote_copy.resync_images import ResyncImages
 
 log = logging.getLogger("pairvol.pair")
 
@@ -83,6 +86,8 @@ class ReplicaGroup(dict[str, Replica]):
         self._now = now
         self.tiebreak: Tiebreaker | None = None
         """The tiebreak of a stretched group; None for other groups."""
+        self.images: ResyncImages | None = None
+        """The group's resync images; None in tests and models that have no snapshots."""
         self.get_protection: Callable[[], Protection] = _not_stretched
         """Returns whether a failover would succeed now (``target.failover.protection``)."""
         self.on_saved: Callable[[], None] | None = None
@@ -188,6 +193,8 @@ class ReplicaGroup(dict[str, Replica]):
             replicas[pair].apply_record(record, faults.get(pair, ""))
         if self.on_saved is not None:
             self.on_saved()
+        if self.images is not None:
+            self.images.on_saved()
 
     async def save_swap_doubt(self, pairs: Collection[str]) -> None:
         """Durably block host writes to the writable S-VOLs among ``pairs``, before a swap is requested from the peer.

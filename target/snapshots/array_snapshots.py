@@ -49,6 +49,8 @@ class ArraySnapshots:
         self._deletions: dict[tuple[int, str], Task[None]] = {}
         self.on_changed: Callable[[], None] = lambda: None
         """Called after a record has changed."""
+        self.on_invalidated: dict[str, Callable[[], None]] = {}
+        """The function to call after snapshots of a volume have become INVALID, by volume name."""
 
     def list_records(self, *, volume: str | None = None, number: int | None = None) -> list[SnapshotRecord]:
         """Return the records of a volume, of a snapshot, or all, oldest first. This includes deleted snapshots."""
@@ -119,20 +121,26 @@ class ArraySnapshots:
     ) -> int:
         """Take a crash-consistent snapshot of ``volumes``, and return its number once it is durable.
 
-        ``check`` runs at the snapshot point, and raises to cancel the snapshot.
+        ``check`` runs at the snapshot point, and raises to cancel the snapshot. The volumes of a resync image are not
+        flushed, so a power loss can remove unflushed writes from it.
         """
-        async with self._creation_lock:
-            for volume in volumes:
-                self._check_can_create(volume, name, kind)
-            self._last_number = number = self._last_number + 1
-            fields = scope, name, kind, SnapshotState.CREATING, self._clock()
-            records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
-            try:
+        records: list[SnapshotRecord] = []
+        try:
+            async with self._creation_lock:
+                for volume in volumes:
+                    self._check_can_create(volume, name, kind)
+                self._last_number = number = self._last_number + 1
+                fields = scope, name, kind, SnapshotState.CREATING, self._clock()
+                filters = [self.volumes[each] for each in volumes]
+                records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
                 await self._take(records, check)
-            except BaseException:
-                for record in records:
-                    self._start_deletion(record)
-                raise
+            if kind is SnapshotKind.USER:  # it shares unchanged regions with the volume, so they must be durable there
+                await gather_all(each.flush() for each in filters)
+            await self._change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
+        except BaseException:
+            for record in records:
+                self._start_deletion(record)
+            raise
         log.info("snapshot %s of %s: created", name, scope)
         return number
 
@@ -160,9 +168,6 @@ class ArraySnapshots:
             if any(volume.size_bytes != each.size_bytes for volume, each in zip(volumes, records, strict=True)):
                 raise UserError("a volume has just grown; repeat the command")
             await _activate(number, pauses)
-        # The snapshot shares unchanged regions with the volume, so the writes before it must be durable there.
-        await gather_all(volume.flush() for volume in volumes)
-        await self._change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
 
     async def _wait_until_idle(self, volumes: Collection[SnapshotVolume]) -> None:
         for _ in range(round(MAX_PAUSE_SECONDS / _PAUSE_POLL_SECONDS)):
@@ -186,17 +191,16 @@ class ArraySnapshots:
         records = self.list_records(number=number)
         if records and all(each.state is SnapshotState.RESTORING for each in records):
             return
-        async with self._creation_lock:
-            self._require_state(number, SnapshotState.VALID)
-            for record in records:
-                with suppress(SnapshotLost):  # the state below has the reason
-                    await self.get_snapshots(record.volume).check_restore(number)
+        for record in self._require_state(number, SnapshotState.VALID):
+            with suppress(SnapshotLost):  # the state below has the reason
+                await self.get_snapshots(record.volume).check_restore(number)
+        async with self._creation_lock:  # not during the check, for which a resync cannot wait
             await self._change_state(number, SnapshotState.VALID, SnapshotState.RESTORING)
 
-    async def delete(self, number: int, *, wait: bool = True) -> None:
-        """Durably delete a snapshot. With ``wait``, return only after its space has been freed."""
+    async def delete(self, number: int, *, wait: bool = True, volumes: Collection[str] | None = None) -> None:
+        """Durably delete a snapshot, or only that of ``volumes``. With ``wait``, return after its space is freed."""
         async with self._save_lock:
-            records = self.list_records(number=number)
+            records = [each for each in self.list_records(number=number) if volumes is None or each.volume in volumes]
             if any(each.state is SnapshotState.RESTORING for each in records):
                 raise UserError(f"snapshot {records[0].name} is being restored; wait until that has finished")
             await self._save_locked([_as_deleted(each) for each in records])
@@ -248,6 +252,8 @@ class ArraySnapshots:
                         "snapshot %s of volume %s: %s -> invalid: %s", record.name, volume, record.state.value, reason
                     )
             self._apply(changed, ())
+            if changed and volume in self.on_invalidated:
+                self.on_invalidated[volume]()
             await self._save_locked(changed)
 
     def _require_state(self, number: int, state: SnapshotState) -> list[SnapshotRecord]:

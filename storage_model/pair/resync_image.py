@@ -1,0 +1,58 @@
+"""The rules that tie a resync image to the pair records of its consistency group (I12).
+
+A resync image is a snapshot of the replicas that a resync is about to overwrite. A snapshot is an image only while pair
+records name it (``PairRecord.image``). The name is saved in the transaction that commits the resync's epoch, so a
+snapshot that a crash left behind earlier is never used. The pairs that name an image are its *holders*.
+"""
+
+from dataclasses import replace
+
+from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.states import PairRole, PairState, Side
+
+
+def is_resync_target(value: PairEpoch, serial: str) -> bool:
+    """Return True if the epoch ``value`` starts a copy to the replica at the array ``serial``."""
+    return value.state is PairState.COPY and (value.p_serial == serial) is (value.source is Side.S_VOL)
+
+
+def is_partly_overwritten(record: PairRecord, serial: str) -> bool:
+    """Return True if a copy to the local replica, or the restore of its image, has begun and has not finished."""
+    return record.is_restoring or (record.state is not PairState.SMPL and not record.is_complete(serial))
+
+
+def describe_damage(record: PairRecord, serial: str) -> str:
+    """Return the reason, other than a copy, why the local replica's data is doubtful, or ""."""
+    if serial in record.rolled_back:
+        return "the replica was rolled back or replaced"
+    return "the disk has lost writes" if serial in record.disk_failed else ""
+
+
+def was_suspended_with(record: PairRecord, other: PairRecord) -> bool:
+    """Return True if two pairs of a group are suspended, and one fault or one split can have suspended both."""
+    if record.state is other.state is PairState.PSUS:
+        return bool(record.committed.group and other.committed.group)
+    return record.state is other.state is PairState.PSUE
+
+
+def carry_image(before: PairRecord, after: PairRecord, serial: str, *, is_resynced_with_holder: bool) -> PairRecord:
+    """Return ``after``, the result of committing an epoch to ``before``, with the image that it still needs.
+
+    A pair leaves its image if the epoch lets hosts use the replica independently of the resync.
+    ``is_resynced_with_holder`` is True if the same commit starts a copy to another holder.
+    """
+    value = after.committed
+    if value.is_restored and value.p_serial == serial and not before.has_restored(serial):
+        return replace(after, image=before.image, is_restoring=True)
+    is_s_vol = value.role_at(serial) is PairRole.S_VOL
+    if value.state is PairState.SMPL or (is_s_vol and value.s_vol_writable):
+        return after
+    if not after.is_complete(serial):
+        return replace(after, image=before.image, image_problem=before.image_problem)
+    if is_partly_overwritten(before, serial):
+        return after  # an operator has accepted the data as it is
+    if value.state is PairState.COPY:
+        is_kept = is_resynced_with_holder
+    else:
+        is_kept = is_s_vol or (value.state is PairState.PAIR and value.p_serial == before.committed.p_serial)
+    return replace(after, image=before.image) if is_kept else after
