@@ -14,6 +14,7 @@ from storage_model import checksum
 
 DEFERRED_MODULES = (
     "target.ceph.gateway_unit",
+    "target.ceph.rbd_snapshots",
     "target.management.join_service",
     "target.management.table",
     "target.pair_factory",

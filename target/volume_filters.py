@@ -12,7 +12,7 @@ from storage_model.volume import VolumeError
 from target.backends import BackingStore, has_atomic_writes
 from target.configuration.volumes import VolumeConfig
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.interfaces import SideFileStore
+from target.snapshots.interfaces import SideFileStore, VolumeSnapshots
 from target.snapshots.memory_store import MemorySideFiles
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import MetadataStore
@@ -50,6 +50,7 @@ class VolumeFilters:
             name,
             store,
             files,
+            native=None if config.rbd is None else self._make_rbd_snapshots(store, files),
             problem=problem,
             has_atomic_writes=has_atomic_writes(store),
             is_writing_now=lambda: isinstance(store, FileVolume) and store.is_writing,
@@ -61,6 +62,14 @@ class VolumeFilters:
             task = asyncio.create_task(_retire(old_filter, old_files, numbers))  # its disk may never respond
             self._retiring.add(task)
             task.add_done_callback(self._retiring.discard)
+
+    def _make_rbd_snapshots(self, store: BackingStore, files: SideFileStore) -> VolumeSnapshots:
+        """Return Ceph's snapshots. Copy-before-write would miss the writes of other gateways."""
+        from target.ceph.rbd_snapshots import RbdSnapshots  # see target.deferred_imports
+        from target.ceph.rbd_volume import RbdVolume
+
+        assert isinstance(store, RbdVolume)
+        return RbdSnapshots(store, files, has_durable_catalog=self._state_dir is not None)
 
     async def open_side_files(self, config: VolumeConfig, store: BackingStore) -> SideFileStore:
         """Return the storage for the side files of a volume. Raises UserError."""

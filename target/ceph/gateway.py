@@ -60,7 +60,7 @@ class Gateway:
 
     def __init__(self, image: RbdImage, member: Member, block_length: int, *, paired: bool) -> None:
         self.member = member
-        self.volume = RbdVolume(image, block_length, self._close)
+        self.volume = RbdVolume(image, block_length, self._close, is_shared=not paired)
         self.membership = Membership(image, self._apply_record)
         # Blocklisting cannot stop reads of holes, which librbd serves from its object map, so reads need a lease.
         self.volume.has_lease = lambda: self.membership.has_lease

@@ -43,6 +43,7 @@ _BLOCKLIST_SECONDS = 365 * 86400.0
 _NOTIFY_TIMEOUT_MS = 1000
 """The notify timeout. Ceph rounds down to whole seconds and treats 0 as its default of 30 s."""
 _MAX_UNDO_BYTES = 2 << 20
+_SNAPSHOT_READERS = 4
 _COALESCE_DIVISOR, _COALESCE_SECONDS = 3, 0.002
 """Completion coalescing: wake the loop when a third of the requests have completed, or after 2 ms.
 
@@ -101,6 +102,12 @@ class RbdImage:
         # Separate pools, so that a heartbeat never queues behind stalled image I/O or an unacknowledged notify.
         self._record_threads, self._image_threads = WorkerThreads(1, "record"), WorkerThreads(4, "rbd")
         self._notify_threads = WorkerThreads(1, "notify")
+        # Calls that wait for a monitor, and long scans, must not delay each other or the calls above.
+        self._monitor_threads = WorkerThreads(3, "monitor")
+        self._snapshot_threads = WorkerThreads(_SNAPSHOT_READERS, "snapshot")
+        self._monitor_probe: asyncio.Future[None] | None = None
+        self._readers: list[tuple[str, Any]] = []  # idle open snapshots, by name, least recently used first
+        self._readers_lock = threading.Lock()
         self._is_notify_pending = self._is_wakeup_pending = False
         self._in_flight = self._coalesce_count = 0
         self._coalesce_timer: asyncio.TimerHandle | None = None
@@ -139,12 +146,14 @@ class RbdImage:
         with self._translate_errors({errno.ENOENT: "no such image; create it with rbd create", errno.EPERM: rights}):
             self._image = self._rbd.Image(self._pool, image)
             self._exit_stack.callback(self._image.close)
+            self._exit_stack.callback(self._close_readers, 0)
             self._check_settings()
             self.client, self.size_bytes = str(cluster.get_addrs()), int(self._image.size())
             self.object_bytes = int(self._image.stat()["obj_size"])
             image_key = f"{cluster.get_fsid()} {self._pool.get_pool_id()} {self._image.id()}"
             self.volume_id = hashlib.sha256(image_key.encode()).hexdigest()[:32]
-            self._record_object = f"pairvol.{self._image.id()}"
+            self._image_id = str(self._image.id())
+            self._record_object = f"pairvol.{self._image_id}"
 
     def _check_settings(self) -> None:
         """Raise ImageUnusable if the image's settings are unsafe for a gateway.
@@ -182,16 +191,19 @@ class RbdImage:
             return ServerLost(f"{self.name}: Ceph has fenced (blocklisted) this gateway")
         return error_from_errno(str(self.name), number)
 
-    def _call(self, threads: WorkerThreads, work: Callable[[], T]) -> "asyncio.Future[T]":
+    def _call(
+        self, threads: WorkerThreads, work: Callable[[], T], causes: Mapping[int, str] | None = None
+    ) -> "asyncio.Future[T]":
         if self._closing is not None:
             raise ServerLost(f"{self.name} is closed")
-        return threads.run(self._translate_errors({})(work))
+        return threads.run(self._translate_errors(causes or {})(work))
 
     async def close(self) -> None:
         """Release the image's lock and disconnect from Ceph. All requests from :meth:`submit` must have completed."""
 
         def close() -> None:
-            for threads in (self._record_threads, self._image_threads, self._notify_threads):
+            pools = self._record_threads, self._image_threads, self._notify_threads
+            for threads in (*pools, self._monitor_threads, self._snapshot_threads):
                 threads.shut_down()
             with suppress(self._rados.Error, self._rbd.Error):
                 self._exit_stack.close()
@@ -256,13 +268,116 @@ class RbdImage:
 
     def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[list[tuple[int, int]]]":
         """Return (offset, length) of the allocated parts of a range. Costs one round trip per existing object."""
+        query = partial(_list_ranges, self._image, offset_bytes, length_bytes, None, whole_object=False)
+        return self._call(self._image_threads, query)
+
+    async def probe_monitors(self) -> None:
+        """Wait for a round trip to the monitors. Concurrent and abandoned calls share one thread."""
+        if self._monitor_probe is None or self._monitor_probe.done():
+            self._monitor_probe = self._call(self._monitor_threads, self._cluster.wait_for_latest_osdmap)
+        await asyncio.shield(self._monitor_probe)
+
+    def create_snapshot(self, name: str) -> "asyncio.Future[None]":
+        """Create a snapshot. Call this only with the image's lock, because librbd would otherwise take that."""
+        flags = self._rbd.RBD_SNAP_CREATE_SKIP_QUIESCE  # a frozen standby gateway would delay the quiesce request
+        return self._call(self._monitor_threads, lambda: self._image.create_snap(name, flags))
+
+    def remove_snapshot(self, name: str) -> "asyncio.Future[None]":
+        """Remove a snapshot, if it exists. Call this only with the image's lock."""
+
+        def remove() -> None:
+            with suppress(self._rbd.ImageNotFound):
+                self._image.remove_snap(name)
+
+        protected = f"snapshot {name} is protected; run rbd snap unprotect {self.name.spec}@{name}"
+        return self._call(self._monitor_threads, remove, {errno.EBUSY: protected})
+
+    async def list_snapshots(self) -> list[str]:
+        """Return the names of the image's snapshots, oldest first."""
+
+        def query() -> list[str]:
+            with self._open_view(None) as view:  # an image that is already open learns of changes with a delay
+                return [each["name"] for each in sorted(view.list_snaps(), key=lambda each: each["id"])]
+
+        return await self._call(self._snapshot_threads, query)
+
+    async def read_snapshot(self, name: str, offset_bytes: int, length_bytes: int) -> bytes:
+        """Read from a snapshot. Raises ImageUnusable if it does not exist."""
+
+        def read() -> bytes:
+            with self._borrow_reader(name) as reader:
+                data = bytes(reader.read(offset_bytes, length_bytes))
+                self._check_snapshot_exists(name, reader)
+                return data
+
+        return await self._call(self._snapshot_threads, read, {errno.ENOENT: f"there is no snapshot {name}"})
+
+    async def list_differences(self, name: str, offset_bytes: int, length_bytes: int) -> list[tuple[int, int]]:
+        """Return (offset, length) of the parts of a range that may differ from a snapshot.
+
+        This queries every object instead of trusting the object map. Raises ImageUnusable if there is no such snapshot.
+        """
 
         def query() -> list[tuple[int, int]]:
-            found: list[tuple[int, int]] = []
-            self._image.diff_iterate(offset_bytes, length_bytes, None, lambda at, length, _: found.append((at, length)))
-            return found
+            with self._borrow_reader(name) as reader, self._open_view(None) as view:
+                with suppress(self._rbd.ImageNotFound):
+                    reader.parent_id()
+                    return [(offset_bytes, length_bytes)]  # a clone can also change through its link to the parent
+                found = _list_ranges(view, offset_bytes, length_bytes, name, whole_object=False)
+                self._check_snapshot_exists(name, reader)
+                return found
 
-        return self._call(self._image_threads, query)
+        return await self._call(self._snapshot_threads, query, {errno.ENOENT: f"there is no snapshot {name}"})
+
+    async def estimate_snapshot_bytes(self, name: str, successor: str | None) -> int:
+        """Return the size of a snapshot's objects that differ in the next snapshot, or if that is None in the image."""
+
+        def query() -> int:
+            with self._open_view(name) as old, self._open_view(successor) as new:
+                size_bytes = min(old.size(), new.size())
+                allocated = _list_ranges(old, 0, size_bytes, None, whole_object=True)
+                changed = {
+                    at // self.object_bytes for at, _ in _list_ranges(new, 0, size_bytes, name, whole_object=True)
+                }
+                return sum(length for at, length in allocated if at // self.object_bytes in changed)
+
+        return await self._call(self._snapshot_threads, query)
+
+    def _open_view(self, snapshot: str | None) -> Any:
+        """Open a snapshot or the current image read-only. The view does not follow later changes of the metadata."""
+        return self._rbd.Image(self._pool, image_id=self._image_id, snapshot=snapshot, read_only=True)
+
+    @contextmanager
+    def _borrow_reader(self, name: str) -> Iterator[Any]:
+        """Lend an open snapshot to one thread, and keep it for later calls, because opening takes ten round trips."""
+        with self._readers_lock:
+            index = next((index for index, each in enumerate(self._readers) if each[0] == name), None)
+            reader = None if index is None else self._readers.pop(index)[1]
+        if reader is None:  # not a view, because the snapshot of a clone must notice rbd flatten
+            reader = self._rbd.Image(self._pool, image_id=self._image_id, snapshot=name)
+        try:
+            yield reader
+        finally:
+            with self._readers_lock:
+                self._readers.append((name, reader))
+            self._close_readers(_SNAPSHOT_READERS)
+
+    def _close_readers(self, kept_count: int) -> None:
+        with self._readers_lock:
+            surplus = [self._readers.pop(0) for _ in range(len(self._readers) - kept_count)]
+        for _, reader in surplus:
+            reader.close()
+
+    def _check_snapshot_exists(self, name: str, reader: Any) -> None:
+        """Raise librados's ObjectNotFound unless the image's header still has the snapshot that ``reader`` has open.
+
+        librbd returns zeros for a removed snapshot until it learns of the removal. Ceph renames a snapshot in the
+        header before it frees any data, so a read that precedes this check was correct.
+        """
+        snapshot_id = int(reader.snap_get_id(name)).to_bytes(8, "little")
+        _, reply = self._pool.execute(f"rbd_header.{self._image_id}", "rbd", "get_snapshot_name", snapshot_id)
+        if reply[4:] != name.encode():  # after the length
+            raise self._rados.ObjectNotFound(name, errno=errno.ENOENT)
 
     def write_undo(self, undo_record: bytes) -> "asyncio.Future[None]":
         """Store the undo record, which holds the old data of an atomic write.
@@ -395,3 +510,14 @@ class RbdImage:
         if not self._is_notify_pending:
             self._is_notify_pending = True
             _ = self._call(self._notify_threads, notify)
+
+
+def _list_ranges(
+    image: Any, offset_bytes: int, length_bytes: int, since: str | None, *, whole_object: bool
+) -> list[tuple[int, int]]:
+    """Return (offset, length) of the ranges that were written or discarded since a snapshot, or since the creation."""
+    found: list[tuple[int, int]] = []
+    image.diff_iterate(
+        offset_bytes, length_bytes, since, lambda at, length, _: found.append((at, length)), whole_object=whole_object
+    )
+    return found

@@ -4,9 +4,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
+from math import inf
 from typing import Any
 
-from storage_model.volume import Buffer, Extent, InTransition
+from storage_model.volume import Buffer, Extent, InTransition, SpaceExhausted
 from target.ceph.rbd_image import RbdImage
 from target.volumes.network_volume import DoneCallback, NetworkVolume, build_extents
 
@@ -21,9 +22,15 @@ class RbdVolume(NetworkVolume):
     Its ``Gateway`` decides when requests may be sent to Ceph, and controls ``image``, the connection to Ceph.
     """
 
-    def __init__(self, image: RbdImage, block_length: int, close: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, image: RbdImage, block_length: int, close: Callable[[], Awaitable[None]], *, is_shared: bool
+    ) -> None:
         super().__init__(str(image.name), image.volume_id, image.size_bytes, block_length)
         self.image = image
+        self.is_shared = is_shared
+        """True if other gateways may serve the image, which is the case unless it is paired."""
+        self.reclaim_space: Callable[[], Awaitable[bool]] | None = None
+        """Called, if set, when a write finds the cluster full. The write is repeated if it returns True."""
         self._close = close
         self._atomic_write_lock = asyncio.Lock()
         self._lock_generation = 0  # the number of lock acquisitions
@@ -42,13 +49,21 @@ class RbdVolume(NetworkVolume):
     def submit_writes(self, writes: Sequence[tuple[int, Buffer]], done: DoneCallback, *, fua: bool = False) -> bool:
         """Start a single write, which is always durable."""
         (offset_bytes, data), *others = writes
-        return not others and self._try_request(partial(self._submit, "aio_write", bytes(data), offset_bytes), done)
+        if others or self.reclaim_space is not None:
+            return False
+        return self._try_request(partial(self._submit, "aio_write", bytes(data), offset_bytes), done)
 
     def submit_flush(self, done: DoneCallback) -> bool:
         return False  # flush() does not wait
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        await self._request(partial(self._submit, "aio_write", bytes(data), offset_bytes))
+        while True:
+            try:
+                await self._request(partial(self._submit, "aio_write", bytes(data), offset_bytes))
+                return
+            except SpaceExhausted:
+                if self.reclaim_space is None or not await self.reclaim_space():
+                    raise
 
     async def flush(self) -> None:
         """Do nothing, because acknowledged writes are already durable."""
@@ -111,15 +126,24 @@ class RbdVolume(NetworkVolume):
         )
         await self.image.write_undo(b"")
 
+    async def call_with_lock(self, begin: "Callable[[RbdImage], asyncio.Future[None]]") -> None:
+        """Make a call that needs the image's lock. Like a write, it fails at a standby and delays a switchover.
+
+        It has no timeout and should not be cancelled, because an abandoned request would hold all host I/O.
+        """
+        await self._request_in_thread(lambda: begin(self.image), inf)
+
     async def close(self) -> None:
         await self._close()
 
     def _submit(self, command: str, first: int | bytes, second: int, done: DoneCallback) -> None:
         self.image.submit(command, first, second, done)
 
-    async def _request_in_thread(self, begin: "Callable[[], asyncio.Future[Any]]") -> Any:
+    async def _request_in_thread(
+        self, begin: "Callable[[], asyncio.Future[Any]]", deadline: float | None = None
+    ) -> Any:
         return await self._request(
-            lambda done: begin().add_done_callback(lambda it: done(it.exception() or it.result()))
+            lambda done: begin().add_done_callback(lambda it: done(it.exception() or it.result())), deadline
         )
 
 

@@ -73,6 +73,7 @@ class ArraySnapshots:
         backing: Volume,
         store: SideFileStore,
         *,
+        native: VolumeSnapshots | None = None,
         problem: str = "",
         has_atomic_writes: bool = True,
         is_writing_now: Callable[[], bool] = lambda: False,
@@ -80,10 +81,11 @@ class ArraySnapshots:
         """Open the snapshots of a volume, and return the filter through which all its writes must pass.
 
         ``problem``, unless empty, says why the volume is no longer the one that its snapshots were taken of. If the
-        volume is attached already, the new filter replaces the old one, which the caller closes.
+        volume is attached already, the new filter replaces the old one, which the caller closes. ``native`` is given
+        for a backing store that has snapshots of its own, and replaces copy-before-write.
         """
         await self._stop_deletions(name)
-        chain = SnapshotChain(name, backing, store)
+        chain = native or SnapshotChain(name, backing, store)
         if problem:
             await self._mark_invalid(name, [each.number for each in self.list_records(volume=name)], problem)
         await chain.open(self.list_records(volume=name), partial(self._mark_invalid, name))
