@@ -6,6 +6,13 @@ from enum import Enum
 
 MAX_SNAPSHOTS = 64
 """The limit for the snapshots of one volume. A resync image does not count."""
+RESERVE_FRACTION = 0.05
+MAX_RESERVE_BYTES = 4 << 30
+
+
+def compute_reserve_bytes(total_bytes: int) -> int:
+    """Return the space that side files leave free in a file system of ``total_bytes``, for volumes and metadata."""
+    return min(int(total_bytes * RESERVE_FRACTION), MAX_RESERVE_BYTES)
 
 
 class SnapshotKind(Enum):
@@ -35,6 +42,16 @@ class SnapshotState(Enum):
 
 
 @dataclass(frozen=True, slots=True)
+class SnapshotExport:
+    """The LU through which the initiator ``host`` sees a snapshot. ``serial`` is random, and determines the WWID."""
+
+    host: str
+    lun: int
+    serial: str
+    is_writable: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotRecord:
     """The snapshot of one volume.
 
@@ -52,6 +69,7 @@ class SnapshotRecord:
     created_at: float
     size_bytes: int
     problem: str = ""
+    export: SnapshotExport | None = None
 
     def encode(self) -> str:
         return json.dumps(asdict(self) | {"kind": self.kind.value, "state": self.state.value})
@@ -61,6 +79,7 @@ class SnapshotRecord:
         """Parse the result of :meth:`encode`. Raises ValueError."""
         try:
             fields = json.loads(text)
+            fields["export"] = fields["export"] and SnapshotExport(**fields["export"])
             return cls(**fields | {"kind": SnapshotKind(fields["kind"]), "state": SnapshotState(fields["state"])})
         except (KeyError, TypeError) as error:
             raise ValueError(f"not a snapshot record: {error!r}") from None

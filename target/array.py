@@ -12,7 +12,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, cast
 
 from storage_model.errors import UserError
 from storage_model.health.report import Health
@@ -38,6 +38,7 @@ from target.configuration.secret_digests import digest_secrets
 from target.configuration.volume_files import base_directory, check_no_misplaced_files, paired_files
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
+from target.exported_units import SnapshotExports
 from target.health.monitor import HealthMonitor
 from target.history.recorder import EventHistory
 from target.iscsi.access import AccessControl, AccessRule
@@ -59,7 +60,7 @@ from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
 from target.state.wwid_store import check_unique_wwids, retain_wwid
-from target.units import find_hold, make_unit
+from target.units import StagedVolume, find_hold, make_unit
 from target.volume_filters import VolumeFilters
 from target.volumes.file_volume import FileVolume
 from target.volumes.shutdown import close_volumes, flush_all
@@ -84,14 +85,6 @@ def _make_throttle(bytes_per_second: int) -> Throttle:
     return Throttle(bytes_per_second, time.monotonic, asyncio.sleep)
 
 
-class StagedVolume(NamedTuple):
-    """A volume that a reload has opened but that hosts cannot see yet."""
-
-    config: VolumeConfig
-    unit: LogicalUnit
-    volume_id: str
-
-
 class Array:
     """One storage array: its volumes, its pairs, the replication link and the iSCSI portals.
 
@@ -104,7 +97,7 @@ class Array:
         self._state: StateDirectory | None = None
         self._state_dir = Path(config.state_dir) if config.state_dir is not None else None
         self.units: dict[int, LogicalUnit] = {}  # by LUN
-        self._visible_units: dict[int, LogicalUnit] = {}  # the same, without those of pending volumes
+        self._visible_units: dict[int, LogicalUnit] = {}  # the same without pending volumes, plus the exports
         self._volumes: dict[str, BackingStore] = {}
         self._backends = Backends()
         self._pair_factory: PairFactory | None = None  # only an array with a state directory can have pairs
@@ -245,6 +238,7 @@ class Array:
         self._config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
         self._sanitize_store = SanitizeStore(self._store, config.background_rate)
         self.filters = VolumeFilters(self._store, path)
+        self.exports = SnapshotExports(self, self._visible_units, self._backends.wrap_volume)
         self.served_files = ServedFiles(self._store, base_directory(config))
         self._offline = OfflineVolumes(self._store, self.served_files, self._backends, self.open_volume)
 
@@ -313,7 +307,8 @@ class Array:
     def update_visibility(self, volume: VolumeConfig) -> None:
         """Show the volume's LU to hosts, or hide it if the volume is pending or has no LU any more."""
         unit = None if volume.pending else self.units.get(volume.lun)
-        if self._visible_units.get(volume.lun) is not unit:
+        self.exports.update()
+        if self._visible_units.get(volume.lun) is not unit and volume.lun not in self._server.private_luns:
             self._visible_units.pop(volume.lun, None)
             self._visible_units |= {} if unit is None else {volume.lun: unit}
             self._server.on_inventory_changed(volume.lun)
@@ -454,7 +449,8 @@ class Array:
         for group in groups:
             for address in group.portals:
                 bound = await self.portal.start(format_address(address), group.tag)
-                self.urls += [f"iscsi://{bound}/{config.iqn}/{lun}" for lun in sorted(self._visible_units) or [0]]
+                luns = sorted(self._visible_units.keys() - self._server.private_luns.keys())
+                self.urls += [f"iscsi://{bound}/{config.iqn}/{lun}" for lun in luns or [0]]
         if self._state_dir is not None:
             await self.portal.start_admin_socket(self._state_dir / ADMIN_SOCKET)
 

@@ -41,7 +41,7 @@ def build_array_report(
     ``get_health`` returns the health of the given LUNs, or of the whole array for None.
     """
     visible = server.visible_units(nexus)
-    sees_all_luns = visible is server.logical_units
+    sees_all_luns = not server.has_lun_list(nexus)
     is_host = not server.permits(nexus, Privilege.MONITOR)
     sees_all_sessions = sees_all_luns and not is_host
     volumes = {volume.lun: volume for volume in config.volumes}

@@ -193,6 +193,7 @@ async def reload_array(array: Array, config: ArrayConfig) -> None:
     config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
     config = keep_equivalent_paths(old, config)
     check_no_misplaced_files(config)
+    array.exports.check_luns_free(config.volumes)
     access = load_access_rules(config.access, config.discovery, config.volumes)
     offline = await array.probe_offline(config)
     config = offline.remove_from(config)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Volume
@@ -13,6 +13,14 @@ from target.state.metadata_store import MetadataStore, VolumeReservationStore
 
 if TYPE_CHECKING:
     from target.remote_copy.replica import Replica
+
+
+class StagedVolume(NamedTuple):
+    """A volume that a reload has opened but that hosts cannot see yet."""
+
+    config: VolumeConfig
+    unit: LogicalUnit
+    volume_id: str
 
 
 def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:

@@ -88,6 +88,11 @@ class VolumeFilters:
         await asyncio.to_thread(files.scan, is_writable=not config.write_protected)
         return files
 
+    def list_directories(self) -> list[Path]:
+        """Return the directories with the side files of the snapshots that are not lost."""
+        names = dict.fromkeys(record.volume for record in self.snapshots.list_records() if not record.problem)
+        return [self._directories[name].directory for name in names if name in self._directories]
+
     async def detach(self, name: str) -> None:
         """Close the snapshots of a volume, if it has a filter. Call before its backing store is closed."""
         await self.snapshots.detach(name)

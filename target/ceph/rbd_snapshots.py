@@ -20,6 +20,7 @@ from storage_model.volume import Buffer, Extent, InStandby, InTransition, Medium
 from target.ceph.rbd_image import ImageUnusable
 from target.ceph.rbd_volume import RbdVolume
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
+from target.snapshots.overlay import Overlays
 from target.snapshots.write_back import write_back
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, ServerLost, build_extents
 
@@ -59,6 +60,7 @@ class RbdSnapshots:
         self.on_changed: Callable[[], None] = lambda: None
         self._volume = volume
         self._store = store
+        self.overlays = Overlays(self, store)
         self._spec = volume.image.name.spec
         self._has_durable_catalog = has_durable_catalog
         self._records: dict[int, SnapshotRecord] = {}  # those that may have an RBD snapshot
@@ -85,6 +87,7 @@ class RbdSnapshots:
         self._records = {record.number: record for record in records}
         self._valid = {each.number for each in records if each.state in (SnapshotState.VALID, SnapshotState.RESTORING)}
         self._unwanted = {each.number for each in records if each.state is SnapshotState.INVALID}
+        await self.overlays.open(records, await self._store.list_numbers())
         if records:
             with suppress(VolumeError):  # every use checks again
                 await self._find_removed()
@@ -122,6 +125,7 @@ class RbdSnapshots:
         """Do nothing, because RBD snapshots are independent of each other."""
 
     async def remove(self, number: int) -> None:
+        await self.overlays.delete(number)
         if number not in self._records:
             return
         self._valid.discard(number)
@@ -164,6 +168,7 @@ class RbdSnapshots:
         if number in self._valid:
             self._valid.remove(number)
             await self._record_loss([number], reason)
+            await self.overlays.delete(number)
 
     async def erase(self, reason: str) -> None:
         """Also remove the snapshots that other gateways have made. The administrator's own snapshots remain."""
@@ -236,6 +241,7 @@ class RbdSnapshots:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self.overlays.close()
 
     def _get_name(self, number: int) -> str:
         return format_rbd_name(self._records[number])

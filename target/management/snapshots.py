@@ -10,6 +10,7 @@ from storage_model.protocol.management import JsonObject
 from storage_model.snapshot import SnapshotRecord, SnapshotState
 from target.array import Array
 from target.management.context import Arguments, Command, Context, Handler
+from target.management.snapshot_exports import export_snapshot, unexport_snapshot
 from target.management.volume_steps import find_pair, is_this_site
 from target.snapshots.operations import create_snapshot, delete_snapshot
 from target.snapshots.scope import find_volumes
@@ -39,6 +40,7 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> JsonOb
         "state": next((state.value for state in _STATE_PRECEDENCE if state in states), "deleting"),
         "problem": next((f"volume {each.volume}: {each.problem}" for each in records if each.problem), None),
         "used_bytes": sum(map(array.snapshots.get_used_bytes, records)),
+        "exported_to": next((each.export.host for each in records if each.export), None),
         "volumes": [each.volume for each in records],
     }
 
@@ -65,17 +67,18 @@ def _name_for_peer(array: Array, name: str) -> str:
     return pair.name if pair is not None and volumes == [name] else name
 
 
-def _at_site(step: str, activity: str) -> Handler:
+def _at_site(step: str, activity: str, **option_types: type) -> Handler:
     """Return the handler of a command that runs ``step`` at the site of its argument ``site``, by default here."""
 
     async def run(context: Context, arguments: Arguments) -> JsonObject:
         (name, snapshot), site = take_names(arguments), arguments.take("site", str)
+        options = {key: arguments.take(key, kind) for key, kind in option_types.items()}
         line = f"{activity} snapshot {snapshot} of {name}"
         if site is None or is_this_site(context.array.config, site):
-            work = STEPS[step].handler(context, Arguments(step, {"name": name, "snapshot": snapshot}))
+            work = STEPS[step].handler(context, Arguments(step, {"name": name, "snapshot": snapshot, **options}))
             return await report_while(context, work, lambda: line)
         async with context.both_sites() as peer:
-            call = peer.call(step, name=_name_for_peer(context.array, name), snapshot=snapshot)
+            call = peer.call(step, name=_name_for_peer(context.array, name), snapshot=snapshot, **options)
             return await report_while(context, call, lambda: line)
 
     return run
@@ -126,11 +129,15 @@ async def list_snapshots(context: Context, arguments: Arguments) -> JsonObject:
 STEPS = {
     "snapshot.create": Command(_create),
     "snapshot.delete": Command(_delete),
+    "snapshot.export": Command(export_snapshot),
+    "snapshot.unexport": Command(unexport_snapshot),
     "snapshot.list": Command(_list_here, is_read_only=True),
 }
 
 COMMANDS = {
     "snapshot create": Command(_at_site("snapshot.create", "flushing the volumes for")),
     "snapshot delete": Command(_at_site("snapshot.delete", "freeing the space of")),
+    "snapshot export": Command(_at_site("snapshot.export", "exporting", host=str, writable=bool)),
+    "snapshot unexport": Command(_at_site("snapshot.unexport", "ending the export of")),
     "snapshot list": Command(list_snapshots, is_read_only=True),
 }

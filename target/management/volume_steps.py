@@ -198,7 +198,9 @@ async def inspect(context: Context, arguments: Arguments) -> JsonObject:
             config.source,
             any(record.name == name for record in history),
             {each.name: each.lun for each in config.volumes},
-            [each.lun for each in history] + [each.lun for each in config.volumes],
+            [each.lun for each in history]
+            + [each.lun for each in config.volumes]
+            + [*context.array.exports.list_luns()],
             [each.ldev for each in history] + [each.ldev for each in config.volumes],
         )
     )

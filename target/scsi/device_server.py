@@ -46,7 +46,7 @@ from target.scsi.unit.command_context import CommandContext, PairControlAudit, S
 from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow, Handler
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
 from target.scsi.unit.lun_identity import LunIdentities
-from target.scsi.unit.lun_mask import NO_RULES, LunMask, MaskedUnits, Privilege
+from target.scsi.unit.lun_mask import NO_RULES, InitiatorLuns, LunMask, MaskedUnits, Privilege
 from target.scsi.unit.task import OUTCOME_UNKNOWN, CopyManagerTask, ScsiTask, TaskOutcome, TaskResult
 from target.scsi.unit.task_set import abort
 from target.scsi.unit.unit_attention import RESET_CONDITIONS
@@ -83,6 +83,8 @@ class DeviceServer:
         port_groups: TargetPortGroups | None = None,
     ) -> None:
         self.logical_units = logical_units
+        self.private_luns: dict[int, str] = {}
+        """The LUNs that only one initiator sees, whatever the masks allow, with the name of that initiator."""
         self.transports: list[ScsiTransport] = []
         self.port_groups = port_groups or TargetPortGroups()
         self.peer_port_groups = TargetPortGroups(())
@@ -107,11 +109,20 @@ class DeviceServer:
 
     def visible_units(self, nexus: ITNexus) -> Mapping[int, LogicalUnit]:
         """Return the logical units that the LUN mask of the nexus allows, by LUN."""
+        if self.private_luns:
+            return MaskedUnits(self.logical_units, self._get_allowed_luns(nexus))
         if self._masks:
             mask = self._masks.get(nexus)
             if mask is not None and mask.luns is not None:
                 return MaskedUnits(self.logical_units, mask.luns)
         return self.logical_units
+
+    def _get_allowed_luns(self, nexus: ITNexus) -> InitiatorLuns:
+        return InitiatorLuns(nexus.initiator_name, self._masks.get(nexus, NO_RULES).luns, self.private_luns)
+
+    def has_lun_list(self, nexus: ITNexus) -> bool:
+        """Return True if the LUN mask of the nexus allows only certain volumes."""
+        return self._masks.get(nexus, NO_RULES).luns is not None
 
     def hidden_units(self, nexus: ITNexus) -> Iterable[LogicalUnit]:
         """Return the logical units that the LUN mask hides from the nexus."""
@@ -451,7 +462,7 @@ class DeviceServer:
     ) -> TaskFunctionResponse:
         """Execute a task management function. No aborted task writes after this returns COMPLETE (SAM-5 7)."""
         if function in (TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET):
-            if function is TaskFunction.TARGET_COLD_RESET and self.visible_units(nexus) is not self.logical_units:
+            if function is TaskFunction.TARGET_COLD_RESET and self.has_lun_list(nexus):
                 # A cold reset would also end sessions that use LUs hidden from this nexus (RFC 7143 §11.5.1).
                 return TaskFunctionResponse.AUTHORIZATION_FAILED
             units = list(self.visible_units(nexus).values())
@@ -484,7 +495,7 @@ class DeviceServer:
         if function is TaskFunction.TARGET_WARM_RESET:
             return set(visible)
         if function is TaskFunction.TARGET_COLD_RESET:
-            return set(visible) if visible is self.logical_units else ()
+            return () if self.has_lun_list(nexus) else set(visible)
         one_unit = function in (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET)
         return {lun} if one_unit and lun in visible and nexus not in visible[lun].stale_nexuses else ()
 
@@ -600,8 +611,7 @@ class DeviceServer:
         """
         new = self.logical_units.get(lun)
         for nexus in self._nexuses:
-            mask = self._masks.get(nexus)
-            if mask is not None and mask.luns is not None and lun not in mask.luns:
+            if lun not in self._get_allowed_luns(nexus):
                 continue
             for lu in self.visible_units(nexus).values():
                 if lu is new:

@@ -12,8 +12,8 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
-from storage_model.snapshot import MAX_SNAPSHOTS, SnapshotKind, SnapshotRecord, SnapshotState
-from storage_model.volume import Volume
+from storage_model.snapshot import MAX_SNAPSHOTS, SnapshotExport, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.volume import Volume, VolumeError
 from target.runtime.background_tasks import gather_all
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, SnapshotLost, VolumeSnapshots
@@ -48,7 +48,7 @@ class ArraySnapshots:
         self._save_lock = Lock()
         self._deletions: dict[tuple[int, str], Task[None]] = {}
         self.on_changed: Callable[[], None] = lambda: None
-        """Called after a record has changed."""
+        """Called after a record has changed, or a volume has been detached."""
         self.on_invalidated: dict[str, Callable[[], None]] = {}
         """The function to call after snapshots of a volume have become INVALID, by volume name."""
 
@@ -58,8 +58,12 @@ class ArraySnapshots:
         return [each for each in found if volume in (None, each.volume) and number in (None, each.number)]
 
     def get_used_bytes(self, record: SnapshotRecord) -> int:
-        """Return the space that a snapshot occupies. Older snapshots depend on that data too."""
-        return self.get_snapshots(record.volume).get_used_bytes(record.number) if record.volume in self.volumes else 0
+        """Return the space that a snapshot occupies, with the writes to its export. Older snapshots share its data."""
+        if record.volume not in self.volumes:
+            return 0
+        snapshots = self.get_snapshots(record.volume)
+        overlay = snapshots.overlays.get(record.number)
+        return snapshots.get_used_bytes(record.number) + (0 if overlay is None else overlay.used_bytes)
 
     def get_snapshots(self, volume: str) -> VolumeSnapshots:
         """Return the snapshots of an attached volume, for reading them."""
@@ -101,7 +105,9 @@ class ArraySnapshots:
         """Close the snapshots of a volume that is no longer written. Their records and side files remain."""
         await self._stop_deletions(name)
         if name in self.volumes:
-            await self.volumes.pop(name).chain.close()
+            volume = self.volumes.pop(name)
+            self.on_changed()
+            await volume.chain.close()
 
     async def forget(self, name: str) -> None:
         """Delete the records of a volume that is not attached."""
@@ -199,12 +205,45 @@ class ArraySnapshots:
         async with self._creation_lock:  # not during the check, for which a resync cannot wait
             await self._change_state(number, SnapshotState.VALID, SnapshotState.RESTORING)
 
+    async def export(self, number: int, exports: Mapping[str, SnapshotExport]) -> None:
+        """Durably export a snapshot that has no export yet. ``exports`` has an entry for each of its volumes."""
+        records = self._require_state(number, SnapshotState.VALID)
+        assert not any(each.export for each in records), "a second overlay would replace the first"
+        try:
+            for record in records:
+                snapshots, export = self.get_snapshots(record.volume), exports[record.volume]
+                if export.is_writable:
+                    await snapshots.overlays.create(replace(record, export=export))
+            async with self._save_lock:
+                records = self._require_state(number, SnapshotState.VALID)
+                await self._save_locked([replace(each, export=exports[each.volume]) for each in records])
+        except BaseException:
+            with suppress(VolumeError):  # the next start deletes them
+                await self._delete_overlays(records)
+            raise
+
+    async def unexport(self, number: int) -> None:
+        """Durably end the export of a snapshot, and discard the writes to it."""
+        records = self.list_records(number=number)
+        await self._update([(number, each.volume) for each in records], partial(replace, export=None))
+        await self._delete_overlays(records)
+
+    async def _delete_overlays(self, records: Sequence[SnapshotRecord]) -> None:
+        for record in records:
+            if record.volume in self.volumes:
+                await self.get_snapshots(record.volume).overlays.delete(record.number)
+
     async def delete(self, number: int, *, wait: bool = True, volumes: Collection[str] | None = None) -> None:
         """Durably delete a snapshot, or only that of ``volumes``. With ``wait``, return after its space is freed."""
         async with self._save_lock:
             records = [each for each in self.list_records(number=number) if volumes is None or each.volume in volumes]
             if any(each.state is SnapshotState.RESTORING for each in records):
                 raise UserError(f"snapshot {records[0].name} is being restored; wait until that has finished")
+            if host := next((each.export.host for each in records if each.export is not None), ""):
+                raise UserError(
+                    f"snapshot {records[0].name} is exported to {host}; first run pairctl snapshot unexport"
+                    f" {records[0].scope} {records[0].name}"
+                )
             await self._save_locked([_as_deleted(each) for each in records])
         attached = [each for each in records if each.volume in self.volumes]
         for record in attached:
@@ -249,7 +288,7 @@ class ArraySnapshots:
                 if record.number in numbers and record.state is SnapshotState.MERGING:
                     changed.append(replace(record, state=SnapshotState.REMOVING))
                 elif record.number in numbers and record.state in _STORED_STATES:
-                    changed.append(replace(record, state=SnapshotState.INVALID, problem=reason))
+                    changed.append(replace(record, state=SnapshotState.INVALID, problem=reason, export=None))
                     log.error(
                         "snapshot %s of volume %s: %s -> invalid: %s", record.name, volume, record.state.value, reason
                     )
@@ -315,7 +354,7 @@ async def _activate(number: int, pauses: Mapping[SnapshotVolume, ExitStack]) -> 
 
 def _as_deleted(record: SnapshotRecord) -> SnapshotRecord:
     has_data = record.state in _STORED_STATES
-    return replace(record, state=SnapshotState.MERGING if has_data else SnapshotState.REMOVING)
+    return replace(record, state=SnapshotState.MERGING if has_data else SnapshotState.REMOVING, export=None)
 
 
 async def _wait_shielded(task: Task[None]) -> None:

@@ -12,14 +12,17 @@ from itertools import islice
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord, SnapshotState
-from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume, VolumeError
+from storage_model.volume import Buffer, Extent, MediumFailure, SpaceExhausted, Volume, VolumeError
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
+from target.snapshots.overlay import Overlays
 from target.snapshots.side_file import SideFile, SideFileDamaged, count_regions, has_copies, list_runs, side_file_bytes
 from target.snapshots.write_back import write_back
 
 _BATCH_REGIONS = 64
 """The most regions that one copy holds in memory, and makes durable with one pair of flushes."""
 _MAX_COPIES = 32
+_MAX_STATUS_BYTES = 1024 * REGION_BYTES
+"""The longest range that one call of ``block_status`` examines."""
 
 
 class SnapshotChain:
@@ -32,6 +35,7 @@ class SnapshotChain:
         self._name = name
         self._base = base
         self._store = store
+        self.overlays = Overlays(self, store)
         self._files: list[SideFile] = []
         self._prepared: dict[int, tuple[SideFile, bytearray]] = {}
         self._merging: set[int] = set()
@@ -106,7 +110,8 @@ class SnapshotChain:
 
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
         self._record_loss = invalidate
-        present, problem = set(await self._store.list_numbers()), ""
+        numbers = await self._store.list_numbers()
+        present, problem = {number for number in numbers if number > 0}, ""
         newest = max((record.number for record in records), default=0)
         lost = []
         for number in sorted(present.difference(record.number for record in records)):
@@ -122,6 +127,7 @@ class SnapshotChain:
         for number in lost:
             with suppress(VolumeError):  # the catalog does not list it as valid, so it only wastes space
                 await self._store.delete(number)
+        await self.overlays.open([each for each in records if each.number not in lost], numbers)
         self._choose_receiver()
 
     async def _load(self, record: SnapshotRecord, *, is_present: bool) -> str:
@@ -195,6 +201,7 @@ class SnapshotChain:
     async def remove(self, number: int) -> None:
         if number in self._prepared:
             await _close(self._prepared.pop(number)[0])
+        await self.overlays.delete(number)
         await self._store.delete(number)
 
     async def invalidate(self, number: int, reason: str) -> None:
@@ -218,6 +225,7 @@ class SnapshotChain:
             for file in reversed(dropped):  # first, because the catalog may need the space
                 await self._store.delete(file.number)
                 is_durable = True
+                await self.overlays.delete(file.number)
         for file in dropped:
             await _close(file)
         self._lost = dropped, reason
@@ -291,6 +299,17 @@ class SnapshotChain:
                     await self.invalidate(file.number, f"a side file is damaged: {error}")
         return None
 
+    async def block_status(self, number: int, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        """Return one extent. It is a hole if it is one in the volume, and has not changed since the snapshot."""
+        first = (await self._base.block_status(offset_bytes, min(length_bytes, _MAX_STATUS_BYTES)))[0]
+        end, region = offset_bytes + first.length_bytes, offset_bytes // REGION_BYTES
+        is_changed = self._locate(number, region) is not None
+        if not first.is_mapped:
+            later = range(region + 1, count_regions(end))
+            unlike = (each for each in later if (self._locate(number, each) is not None) is not is_changed)
+            end = next((each * REGION_BYTES for each in unlike), end)
+        return [Extent(offset_bytes, end - offset_bytes, first.is_mapped or is_changed)]
+
     async def list_changes(self, number: int) -> list[tuple[int, int]]:
         file = self._require(number)
         changes = [
@@ -322,6 +341,7 @@ class SnapshotChain:
     async def close(self) -> None:
         self._is_closed = True
         await gather(*self._copies.values(), *filter(None, [self._unrecorded_loss]), return_exceptions=True)
+        await self.overlays.close()
         for file in (*self._files, *(file for file, _ in self._prepared.values())):
             await _close(file)
 

@@ -1,10 +1,13 @@
 """The interfaces between ``ArraySnapshots``, the snapshots of one volume, and their storage. [C]"""
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from typing import Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, MediumFailure, Volume
+from storage_model.volume import Buffer, Extent, MediumFailure, Volume
+
+if TYPE_CHECKING:
+    from target.snapshots.overlay import Overlays
 
 Invalidate: TypeAlias = Callable[[Collection[int], str], Awaitable[None]]
 """A function that records, with a reason, that a volume's snapshots with these numbers are lost.
@@ -28,7 +31,10 @@ class SnapshotCatalog(Protocol):
 
 
 class SideFileStore(Protocol):
-    """The storage for the side files of one volume, by snapshot number. The coroutines raise ``VolumeError``."""
+    """The storage for the side files of one volume, by snapshot number. The coroutines raise ``VolumeError``.
+
+    The overlay of a snapshot's writable export has the negated number.
+    """
 
     async def list_numbers(self) -> Collection[int]: ...
 
@@ -55,6 +61,8 @@ class VolumeSnapshots(Protocol):
 
     on_changed: Callable[[], None]
     """Called when :attr:`is_empty` may have changed."""
+    overlays: "Overlays"
+    """The overlays of the writable exports. They are opened, closed and invalidated together with their snapshots."""
 
     @property
     def is_empty(self) -> bool:
@@ -99,6 +107,10 @@ class VolumeSnapshots(Protocol):
 
     async def read(self, number: int, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read from a snapshot. Raises ``SnapshotLost``."""
+        ...
+
+    async def block_status(self, number: int, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        """Return extents of a snapshot, as ``Volume.block_status`` does. Zeros may be reported as mapped."""
         ...
 
     async def list_changes(self, number: int) -> list[tuple[int, int]]:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from storage_model.options.sizes import format_bytes
+from storage_model.snapshot import compute_reserve_bytes
 from storage_model.volume import MediumFailure, SpaceExhausted, Volume
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
@@ -20,14 +21,11 @@ from target.volumes.worker_threads import SharedWorkerThreads, WorkerThreads
 
 log = logging.getLogger("pairvol.snapshot")
 
-RESERVE_FRACTION = 0.05
-MAX_RESERVE_BYTES = 4 << 30
-"""Side files leave this fraction of their file system free, but at most this much, for volumes and metadata."""
 _MEASUREMENT_SECONDS = 0.05
 """How long a measurement of the free space is used."""
 _MAX_THREADS = 4
 _BLOCK_LENGTH = 512
-_NAME = re.compile(r"(?P<owner>[0-9a-f]+-[0-9a-f]+)\.(?P<number>[0-9]+)")
+_NAME = re.compile(r"(?P<owner>[0-9a-f]+-[0-9a-f]+)\.(?P<number>[0-9]+)(?P<overlay>\.overlay)?")
 _OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 
 _T = TypeVar("_T")
@@ -72,7 +70,7 @@ class SideFileDirectory:
         for name in list_side_files(self.directory):
             path = self.directory / name.string
             if name["owner"] == self._owner:
-                self._found.append(int(name["number"]))
+                self._found.append(-int(name["number"]) if name["overlay"] else int(name["number"]))
             elif is_writable:
                 log.warning("side file %s: belongs to another state directory or volume file; deleting it", path)
                 with suppress(OSError):  # its catalog still detects the volume's new mtime
@@ -120,15 +118,14 @@ class SideFileDirectory:
     # The following methods block.
 
     def _path(self, number: int) -> Path:
-        return self.directory / f"{self._owner}.{number}"
+        return self.directory / f"{self._owner}.{abs(number)}{'.overlay' if number < 0 else ''}"
 
     def _measure(self) -> tuple[int, int]:
         """Return the free and the reserved bytes of the file system."""
         space = os.statvfs(self.directory if self.directory.exists() else self.directory.parent)
         if not space.f_blocks:  # it has no limit, or reports none
             return 1 << 62, 0
-        reserve_bytes = min(int(space.f_blocks * space.f_frsize * RESERVE_FRACTION), MAX_RESERVE_BYTES)
-        return space.f_bavail * space.f_frsize, reserve_bytes
+        return space.f_bavail * space.f_frsize, compute_reserve_bytes(space.f_blocks * space.f_frsize)
 
     def _create(self, number: int, size_bytes: int) -> Volume:
         self.directory.mkdir(0o700, exist_ok=True)

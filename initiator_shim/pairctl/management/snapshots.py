@@ -21,12 +21,12 @@ def add_names(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("snapshot", metavar="SNAPSHOT", help="name of the snapshot")
 
 
-def _add_names_and_site(parser: argparse.ArgumentParser) -> None:
+def add_names_and_site(parser: argparse.ArgumentParser) -> None:
     add_names(parser)
     parser.add_argument("--site", help="name or serial number of the site of the snapshot (default: this one)")
 
 
-def _build_request(args: argparse.Namespace) -> JsonObject:
+def build_request(args: argparse.Namespace) -> JsonObject:
     return {"name": args.name, "snapshot": args.snapshot, "site": args.site}
 
 
@@ -41,6 +41,7 @@ def _format_created(result: JsonObject) -> str:
 
 def _describe_state(snapshot: JsonObject) -> str:
     kind = " (resync image)" if snapshot["kind"] == "resync" else ""
+    kind += f", exported to {snapshot['exported_to']}" if snapshot.get("exported_to") else ""
     return f"{snapshot['state']}{kind}" + (f": {snapshot['problem']}" if snapshot["problem"] else "")
 
 
@@ -58,8 +59,8 @@ COMMANDS = [
         "snapshot create",
         "take a snapshot of a volume, pair or group while hosts use it",
         _format_created,
-        _add_names_and_site,
-        _build_request,
+        add_names_and_site,
+        build_request,
         epilog=_CREATE_EPILOG,
     ),
     CliCommand(
@@ -73,7 +74,7 @@ COMMANDS = [
         "snapshot delete",
         "delete a snapshot, and free its space",
         lambda result: f"snapshot {result['snapshot']} of {result['name']} deleted at {result['site']}",
-        _add_names_and_site,
-        _build_request,
+        add_names_and_site,
+        build_request,
     ),
 ]

@@ -25,7 +25,7 @@ from storage_model.standards.scsi_sanitize import (
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import TaskAttribute
 from storage_model.volume import VolumeError
-from target.scsi.commands.supported import is_supported
+from target.scsi.commands.supported import check_supported, is_supported
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
@@ -36,6 +36,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 async def overwrite(context: CommandContext) -> TaskOutcome:
     """Execute SANITIZE with the OVERWRITE service action (SBC-3 5.24.2.2)."""
     lu, cdb = context.lu, context.cdb
+    check_supported(context.row, lu)
     length = cdb[7] << 8 | cdb[8]
     if not 4 < length < lu.block_length + 5:
         raise invalid_field(7)

@@ -16,8 +16,10 @@ def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
     """Return True if the LU supports the command.
 
     UNMAP and BLOCK ERASE require a thin LU (SBC-3 4.7.2), and CRYPTOGRAPHIC ERASE an encrypted volume. WRITE ATOMIC
-    requires an ``AtomicVolume``.
+    requires an ``AtomicVolume``. An exported snapshot cannot be sanitized, because that would erase only its overlay.
     """
+    if lu.is_snapshot and row.operation_code == OperationCode.SANITIZE:
+        return False
     block_erase = (row.operation_code, row.service_action) == (OperationCode.SANITIZE, Sanitize.BLOCK_ERASE)
     if block_erase or row.operation_code == OperationCode.UNMAP:
         return lu.is_thin

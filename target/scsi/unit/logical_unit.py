@@ -318,6 +318,8 @@ class LogicalUnit:
         self.pair = pair
         self.gateway: GatewayCoordinator | None = None
         self.is_removable, self.is_thin = removable, thin
+        self.is_snapshot = False
+        """True for an exported snapshot."""
         self.reservation = Reservation()
         self.aptpl = Aptpl(self.reservation, reservation_store)
         self.conflict_log = ConflictLog(self.reservation)

@@ -1,8 +1,9 @@
 """LUN masking: the logical units that an I_T nexus may see, its permissions and the site of its host."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Container, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
+from typing import Any
 
 from target.scsi.unit.logical_unit import LogicalUnit
 
@@ -59,12 +60,29 @@ NO_RULES = LunMask(role=Role.ANONYMOUS)
 """The rights of every nexus at an array without access rules."""
 
 
+@dataclass(slots=True)
+class InitiatorLuns:
+    """The LUNs that ``initiator`` may see at an array that has private LUNs, if its mask allows ``luns``.
+
+    ``owners`` has the only initiator that sees each private LUN. The masks do not apply to those LUNs.
+    """
+
+    initiator: str
+    luns: frozenset[int] | None
+    owners: Mapping[int, str]
+
+    def __contains__(self, lun: Any) -> bool:
+        if lun in self.owners:
+            return self.owners[lun] == self.initiator
+        return self.luns is None or lun in self.luns
+
+
 class MaskedUnits(Mapping[int, LogicalUnit]):
     """A live view of ``units``, restricted to ``luns``. It reflects LUs that are added or removed later."""
 
     __slots__ = ("_luns", "_units")
 
-    def __init__(self, units: Mapping[int, LogicalUnit], luns: frozenset[int]) -> None:
+    def __init__(self, units: Mapping[int, LogicalUnit], luns: Container[int]) -> None:
         self._units = units
         self._luns = luns
 

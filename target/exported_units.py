@@ -1,0 +1,142 @@
+"""The logical units of an array's exported snapshots. [C]
+
+The snapshot records are the only state. :meth:`SnapshotExports.update` derives the LUs from them after every change,
+so an export ends as soon as its snapshot is invalid or its volume is closed.
+"""
+
+import logging
+from asyncio import Lock
+from collections.abc import Collection, Iterator
+from typing import NamedTuple, Protocol
+
+from storage_model.errors import UserError
+from storage_model.snapshot import SnapshotExport, SnapshotRecord
+from storage_model.volume import Volume
+from target.configuration.config import ArrayConfig
+from target.configuration.volumes import VolumeConfig
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.exported_volume import BasicVolume, ExportedVolume
+from target.snapshots.interfaces import VolumeSnapshots
+
+log = logging.getLogger("pairvol.snapshot")
+
+HIGHEST_EXPORT_LUN = 255
+"""Exports get the highest free LUNs that all initiators can address, because volumes get the lowest."""
+
+
+class Decrypt(Protocol):
+    """A function that decrypts ``volume`` with the key of the volume ``name``, if that is ``encrypted``."""
+
+    def __call__(self, name: str, volume: Volume, *, encrypted: bool) -> Volume: ...
+
+
+class ExportingArray(Protocol):
+    """The parts of an array that its exports depend on. ``units`` has the LUs of its volumes."""
+
+    units: dict[int, LogicalUnit]
+
+    @property
+    def config(self) -> ArrayConfig: ...
+
+    @property
+    def server(self) -> DeviceServer: ...
+
+    @property
+    def snapshots(self) -> ArraySnapshots: ...
+
+
+class _Source(NamedTuple):
+    """Everything that the LU of an export depends on."""
+
+    export: SnapshotExport
+    snapshots: VolumeSnapshots
+
+
+class SnapshotExports:
+    """The exports of ``array``. This class adds them to ``units``, the LUs of the array's device server."""
+
+    def __init__(self, array: ExportingArray, units: dict[int, LogicalUnit], decrypt: Decrypt) -> None:
+        self._array, self._snapshots, self._server = array, array.snapshots, array.server
+        self._units = units
+        self._decrypt = decrypt
+        self._served: dict[_Source, ExportedVolume] = {}
+        self.lock = Lock()
+        """Held by the commands that export and unexport, so that they do not choose the same LUNs."""
+        self._snapshots.on_changed = self.update
+
+    def list_luns(self) -> dict[int, SnapshotRecord]:
+        """Return the exported snapshots by LUN, including those that are not served at the moment."""
+        return {each.export.lun: each for each in self._snapshots.list_records() if each.export is not None}
+
+    def is_served(self, record: SnapshotRecord) -> bool:
+        return any(source.export == record.export for source in self._served)
+
+    def choose_luns(self, count: int, avoided: Collection[int]) -> list[int]:
+        """Return ``count`` ascending LUNs that are free and not ``avoided``. Raises UserError."""
+        used = {*avoided, *self.list_luns(), *self._array.units}
+        free = [lun for lun in range(1, HIGHEST_EXPORT_LUN + 1) if lun not in used]
+        if len(free) < count:
+            raise UserError(
+                f"the export needs {count} free LUNs up to {HIGHEST_EXPORT_LUN}, but there are {len(free)}; unexport"
+                " another snapshot"
+            )
+        return free[-count:]
+
+    def check_luns_free(self, volumes: Collection[VolumeConfig]) -> None:
+        """Raise UserError if one of ``volumes`` has the LUN of an export that is being served."""
+        exported = self.list_luns()
+        for volume in volumes:
+            if (record := exported.get(volume.lun)) and self.is_served(record):
+                raise UserError(
+                    f"volume {volume.name}: LUN {volume.lun} belongs to an exported snapshot; choose another LUN, or"
+                    f" run pairctl snapshot unexport {record.scope} {record.name}"
+                )
+
+    def update(self) -> None:
+        """Add and remove LUs, so that every export that can be served is."""
+        wanted = {source: (record, config) for source, record, config in self._list_servable()}
+        for source in [each for each in self._served if each not in wanted]:
+            self._served.pop(source).end()
+            del self._units[source.export.lun]
+            self._server.on_inventory_changed(source.export.lun)
+            del self._server.private_luns[source.export.lun]
+            log.info("LUN %d: the export to %s has ended", source.export.lun, source.export.host)
+        for source, (record, config) in wanted.items():
+            if source not in self._served:
+                self._serve(source, record, config)
+
+    def _list_servable(self) -> Iterator[tuple[_Source, SnapshotRecord, VolumeConfig]]:
+        if not (exported := self.list_luns()):
+            return
+        configs = {volume.name: volume for volume in self._array.config.volumes}
+        for lun, record in exported.items():
+            volume, export = self._snapshots.volumes.get(record.volume), record.export
+            if volume is None or export is None or record.volume not in configs:
+                continue
+            if lun in self._array.units:  # the configuration was edited while the array was stopped
+                continue
+            if not export.is_writable or volume.chain.overlays.get(record.number) is not None:
+                yield _Source(export, volume.chain), record, configs[record.volume]
+
+    def _serve(self, source: _Source, record: SnapshotRecord, config: VolumeConfig) -> None:
+        export, snapshots = source
+        block_length = self._snapshots.volumes[record.volume].block_length
+        volume = ExportedVolume(record, block_length, snapshots, snapshots.overlays.get(record.number))
+        self._served[source] = volume
+        self._server.private_luns[export.lun] = export.host
+        unit = self._units[export.lun] = LogicalUnit(
+            export.lun,
+            BasicVolume(self._decrypt(config.name, volume, encrypted=config.encrypted)),
+            make_export_identity(export),
+            write_protected=not export.is_writable,
+            physical_block_length=config.physical_block_length,
+        )
+        unit.is_snapshot = True
+        self._server.on_inventory_changed(export.lun)
+        log.info("snapshot %s of volume %s: exported to %s as LUN %d", record.name, config.name, export.host, unit.lun)
+
+
+def make_export_identity(export: SnapshotExport) -> UnitIdentity:
+    return UnitIdentity(export.serial)
