@@ -16,8 +16,15 @@ _MAX_SUBJECT_WIDTH = 24
 
 
 def format_health(health: Health) -> list[str]:
-    """Return the headline, one line for each finding, and the suggested commands."""
-    return [health.format_headline(_format_time(health.since)), *(f"  {line}" for line in format_findings(health))]
+    """Return the headline, one line for each finding, the suggested commands, and the space of the snapshots."""
+    lines = format_findings(health)
+    if space := ", ".join(f"{_format_snapshot_space(site)} at {site.name}" for site in health.sites if site.snapshots):
+        lines.append(f"Snapshots use {space}")
+    return [health.format_headline(_format_time(health.since)), *(f"  {line}" for line in lines)]
+
+
+def _format_snapshot_space(site: SiteSummary) -> str:
+    return format_bytes(sum(each.used_bytes for each in site.snapshots))
 
 
 def format_findings(health: Health) -> list[str]:

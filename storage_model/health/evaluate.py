@@ -14,6 +14,7 @@ from storage_model.health.site_findings import (
     check_site,
     check_witness,
 )
+from storage_model.health.snapshot_findings import check_resync_image, check_snapshots
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.protection import Protection
@@ -33,7 +34,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     sites = [local] if peer is None else [local, peer]
     views = _build_views(local, peer, pairs)
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
-    found += (finding for site in sites for finding in check_site(site))
+    found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
         found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
@@ -80,7 +81,7 @@ def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
 
 
 def _check_volume(view: VolumeView) -> Iterator[Finding]:
-    for check in (check_service, check_disks, check_pair, check_protection):
+    for check in (check_service, check_disks, check_pair, check_protection, check_resync_image):
         yield from check(view)
 
 
@@ -141,13 +142,16 @@ def _describe_healthy(health: Health) -> str:
 
 
 def _summarize_sites(local: SiteFacts, peer: SiteFacts | None) -> tuple[SiteSummary, ...]:
-    own = SiteSummary(local.name, local.serial, True, None, local.witness, local.file_systems, local.certificates)
+    own = _add_facts(SiteSummary(local.name, local.serial), local)
     if (link := local.link) is None:
         return (own,)
     other = SiteSummary(link.peer_name, link.peer_serial, link.is_up, link.since)
-    if peer is not None:
-        other = replace(other, witness=peer.witness, file_systems=peer.file_systems, certificates=peer.certificates)
-    return own, other
+    return own, other if peer is None else _add_facts(other, peer)
+
+
+def _add_facts(summary: SiteSummary, site: SiteFacts) -> SiteSummary:
+    summary = replace(summary, witness=site.witness, file_systems=site.file_systems)
+    return replace(summary, certificates=site.certificates, snapshots=site.snapshots)
 
 
 def _summarize_volume(view: VolumeView) -> VolumeSummary:

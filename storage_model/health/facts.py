@@ -61,6 +61,8 @@ class VolumeFacts:
     stale_lun_sessions: int = 0
     unfinished_command: str = ""
     """``add`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
+    image_problem: str = ""
+    """The reason why the replica, which a resync has made inconsistent, has no resync image."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +117,7 @@ class FileSystemFacts:
     unallocated_bytes: int = 0
     """The space that the holes of the volume files would take if hosts filled them."""
     has_state_directory: bool = False
+    has_snapshots: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +126,23 @@ class CertificateFacts:
 
     name: str
     expires_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotFacts:
+    """A snapshot or resync image of ``scope``, which is a volume, pair or group."""
+
+    scope: str
+    name: str
+    created_at: float
+    used_bytes: int = 0
+    """The space of its side files, and of the writes to its export."""
+    is_resync_image: bool = False
+    problem: str = ""
+    """The reason why it is invalid."""
+    exported_to: str = ""
+    export_problem: str = ""
+    """The reason why its export is not served."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +163,7 @@ class SiteFacts:
     """A message for each stored pair whose volume is not configured."""
     join_problem: str = ""
     """The reason why the array has not completed the join that ``pairvol join`` has left to it."""
+    snapshots: tuple[SnapshotFacts, ...] = ()
 
     def restrict_to(self, volumes: Collection[VolumeFacts]) -> "SiteFacts":
         """Return the facts that an initiator may see if LUN masking limits it to ``volumes``.
@@ -154,6 +175,6 @@ class SiteFacts:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_name, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
         witness = replace(self.witness, reason="", endpoints=())
-        visible = tuple(replace(each, cause="", growth_problem="") for each in volumes)
+        visible = tuple(replace(each, cause="", growth_problem="", image_problem="") for each in volumes)
         isolation = self.isolation and "its state directory has failed"
         return SiteFacts(self.name, self.serial, visible, link, witness, (), (), isolation, self.isolation_since)

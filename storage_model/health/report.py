@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
-from storage_model.health.facts import CertificateFacts, FileSystemFacts, Service, WitnessFacts
+from storage_model.health.facts import CertificateFacts, FileSystemFacts, Service, SnapshotFacts, WitnessFacts
 from storage_model.protocol.typed_json import encode_dataclass
 
 MAX_LISTED_NAMES = 4
@@ -60,6 +60,7 @@ class Kind(StrEnum):
     SUSPENDED = "suspended"
     SPLIT = "split"
     COPYING = "copying"
+    RESYNC_IMAGE_DROPPED = "resync_image_dropped"
     LINK_SETTINGS = "link_settings"
     WITNESS_UNUSABLE = "witness_unusable"
     WITNESS_ENDPOINT = "witness_endpoint"
@@ -68,6 +69,8 @@ class Kind(StrEnum):
     STALE_LUN_MAPPING = "stale_lun_mapping"
     DISK_SLOW = "disk_slow"
     LOW_SPACE = "low_space"
+    SNAPSHOT_INVALID = "snapshot_invalid"
+    EXPORT_FAILED = "export_failed"
     CERTIFICATE = "certificate"
 
 
@@ -130,6 +133,7 @@ class SiteSummary:
     witness: WitnessFacts | None = None
     file_systems: tuple[FileSystemFacts, ...] = ()
     certificates: tuple[CertificateFacts, ...] = ()
+    snapshots: tuple[SnapshotFacts, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

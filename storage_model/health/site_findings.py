@@ -4,7 +4,9 @@ from collections.abc import Iterator, Sequence
 
 from storage_model.health.facts import CertificateFacts, EndpointFacts, FileSystemFacts, Service, SiteFacts
 from storage_model.health.report import Finding, Fix, Kind, list_names
+from storage_model.health.snapshot_findings import suggest_freeing_space
 from storage_model.options.sizes import format_bytes
+from storage_model.snapshot import compute_reserve_bytes
 
 LOW_SPACE_RATIO = 0.05
 STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
@@ -31,9 +33,11 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.NOT_JOINED, name, "has not joined the other site", site.join_problem, site=name)
     for message in site.orphans:
         yield Finding(Kind.OFFLINE, name, message, site=name)
-    for each in filter(_is_low_on_space, site.file_systems):
-        text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
-        yield Finding(Kind.LOW_SPACE, name, text, "free space there, or writes will fail", site=name)
+    for each in site.file_systems:
+        if risk := _describe_space_risk(each):
+            text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
+            fixes = suggest_freeing_space(site) if each.has_snapshots else ()
+            yield Finding(Kind.LOW_SPACE, name, text, f"free space there, or {risk}", site=name, fixes=fixes)
     if site.link is not None and site.link.settings_problem:
         yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
 
@@ -51,6 +55,14 @@ def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Findi
         text = "has expired" if days <= 0 else f"expires in {days:.0f} days" if days >= 2 else "expires within 2 days"
         fixes = (_REKEY, _RELOAD_CERTIFICATE) if certificate.name.startswith("link") else (_RELOAD_CERTIFICATE,)
         yield Finding(Kind.CERTIFICATE, name, f"the {certificate.name} {text}", site=name, fixes=fixes)
+
+
+def _describe_space_risk(file_system: FileSystemFacts) -> str:
+    """Return the consequence if a file system that is low on space fills further, or "" if it is not low."""
+    reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
+    if file_system.has_snapshots and file_system.free_bytes < 2 * reserve_bytes:
+        return f"snapshots will become invalid below {format_bytes(reserve_bytes)}"
+    return "writes will fail" if _is_low_on_space(file_system) else ""
 
 
 def _is_low_on_space(file_system: FileSystemFacts) -> bool:

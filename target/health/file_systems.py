@@ -3,6 +3,7 @@
 import os
 import stat
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,7 +12,9 @@ from storage_model.health.facts import FileSystemFacts
 _STAT_BLOCK_BYTES = 512
 
 
-def measure_file_systems(state_dir: Path | None, volume_files: Iterable[Path]) -> tuple[FileSystemFacts, ...]:
+def measure_file_systems(
+    state_dir: Path | None, volume_files: Iterable[Path], side_file_directories: Iterable[Path] = ()
+) -> tuple[FileSystemFacts, ...]:
     """Return the space of each file system with one of these paths. Blocks for as long as a file system does.
 
     Block devices are left out, and so are paths that cannot be examined.
@@ -32,6 +35,10 @@ def measure_file_systems(state_dir: Path | None, volume_files: Iterable[Path]) -
             unallocated_bytes=facts.unallocated_bytes + holes,
             has_state_directory=facts.has_state_directory or is_directory,
         )
+    for path in side_file_directories:
+        with suppress(OSError):
+            device = path.stat().st_dev
+            found[device] = replace(found.get(device) or _measure(path), has_snapshots=True)
     return tuple(found.values())
 
 

@@ -38,12 +38,15 @@ from target.backends import BackingStore, is_stalled
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.exported_units import SnapshotExports
 from target.health.file_systems import measure_file_systems
 from target.health.history import History
+from target.health.snapshots import list_snapshot_facts
 from target.offline_volumes import OfflineSet
 from target.remote_copy.status_report import build_pair_status, get_host_service
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.volume_filters import VolumeFilters
 from target.volumes.file_volume import FileVolume
 from target.volumes.worker_threads import WorkerThreads
 from target.witness.registers import WitnessClient
@@ -73,6 +76,8 @@ class ObservedArray(Protocol):
     units: dict[int, LogicalUnit]
     peer: Peer | None
     join_problem: str
+    filters: VolumeFilters
+    exports: SnapshotExports
 
     @property
     def witness(self) -> WitnessClient: ...
@@ -165,8 +170,9 @@ class HealthMonitor:
                 state_dir = None if config.state_dir is None else Path(config.state_dir)
                 base = base_directory(config)
                 files = [base / volume.file for volume in config.volumes if volume.file is not None]
+                side_files = self._array.filters.list_directories()
                 if state_dir is not None or files:
-                    self._file_systems = await thread.run(partial(measure_file_systems, state_dir, files))
+                    self._file_systems = await thread.run(partial(measure_file_systems, state_dir, files, side_files))
                 await asyncio.sleep(SPACE_CHECK_SECONDS)
         finally:
             thread.abandon()
@@ -182,6 +188,7 @@ class HealthMonitor:
         ]
         facts = SiteFacts(config.site_name, config.serial, tuple(volumes), file_systems=self._file_systems)
         facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=array.join_problem)
+        facts = replace(facts, snapshots=tuple(list_snapshot_facts(array.filters.snapshots, array.exports)))
         if peer is None:
             return facts
         return replace(
@@ -223,6 +230,7 @@ class HealthMonitor:
             growth_problem="" if control is None else control.growth.problem,
             stale_lun_sessions=_count_stale_hosts(unit),
             unfinished_command="" if config.pending is None else config.pending.command,
+            image_problem="" if control is None else control.replica.record.image_problem,
         )
 
     def _find_service(self, unit: LogicalUnit, control: PairControl | None) -> tuple[Service, str]:

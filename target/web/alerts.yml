@@ -88,6 +88,18 @@ groups:
         annotations:
           summary: "Array {{ $labels.instance }} or its peer is running out of space"
           description: "pairctl health names the site and the file system."
+      - alert: PairvolSnapshotInvalid
+        expr: pairvol_snapshot_valid{kind="user"} == 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Snapshot {{ $labels.snapshot }} of {{ $labels.scope }} at {{ $labels.instance }} is invalid"
+          description: "Its data is lost; the volume is unaffected. pairctl health gives the cause and the command."
+      - alert: PairvolResyncImageDropped
+        expr: pairvol_health_findings{kind="resync_image_dropped"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Array {{ $labels.instance }} or its peer has no consistent copy during a resync"
+          description: "Keep the source site running until the pair is in PAIR. pairctl health gives the cause."
       - alert: PairvolCertificateExpiring
         expr: pairvol_health_findings{kind="certificate"} > 0
         labels: {severity: warning}

@@ -1,7 +1,7 @@
 """Prometheus metrics for an array. [IO]"""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -15,6 +15,7 @@ from prometheus_client.metrics_core import (
 )
 from prometheus_client.registry import Collector
 
+from storage_model.health.facts import SnapshotFacts
 from storage_model.health.report import Health, Kind
 from storage_model.pair.states import PairState
 from storage_model.protocol.typed_json import decode_dataclass
@@ -49,6 +50,12 @@ _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]]
         "1 if this replica runs without its peer.",
         lambda pair: pair["peer_superseded"] or pair["peer_stale"],
     ),
+)
+_SNAPSHOT_GAUGES: tuple[tuple[str, str, Callable[[SnapshotFacts], float]], ...] = (
+    ("used_bytes", "Space of a snapshot or resync image, with the writes to its export.", lambda each: each.used_bytes),
+    ("created_time_seconds", "Unix time at which the snapshot was taken.", lambda each: each.created_at),
+    ("valid", "0 if the snapshot's data is lost.", lambda each: not each.problem),
+    ("exported", "1 if the snapshot is exported to a host.", lambda each: bool(each.exported_to)),
 )
 _PROBLEM_KINDS = (
     "in_doubt",
@@ -92,7 +99,17 @@ def _collect_health(health: Health) -> Iterator[Metric]:
         free.add_metric([file_system.path], file_system.free_bytes)
     for certificate in health.sites[0].certificates:
         expiry.add_metric([certificate.name], certificate.expires_at)
-    yield from (findings, free, expiry)
+    yield from (findings, free, expiry, *_collect_snapshots(health.sites[0].snapshots))
+
+
+def _collect_snapshots(snapshots: Sequence[SnapshotFacts]) -> Iterator[Metric]:
+    # Snapshots have the same labels only if a volume has left a group, or was renamed. The newest is reported.
+    by_labels = {(each.scope, each.name, "resync" if each.is_resync_image else "user"): each for each in snapshots}
+    for name, text, value in _SNAPSHOT_GAUGES:
+        family = GaugeMetricFamily(f"pairvol_snapshot_{name}", text, labels=["scope", "snapshot", "kind"])
+        for labels, snapshot in by_labels.items():
+            family.add_metric(labels, value(snapshot))
+        yield family
 
 
 class _Collector(Collector):

@@ -88,6 +88,7 @@ def _metrics() -> str:
         status["health"]["sites"][0] |= {
             "file_systems": [{"path": "/", "total_bytes": 1, "free_bytes": 1}],
             "certificates": [{"name": "link", "expires_at": 0}],
+            "snapshots": [{"scope": "shop", "name": "nightly", "created_at": 0}],
         }
         text = pair.a.thread.call(lambda: render_metrics(status, array.units)).decode()
     rows = []

@@ -27,7 +27,7 @@ PAIRS = (
     PairSpec("archive", "32MiB"),
 )
 VIEWS = {"wide": (1200, "light"), "narrow": (360, "dark")}
-NARROW_SITUATIONS = "witness-down", "no-service", "copy"
+NARROW_SITUATIONS = "witness-down", "no-service", "copy", "snapshots"
 """Without screenshots, each situation is checked in only one view, because axe-core takes a second."""
 
 
@@ -128,11 +128,15 @@ async def test_page_shows_a_copy_among_fifty_volumes(tmp_path: Path, browser: Br
 @pytest.mark.slow
 async def test_page_of_a_single_array_has_no_peer_and_no_witness(tmp_path: Path, browser: Browser) -> None:
     address = f"127.0.0.1:{free_port()}"
-    array = await Array(tmp_path, "--portal=127.0.0.1:0", "--volume=4MiB", f"--http={address}", name="array").start()
+    options = "--portal=127.0.0.1:0", "--volume=4MiB", f"--http={address}", f"--state-dir={tmp_path / 'state'}"
+    array = await Array(tmp_path, *options, name="array").start()
     try:
         await browser.call("Page.navigate", url=f"http://{address}/")
         await check_page(browser, "single", "good", "HEALTHY", "Serving hosts: 1 of 1 volume", "array starting")
         text = await browser.read_text()
-        assert "Witness" not in text and "link is" not in text
+        assert "Witness" not in text and "link is" not in text and "Snapshots" not in text
+        for verb, arguments in (("create", {}), ("export", {"host": "iqn.2026-11.org.example:backup"})):
+            await manage(tmp_path / "state", f"snapshot {verb}", name="volume0", snapshot="nightly", **arguments)
+        await check_page(browser, "snapshots", "good", "Snapshots", "nightly", "exported to backup")
     finally:
         await array.stop()

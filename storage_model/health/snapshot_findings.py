@@ -1,0 +1,52 @@
+"""The findings that concern snapshots and resync images."""
+
+from collections.abc import Iterator
+
+from storage_model.health.facts import SiteFacts, SnapshotFacts
+from storage_model.health.report import Finding, Fix, Kind
+from storage_model.health.volume_view import VolumeView
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import PairState
+
+
+def check_resync_image(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding if either replica of a pair is being resynced without a resync image."""
+    if view.status is None or view.status.state is PairState.PAIR:  # the peer's report can be a second old
+        return
+    fixes = [Fix("To follow the resync", "pairctl watch")] if view.is_replicating else []
+    for site, volume in ((view.site, view.volume), (view.peer, view.remote)):
+        if volume is not None and volume.image_problem:
+            detail = f"{volume.image_problem}; {site} has no consistent copy until the resync has finished"
+            yield view.report(Kind.RESYNC_IMAGE_DROPPED, f"no resync image at {site}", detail, *fixes, site=site)
+
+
+def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
+    """Yield a finding for each snapshot that is invalid, and for each export that is not served."""
+    for each in site.snapshots:
+        if each.problem and not each.is_resync_image:
+            text = f"snapshot {each.name} at {site.name} is invalid"
+            fix = _suggest_deletion(site, each, "to clear this finding")
+            yield Finding(Kind.SNAPSHOT_INVALID, each.scope, text, each.problem, site=site.name, fixes=(fix,))
+        elif each.export_problem:
+            text = f"the export of snapshot {each.name} at {site.name} is not served"
+            fix = Fix(f"At {site.name}, before exporting it again", _format_command("unexport", each))
+            yield Finding(Kind.EXPORT_FAILED, each.scope, text, each.export_problem, site=site.name, fixes=(fix,))
+
+
+def suggest_freeing_space(site: SiteFacts) -> tuple[Fix, ...]:
+    """Return the deletion of the oldest snapshot that uses space. No other snapshot depends on all of its data."""
+    for each in site.snapshots:
+        if each.used_bytes and not (each.is_resync_image or each.problem):
+            return (_suggest_deletion(site, each, f"to free up to {format_bytes(each.used_bytes)}"),)
+    return ()
+
+
+def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) -> Fix:
+    command = _format_command("delete", snapshot)
+    if snapshot.exported_to:
+        command = f"{_format_command('unexport', snapshot)} && {command}"
+    return Fix(f"At {site.name}, {purpose}", command)
+
+
+def _format_command(verb: str, snapshot: SnapshotFacts) -> str:
+    return f"pairctl snapshot {verb} {snapshot.scope} {snapshot.name}"

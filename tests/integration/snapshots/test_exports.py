@@ -1,0 +1,203 @@
+"""``pairctl snapshot export`` and ``unexport`` at real arrays."""
+
+import asyncio
+import itertools
+import struct
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from scripts.harness.arrays import Array
+from scripts.harness.managed_sites import ManagedSites
+from scripts.harness.processes import free_port
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.protocol.management import JsonObject
+from target.testing import Device
+from tests.support.client_tools import run_tool
+from tests.support.disk_user import GOOD, DiskUser
+from tests.support.fault_commands import TEST_UNIT_READY, read, read_letters, write
+from tests.support.management import local_pairctl, manage
+
+APP, BACKUP = "iqn.2026-11.org.example:app", "iqn.2026-11.org.example:backup"
+BLOCK_ERASE, CRYPTOGRAPHIC_ERASE = "48 02 0000000000 0000 00", "48 03 0000000000 0000 00"
+NO_SUCH_LUN = "5/25/00"
+
+
+class Site(Array):
+    """A single array without access rules. Its volume ``db`` is encrypted."""
+
+    def __init__(self, directory: Path, devices: ExitStack) -> None:
+        self.state, self.config, self.http = directory / "state", directory / "array.toml", f"127.0.0.1:{free_port()}"
+        volume = 'name = "db"\nsize = "1MiB"\nfile = "db.vol"\nencrypted = true\n'
+        self.config.write_text(f'[array]\nserial = "30095"\n[[volumes]]\n{volume}')
+        options = f"--state-dir={self.state}", "--portal=127.0.0.1:0", f"--http={self.http}"
+        super().__init__(directory, f"--config={self.config}", *options, name="array")
+        self._devices = devices
+
+    def disk(self, host: str, lun: int) -> Device:
+        url = f"iscsi://127.0.0.1:{self.port}/{self.iqn}/{lun}"
+        device = self._devices.enter_context(Device(url, host, 30.0, None, False, None))
+        device.send(TEST_UNIT_READY)
+        return device
+
+    async def snapshot(self, verb: str, snapshot: str = "one", **arguments: object) -> JsonObject:
+        return await manage(self.state, f"snapshot {verb}", name="db", snapshot=snapshot, **arguments)
+
+    async def list_findings(self) -> list[str]:
+        return [each["kind"] for each in (await manage(self.state, "health"))["findings"]]
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[Site]:
+    """An array whose snapshot ``one`` starts with two blocks of ``a``, and whose volume with two of ``b``."""
+    devices = ExitStack()
+    array = await Site(tmp_path, devices).start()
+    try:
+        with devices:
+            disk = array.disk(APP, 0)
+            assert write(disk, 0, b"aa").is_good
+            await array.snapshot("create")
+            assert write(disk, 0, b"bb").is_good
+            yield array
+    finally:
+        await array.stop()
+
+
+def list_luns(device: Device) -> list[int]:
+    data = device.send("a0 00 00 000000 00001000 00 00", read=4096).data
+    return [lun for (lun,) in struct.iter_unpack(">H6x", data[8 : 8 + int.from_bytes(data[:4])])]
+
+
+def read_identity(device: Device) -> bytes:
+    return device.send("12 01 83 00ff 00", read=255).data
+
+
+async def test_only_the_named_host_sees_the_export(site: Site) -> None:
+    app, backup = site.disk(APP, 0), site.disk(BACKUP, 0)
+    status, output, _ = await local_pairctl(site.state, "snapshot", "export", "db", "one", "--host", BACKUP)
+    assert status == 0 and f"iscsi://127.0.0.1:{site.port}/{site.iqn}/255" in output and "also sees the live" in output
+    assert (read(app).sense, read(backup).sense) == (None, "6/3F/0E")
+    assert (list_luns(app), list_luns(backup)) == ([0], [0, 255])
+    assert read(site.disk(APP, 255)).sense == NO_SUCH_LUN
+    export = site.disk(BACKUP, 255)
+    assert (read_letters(export, 0, 3), write(export).sense) == (b"aa\0", "7/27/00")
+    assert read_identity(export) != read_identity(app)
+
+    await manage(site.state, "host add", name=APP, volumes=["db"], chap=False, force=True)
+    await manage(site.state, "host add", name=BACKUP, chap=False, force=True)
+    assert (list_luns(site.disk(APP, 0)), list_luns(site.disk(BACKUP, 255))[-1]) == ([0], 255)
+    assert (await site.snapshot("export", host="backup"))["luns"][0]["lun"] == 255
+    export = site.disk(BACKUP, 255)
+    await site.snapshot("unexport")
+    assert read(export).sense == NO_SUCH_LUN
+    await site.snapshot("delete")
+
+
+async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport(site: Site) -> None:
+    await site.snapshot("export", host=BACKUP, writable=True)
+    export = site.disk(BACKUP, 255)
+    identity = read_identity(export)
+    assert write(export, 1, b"w").is_good
+    assert export.send(CRYPTOGRAPHIC_ERASE).sense == export.send(BLOCK_ERASE).sense == "5/24/00"
+    await site.kill()
+    (overlay,) = site.state.glob("db.vol.snapshots/*.overlay")
+    assert b"w" * 32 not in overlay.read_bytes() and b"a" * 32 not in overlay.read_bytes()
+    await site.start()
+    export = site.disk(BACKUP, 255)
+    assert (read_letters(export, 0, 2), read_identity(export)[:40]) == (b"aw", identity[:40])
+    assert read_letters(site.disk(APP, 0), 0, 2) == b"bb"
+    async with aiohttp.ClientSession() as http, http.get(f"http://{site.http}/metrics") as response:
+        assert 'pairvol_snapshot_used_bytes{kind="user",scope="db",snapshot="one"} 131072.0' in await response.text()
+
+    await site.snapshot("unexport")
+    assert not overlay.exists()
+    await site.snapshot("export", host=BACKUP, writable=True)
+    export = site.disk(BACKUP, 255)
+    assert read_letters(export, 0, 2) == b"aa" and read_identity(export)[:40] != identity[:40]
+
+
+async def test_damaged_snapshot_ends_its_export(site: Site) -> None:
+    await site.snapshot("export", host=BACKUP)
+    export = site.disk(BACKUP, 255)
+    (side_file,) = site.state.glob("db.vol.snapshots/*")
+    with side_file.open("r+b") as file:
+        file.seek(2 << 16)
+        file.write(b"damage")
+    assert (read(export).sense, read(export, 2000).sense) == ("3/11/00", NO_SUCH_LUN)
+    assert read_letters(site.disk(APP, 0)) == b"b"
+    with pytest.raises(UserError, match="is invalid"):
+        await site.snapshot("export", host=BACKUP)
+
+
+async def test_volume_never_shares_a_lun_with_an_export(site: Site) -> None:
+    await site.snapshot("export", host=BACKUP)
+    site.config.write_text(site.config.read_text() + '[[volumes]]\nname = "new"\nsize = "1MiB"\nlun = 255\n')
+    with pytest.raises(UserError, match="LUN 255 belongs to an exported snapshot"):
+        await manage(site.state, "reload")
+    await site.stop()
+    await site.start()
+    assert read_letters(site.disk(APP, 255)) == read_letters(site.disk(BACKUP, 255)) == b"\0"
+    assert await site.list_findings() == ["export_failed"]
+    await site.snapshot("unexport")
+    assert (await site.snapshot("export", host=BACKUP))["luns"][0]["lun"] == 254
+
+
+async def test_bad_request_gets_one_line_with_the_fix(site: Site) -> None:
+    await manage(site.state, "host add", name=BACKUP, chap=False, read_only=True)
+    await site.snapshot("export", host="backup")
+    for verb, arguments, message in (
+        ("export", {"host": "bakup"}, "no such host.*backup"),
+        ("export", {"host": "iqn.2026-11.org.example:other"}, "first run pairctl host add"),
+        ("export", {"host": "backup", "writable": True}, "omit --writable"),
+        ("export", {"host": APP}, "has a read-only export to .*:backup; first run pairctl snapshot unexport db one"),
+        ("delete", {}, "first run pairctl snapshot unexport db one"),
+    ):
+        with pytest.raises(UserError, match=message):
+            await site.snapshot(verb, **arguments)
+
+
+def count_up() -> Iterator[tuple[int, bytes]]:
+    """Yield the LBA and data of numbered writes, which cycle through 16 regions."""
+    return ((128 * (number % 16), number.to_bytes(8) * 64) for number in itertools.count(1))
+
+
+async def test_stretched_pair_is_backed_up_at_the_s_vol_under_writes(
+    tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    image, written = tmp_path / "backup.raw", 0
+
+    async def write_forever(user: DiskUser) -> None:
+        nonlocal written
+        for lba, data in count_up():
+            assert await user.write(lba, data) == GOOD
+            written += 1
+
+    async with ManagedSites(tmp_path) as sites:
+        berlin, names = sites.berlin, {"name": "db", "snapshot": "nightly", "site": "paris"}
+        await berlin.manage("volume add", name="db", size="1GiB", mode="stretched")
+        await berlin.manage("host add", name=BACKUP, chap=False)
+        session = await berlin.admin_session()
+        writer = asyncio.create_task(write_forever(DiskUser(session)))
+        try:
+            await wait_until(lambda: written > 32, within=30, what="writes")
+            before = written
+            await berlin.manage("snapshot create", **names)
+            after = written
+            await wait_until(lambda: written > after + 8, within=30, what="writes after the snapshot")
+            result = await berlin.manage("snapshot export", **names, host="backup")
+            assert (result["site"], result["warning"]) == ("paris", None)
+            portal = f"portal=127.0.0.1:{sites.paris.port},target={sites.paris.iqn},lun={result['luns'][0]['lun']}"
+            source = f"driver=iscsi,transport=tcp,{portal},initiator-name={BACKUP}"
+            await run_tool(require_tool("qemu-img"), "convert", "--image-opts", source, "-O", "raw", str(image))
+            assert not writer.done()
+        finally:
+            writer.cancel()
+            session.close()
+    with image.open("rb") as file:
+        numbers = sorted(int.from_bytes(file.read(1 << 16)[:8]) for _ in range(16))
+    assert numbers == list(range(numbers[0], numbers[0] + 16)) and before <= numbers[-1] <= after + 1
+    assert image.stat().st_size == 1 << 30 and image.stat().st_blocks * 512 < 2 << 20
