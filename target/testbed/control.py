@@ -5,6 +5,7 @@ The pytest fixtures and the HTTP control interface are both thin layers over :cl
 
 import asyncio
 import logging
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -244,6 +245,36 @@ class Testbed:
             self._begin_outage("simulated restart", loses_cache=False)
             await self._wait_state_lost()
             self._power_on()
+
+    async def take_snapshot(self) -> int:
+        """Take a snapshot of all volumes, including the writes in the emulated cache, and return its number."""
+        self._check_standalone("a snapshot")
+        async with self._operation_lock:
+            await self._wait_state_lost()
+            volumes, name = [each.name for each in self.array.config.volumes], f"test-{secrets.token_hex(4)}"
+            if not volumes:
+                raise UserError("the array has no volume to take a snapshot of")
+            return await self.array.snapshots.create(volumes, volumes[0], name)
+
+    async def restore_snapshot(self, number: int) -> None:
+        """Restart the array with the data of a snapshot."""
+        self._check_standalone("a restore")
+        async with self._operation_lock:
+            self._check_snapshot(number)
+            self._begin_outage("simulated restart", loses_cache=False)
+            await self._wait_state_lost()  # the write caches are empty now, so no power cut can undo the restore
+            await self.array.snapshots.restore(number)
+            self._power_on()
+
+    async def delete_snapshot(self, number: int) -> None:
+        async with self._operation_lock:
+            await self.array.snapshots.delete(number)
+
+    def _check_snapshot(self, number: int) -> None:
+        if not (records := self.array.snapshots.list_records(number=number)):
+            raise UserError(f"no snapshot {number}: it was deleted, or never taken")
+        if problem := next((each.problem for each in records if each.problem), ""):
+            raise UserError(f"snapshot {number} is invalid: {problem}")
 
     def _check_standalone(self, operation: str) -> None:
         for unit in self.array.units.values():

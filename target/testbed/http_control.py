@@ -23,6 +23,7 @@ from target.testbed.control import Testbed
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN, _PORT, _FAULT = r"/luns/{lun:\d{1,5}}", r"/ports/{port:\d{1,5}}", r"/faults/{id:\d{1,18}}"
+_SNAPSHOT = r"/snapshots/{id:\d{1,18}}"
 _PORT_SETTINGS = "alua|redirect|down|up"
 
 
@@ -114,6 +115,9 @@ class _Resources:
             web.post("/drop-sessions", self._drop_sessions),
             web.post("/power-cut", self._cut_power),
             web.post("/restart", self._restart),
+            web.post("/snapshots", self._take_snapshot),
+            web.post(f"{_SNAPSHOT}/restore", self._restore_snapshot),
+            web.delete(_SNAPSHOT, self._delete_snapshot),
         ]
 
     async def _describe_array(self, request: web.Request) -> web.Response:
@@ -183,6 +187,17 @@ class _Resources:
 
     async def _restart(self, request: web.Request) -> web.Response:
         await self._testbed.restart()
+        return web.Response(status=204)
+
+    async def _take_snapshot(self, request: web.Request) -> web.Response:
+        return _reply({"id": await self._testbed.take_snapshot()}, status=201)
+
+    async def _restore_snapshot(self, request: web.Request) -> web.Response:
+        await self._testbed.restore_snapshot(int(request.match_info["id"]))
+        return web.Response(status=204)
+
+    async def _delete_snapshot(self, request: web.Request) -> web.Response:
+        await asyncio.shield(self._testbed.delete_snapshot(int(request.match_info["id"])))
         return web.Response(status=204)
 
     def _find_lun(self, request: web.Request) -> int | None:

@@ -41,7 +41,7 @@ from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.scsi_sense import Sense, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from target.faults.history import RequestRecord
-from target.testing.array import IscsiArray, Port, start_array
+from target.testing.array import IscsiArray, Port, Snapshot, start_array
 from target.testing.device import Device, Reply
 from target.testing.faults import InjectedFault, UnusedFaultWarning
 from target.testing.network import Link, Witness, running_witness
@@ -74,6 +74,7 @@ __all__ = [
     "SessionError",
     "SessionLost",
     "Site",
+    "Snapshot",
     "StretchedPair",
     "TaskFunction",
     "TaskFunctionResponse",

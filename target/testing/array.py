@@ -3,6 +3,7 @@
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -230,6 +231,28 @@ class IscsiArray:
     def restart(self) -> None:
         """End a power cut, or restart cleanly without losing writes. The URLs, faults and history stay the same."""
         self.thread.run(self._testbed.restart())
+
+    def snapshot(self) -> "Snapshot":
+        """Take a snapshot of all volumes at one instant. It has every completed write, whether flushed or not."""
+        return Snapshot(self, self.thread.run(self._testbed.take_snapshot()))
+
+    def restore(self, snapshot: "Snapshot") -> None:
+        """Like :meth:`restart`, but the volumes return with the data of ``snapshot``. All snapshots remain."""
+        if not isinstance(snapshot, Snapshot) or snapshot.array is not self:
+            raise UserError(f"cannot restore {snapshot!r}; give the result of snapshot() of the same array")
+        self.thread.run(self._testbed.restore_snapshot(snapshot.number))
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The data of all volumes of ``array`` at one instant."""
+
+    array: IscsiArray
+    number: int
+
+    def delete(self) -> None:
+        """Free the snapshot. An array can have 64 at a time."""
+        self.array.thread.run(self.array._testbed.delete_snapshot(self.number))
 
 
 class Port:

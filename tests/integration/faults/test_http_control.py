@@ -149,3 +149,14 @@ async def test_query_parameter_that_would_be_ignored_is_rejected(array: IscsiArr
             assert response.status == 400 and "has no query parameter" in await response.text()
     assert read(array.device(host="a")).is_good
     assert await call(http, "POST", "/ping?host=a") == {"answered": True}
+
+
+async def test_snapshot_is_taken_restored_and_deleted(array: IscsiArray, http) -> None:
+    write(array.device(), 0, b"a")
+    path = f"/snapshots/{(await call(http, 'POST', '/snapshots'))['id']}"
+    write(array.device(), 0, b"b")
+    await call(http, "POST", f"{path}/restore")
+    assert read_letters(array.device()) == b"a"
+    await call(http, "DELETE", path)
+    async with http.post(f"{path}/restore") as response:
+        assert response.status == 400

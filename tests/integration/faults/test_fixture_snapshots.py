@@ -1,0 +1,53 @@
+"""The methods ``snapshot`` and ``restore`` of a test array."""
+
+from pathlib import Path
+
+import pytest
+
+from target.testing import ArrayFactory, IscsiArray, SessionLost, UserError
+from tests.support.fault_commands import read, read_letters, write
+
+BLOCK_ERASE = "48 02 0000000000 0000 00"
+
+
+@pytest.mark.parametrize("record", [True, False])
+@pytest.mark.parametrize("volume", ["1M", "1M,file={}/disk", "1M,encrypted"])
+def test_restore_returns_all_volumes_to_any_snapshot(
+    iscsi_array_factory: ArrayFactory, tmp_path: Path, volume: str, record: bool
+) -> None:
+    array = iscsi_array_factory([volume.format(tmp_path), "1M"], record=record)
+    disks, snapshots = [array.device(0), array.device(1)], {}
+    for letters in (b"aa", b"bb", b"cc"):
+        assert all(write(disk, 127, letters).is_good for disk in disks)
+        snapshots[letters] = array.snapshot()
+    for letters in (b"aa", b"cc", b"bb"):
+        array.restore(snapshots[letters])
+        assert [read_letters(array.device(lun), 127, 2) for lun in (0, 1)] == [letters, letters]
+    with pytest.raises(SessionLost):
+        read(disks[0])
+    assert [path.name for path in tmp_path.glob("*.snapshots")] == []
+
+
+def test_snapshot_has_unflushed_writes_and_a_power_cut_does_not_undo_the_restore(iscsi_array: IscsiArray) -> None:
+    write(iscsi_array.device(), 0, b"a")
+    snapshot = iscsi_array.snapshot()
+    iscsi_array.power_cut()
+    iscsi_array.restart()
+    disk = iscsi_array.device()
+    assert read_letters(disk) == b"\0"
+    write(disk, 0, b"b")
+    iscsi_array.restore(snapshot)
+    iscsi_array.power_cut()
+    iscsi_array.restart()
+    assert read_letters(iscsi_array.device()) == b"a"
+
+
+def test_unusable_snapshot_is_rejected_without_a_restart(iscsi_array_factory: ArrayFactory) -> None:
+    array, other = iscsi_array_factory("1M"), iscsi_array_factory("1M")
+    disk, deleted, erased = array.device(), array.snapshot(), array.snapshot()
+    deleted.delete()
+    array.thread.run(array.array.snapshots.invalidate("volume0", "erased"))
+    for snapshot, message in ((deleted, "was deleted"), (erased, "is invalid"), (other.snapshot(), "same array")):
+        with pytest.raises(UserError, match=message):
+            array.restore(snapshot)
+    assert read(disk).is_good
