@@ -49,6 +49,7 @@ _LAUNCHER = re.compile(r"\bscripts/([a-z-]+)(?= |$)", re.MULTILINE)
 _TOOLS = {
     "curl ": "curl",
     "gcc ": "gcc",
+    "qemu-img": "qemu-img",
     "qemu-io": "qemu-io",
     "iscsi-ls": "iscsi-ls",
     "openssl": "openssl",
