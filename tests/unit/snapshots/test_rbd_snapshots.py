@@ -10,7 +10,7 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
-from storage_model.snapshot import SnapshotKind, SnapshotState
+from storage_model.snapshot import SnapshotExport, SnapshotKind, SnapshotState
 from storage_model.volume import InStandby, InTransition, SpaceExhausted
 from target.ceph import rbd_snapshots
 from target.ceph.rbd_image import ImageName, ImageUnusable, RbdImage
@@ -257,3 +257,15 @@ async def test_full_cluster_drops_only_the_resync_image(site: Site, monkeypatch:
     site.image.is_full = lambda: len(site.image.snapshots) > 1
     await site.disk.write(0, X)
     assert site.states == [SnapshotState.VALID, SnapshotState.INVALID]
+
+
+async def test_overlay_of_an_export_survives_a_restart_and_ends_with_the_snapshot(site: Site) -> None:
+    await site.disk.write(0, X + X)
+    number = await site.create()
+    await site.snapshots.export(number, {"disk": SnapshotExport("iqn.2026-11.org.example:a", 255, "5" * 32, True)})
+    await site.rbd.overlays.get(number).write(512, Y)
+    await site.stop()
+    await site.start()
+    assert (await site.rbd.overlays.get(number).read(0, 1024), await site.disk.read(512, 512)) == (X + Y, X)
+    site.image.snapshots.clear()
+    await until(lambda: not site.side_files.files)
