@@ -102,7 +102,7 @@ class SnapshotExports:
             del self._units[source.export.lun]
             self._server.on_inventory_changed(source.export.lun)
             del self._server.private_luns[source.export.lun]
-            log.info("LUN %d: the export to %s has ended", source.export.lun, source.export.host)
+            log.info("LUN %d: no longer exported to %s", source.export.lun, source.export.host)
         for source, (record, config) in wanted.items():
             if source not in self._served:
                 self._serve(source, record, config)

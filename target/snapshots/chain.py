@@ -21,7 +21,7 @@ from target.snapshots.write_back import write_back
 _BATCH_REGIONS = 64
 """The most regions that one copy holds in memory, and makes durable with one pair of flushes."""
 _MAX_COPIES = 32
-_MAX_STATUS_BYTES = 1024 * REGION_BYTES
+_MAX_STATUS_BYTES = 1 << 30
 """The longest range that one call of ``block_status`` examines."""
 
 
@@ -303,11 +303,12 @@ class SnapshotChain:
         """Return one extent. It is a hole if it is one in the volume, and has not changed since the snapshot."""
         first = (await self._base.block_status(offset_bytes, min(length_bytes, _MAX_STATUS_BYTES)))[0]
         end, region = offset_bytes + first.length_bytes, offset_bytes // REGION_BYTES
-        is_changed = self._locate(number, region) is not None
-        if not first.is_mapped:
-            later = range(region + 1, count_regions(end))
-            unlike = (each for each in later if (self._locate(number, each) is not None) is not is_changed)
-            end = next((each * REGION_BYTES for each in unlike), end)
+        changed = 0
+        for file in self._files[self._files.index(self._require(number)) :]:
+            changed |= file.get_bits(region, count_regions(end))
+        is_changed = bool(changed & 1)
+        if not first.is_mapped and (unlike := ~changed if is_changed else changed):
+            end = min(end, (region + (unlike & -unlike).bit_length() - 1) * REGION_BYTES)  # at its lowest set bit
         return [Extent(offset_bytes, end - offset_bytes, first.is_mapped or is_changed)]
 
     async def list_changes(self, number: int) -> list[tuple[int, int]]:

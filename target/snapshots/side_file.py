@@ -99,6 +99,10 @@ class SideFile:
         """Return one byte per region, which is 1 if the region is stored."""
         return b"".join(map(_BITS_AS_BYTES.__getitem__, self._bits))[: self.region_count]
 
+    def get_bits(self, first: int, end: int) -> int:
+        """Return the part of the bitmap from region ``first``, which is bit 0, to at least region ``end``."""
+        return int.from_bytes(self._bits[first >> 3 : (end + 7) >> 3], "little") >> (first & 7)
+
     def region_bytes(self, region: int) -> int:
         """Return the length of a region. Only the last one can be short."""
         return min(REGION_BYTES, self.size_bytes - region * REGION_BYTES)
