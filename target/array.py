@@ -63,7 +63,7 @@ from target.state.wwid_store import check_unique_wwids, retain_wwid
 from target.units import StagedVolume, find_hold, make_unit
 from target.volume_filters import VolumeFilters
 from target.volumes.file_volume import FileVolume
-from target.volumes.shutdown import close_volumes, flush_all
+from target.volumes.shutdown import close_volumes, flush_all, run_unless_stalled
 from target.witness.registers import NoWitness, WitnessClient
 from target.witness.replaceable import ReplaceableWitness
 
@@ -360,6 +360,7 @@ class Array:
     def _attach_unit(self, unit: LogicalUnit, config: VolumeConfig, volume_id: str) -> None:
         """Connect the LU to its persisted SANITIZE state and its Ceph gateway. Hosts may use the LU after this call."""
         self._sanitize_store.attach(unit, config.name, volume_id, config.file or config.remote_url)
+        self.filters.connect(config.name, unit)
         self._backends.attach(unit, self._volumes[config.name], self._server)
 
     def _make_unit(self, config: VolumeConfig, stored: BackingStore, volume_id: str) -> LogicalUnit:
@@ -406,7 +407,8 @@ class Array:
             assert self._pair_factory is not None
             self._pair_factory.check_file(array, config, pair)
         self.served_files.check(config, self._config.volumes)
-        volume = await self._backends.open(config, array, self.served_files.size_before_growth(config))
+        async with self.filters.opening(config, array):
+            volume = await self._backends.open(config, array, self.served_files.size_before_growth(config))
         try:
             check_backing_store(array, config, persistent_volume_id(volume), volume.size_bytes, self._stored_pairs)
         except UserError:
@@ -534,8 +536,7 @@ class Array:
         except BaseException:
             for name, stored in opened.items():
                 self._volumes.pop(name, None)
-                await self.filters.detach(name)
-                await stored.close()
+                await self.filters.close(name, stored)
             raise
 
     def add_volume(self, staged: StagedVolume) -> None:
@@ -592,13 +593,12 @@ class Array:
             if not await self.try_drain(unit):
                 await self._server.abort_all(unit)
             await self._sanitize_store.detach(unit)
-            await self.filters.detach(config.name)
         except asyncio.CancelledError:  # the array is stopping; put the LU back so that stop() closes it
             self.units[config.lun] = unit
             raise
         volume = self._volumes.pop(config.name)
         try:
-            await volume.close()
+            await self.filters.close(config.name, volume)
         except VolumeError as error:
             log.error("volume %s: close failed during removal: %s", config.name, error)
         self._backends.on_closed(volume)
@@ -641,22 +641,16 @@ class Array:
         if self.peer is not None:
             # Flush while the link is still up, so that the peer learns of any disk failure.
             await flush_all([replica.flush for replica in self._replicas()], STOP_FLUSH_TIMEOUT_SECONDS)
-            stopping = asyncio.create_task(self.peer.stop())
-            while not stopping.done() and not any(map(is_stalled, self._volumes.values())):
-                await asyncio.wait([stopping], timeout=STOP_FLUSH_TIMEOUT_SECONDS)
-            if stopping.done():  # otherwise it is blocked on stalled disk I/O
-                stopping.result()
+            await run_unless_stalled(self.peer.stop(), lambda: any(map(is_stalled, self._volumes.values())))
         await self.witness.close()
         if self.events is not None:
             await self.events.stop()
-        closed = await close_volumes(self._volumes, lambda name: self.filters.detach(name))
+        closed = await close_volumes(self._volumes, self._close_volume)
         if self._store is not None and not self._has_crashed and closed == self._volumes.keys():
             self._store.record_clean_shutdown()
         if self._offline_changes is not None and not self._has_crashed:
-            files, replicas = (
-                paired_files(self._config),
-                (replica for replica in self._replicas() if replica.role is not PairRole.SMPL),
-            )
+            files = paired_files(self._config)
+            replicas = (replica for replica in self._replicas() if replica.role is not PairRole.SMPL)
             clean = (replica.identity.name for replica in replicas if replica.identity.volume_name in closed)
             await self._offline_changes.record({name: files[name] for name in clean if name in files})
         if self._pair_factory is not None:
@@ -668,6 +662,9 @@ class Array:
         await self.history.close()
         if self._state is not None:
             self._state.close()
+
+    async def _close_volume(self, name: str) -> None:
+        await self.filters.close(name, self._volumes[name], has_crashed=self._has_crashed)
 
     async def flush_after_crash(self, names: Collection[str]) -> None:
         """Flush the writes that a crashed process left in the page cache of the volumes ``names``.

@@ -36,6 +36,7 @@ from target.state.served_files import ServedFiles
 from target.state.state_directory import probe_state_directory
 from target.volumes.encrypted_volume import KeyFile, check_has_no_key
 from target.volumes.file_opening import probe_file
+from target.volumes.side_files import check_has_no_side_files
 from target.volumes.system_modules import import_system_module
 from target.volumes.volume_identity import check_unique_volume_ids
 
@@ -130,6 +131,8 @@ async def _probe_volume(config: ArrayConfig, volume: VolumeConfig, *, is_served:
 def _probe_file(config: ArrayConfig, volume: VolumeConfig, path: Path, is_served: bool) -> tuple[str, int]:
     if not path.parent.exists() and str(path.parent) == config.state_dir and volume.size_bytes is not None:
         return "", volume.size_bytes  # a start creates the state directory
+    if config.state_dir is None and not volume.write_protected:
+        check_has_no_side_files(volume.name, path)
     if not volume.encrypted:
         check_has_no_key(path)
     elif os.path.exists(path) and os.path.getsize(path):

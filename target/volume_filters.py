@@ -4,23 +4,30 @@ import asyncio
 import logging
 import tempfile
 import time
-from contextlib import suppress
+from collections.abc import Coroutine
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
-from target.backends import BackingStore, has_atomic_writes
+from target.backends import BackingStore, has_atomic_writes, persistent_volume_id
+from target.configuration.config import ArrayConfig
+from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SideFileStore, VolumeSnapshots
 from target.snapshots.memory_store import MemorySideFiles
 from target.snapshots.snapshot_volume import SnapshotVolume
+from target.state.closed_volumes import ClosedVolumes
 from target.state.metadata_store import MetadataStore
 from target.volumes.block_device import is_block_device
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.network_volume import NetworkVolume
-from target.volumes.side_files import SideFileDirectory, TemporarySideFiles, directory_beside, list_side_files
+from target.volumes.side_files import SideFileDirectory, TemporarySideFiles, check_has_no_side_files, directory_beside
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -33,7 +40,17 @@ class VolumeFilters:
         self._state_dir = state_dir
         self.snapshots = ArraySnapshots(store, time.time, asyncio.sleep)
         self._directories: dict[str, SideFileDirectory] = {}  # by volume name
-        self._retiring: set[asyncio.Task[None]] = set()
+        self._closed = ClosedVolumes(store)
+        self._units: dict[str, LogicalUnit] = {}  # by volume name
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.snapshots.is_sanitizing = self._is_sanitizing
+
+    def opening(self, config: VolumeConfig, array: ArrayConfig) -> AbstractAsyncContextManager[None]:
+        """Return the context in which a volume's backing store must be opened. Raises UserError."""
+        path = None if config.file is None else base_directory(array) / config.file
+        if path is not None and self._state_dir is None and not config.write_protected:
+            check_has_no_side_files(config.name, path)
+        return self._closed.opening(path)
 
     async def attach(self, config: VolumeConfig, store: BackingStore, problem: str = "") -> None:
         """Put the filter over an open store, before its first write. Raises UserError or VolumeError.
@@ -41,10 +58,13 @@ class VolumeFilters:
         ``problem``, unless empty, invalidates the snapshots. If the volume has a filter already, its store is being
         replaced, and the caller must switch to the new filter without awaiting.
         """
-        name = config.name
+        name, volume_id = config.name, persistent_volume_id(store)
         old_filter, old_files = self.snapshots.volumes.get(name), self._directories.get(name)
         if isinstance(store, MemoryVolume):
             await self.snapshots.forget(name)  # they were of the previous process's data
+        await self._follow_rename(name, volume_id)
+        if self._closed.has_changed(volume_id, _get_file(store)):
+            problem = problem or "the volume file was modified or restored while the array did not serve it"
         files = await self.open_side_files(config, store)
         await self.snapshots.attach(
             name,
@@ -57,11 +77,22 @@ class VolumeFilters:
         )
         if isinstance(files, SideFileDirectory):
             self._directories[name] = files
+        if old_filter is None:
+            await self._closed.clear(name, volume_id)
+        if isinstance(store, FileVolume):
+            store.free_space = partial(self._drop_resync_images, asyncio.get_running_loop())
         if old_filter is not None:
             numbers = [record.number for record in self.snapshots.list_records(volume=name)]
-            task = asyncio.create_task(_retire(old_filter, old_files, numbers))  # its disk may never respond
-            self._retiring.add(task)
-            task.add_done_callback(self._retiring.discard)
+            self._spawn(_retire(old_filter, old_files, numbers))  # its disk may never respond
+
+    async def _follow_rename(self, name: str, volume_id: str) -> None:
+        old_name = self._closed.get_name(volume_id)
+        if (
+            old_name
+            and old_name not in (name, *self.snapshots.volumes)
+            and not self.snapshots.list_records(volume=name)
+        ):
+            await self.snapshots.rename(old_name, name)
 
     def _make_rbd_snapshots(self, store: BackingStore, files: SideFileStore) -> VolumeSnapshots:
         """Return Ceph's snapshots. Copy-before-write would miss the writes of other gateways."""
@@ -75,13 +106,8 @@ class VolumeFilters:
         """Return the storage for the side files of a volume. Raises UserError."""
         if not isinstance(store, FileVolume | NetworkVolume):
             return MemorySideFiles()
-        beside = directory_beside(store.path) if _is_regular_file(store) and isinstance(store, FileVolume) else None
+        beside = None if (file := _get_file(store)) is None else directory_beside(file)
         if self._state_dir is None:
-            if beside is not None and not config.write_protected and list_side_files(beside):
-                raise UserError(
-                    f"volume {config.name}: it has snapshots, which writes without their state directory would damage;"
-                    f" add --state-dir, make the volume write-protected, or delete them: rm -r {beside}"
-                )
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
         directory = beside or self._state_dir / f"{store.volume_id}.snapshots"
         files = SideFileDirectory(directory, f"{self._store.identity[:8]}-{store.volume_id}")
@@ -93,15 +119,58 @@ class VolumeFilters:
         names = dict.fromkeys(record.volume for record in self.snapshots.list_records() if not record.problem)
         return [self._directories[name].directory for name in names if name in self._directories]
 
-    async def detach(self, name: str) -> None:
-        """Close the snapshots of a volume, if it has a filter. Call before its backing store is closed."""
-        await self.snapshots.detach(name)
-        if (files := self._directories.pop(name, None)) is not None:
-            files.close()
+    def connect(self, name: str, unit: LogicalUnit) -> None:
+        """Make a SANITIZE of ``unit`` erase the snapshots of its volume."""
+        self._units[name] = unit
+        unit.erase_snapshots = partial(self.snapshots.erase, name, "erased by SANITIZE")
+
+    def _is_sanitizing(self, name: str) -> bool:
+        running = self._units[name].operation if name in self._units else None
+        return running is not None and running.operation.is_sanitize
+
+    async def close(self, name: str, store: BackingStore, *, has_crashed: bool = False) -> None:
+        """Close the snapshots of a volume, if it has a filter, and then its store. Raises VolumeError."""
+        was_attached = name in self.snapshots.volumes
+        self._units.pop(name, None)
+        try:
+            await self.snapshots.detach(name)
+        finally:
+            if (files := self._directories.pop(name, None)) is not None:
+                files.close()
+            await store.close()
+        if was_attached and not has_crashed and self.snapshots.list_records(volume=name):
+            if isinstance(store, MemoryVolume):
+                await self.snapshots.forget(name)
+            else:
+                await self._closed.record(name, persistent_volume_id(store), _get_file(store))
+
+    def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
+        """Free the space of the resync images on a full file system. Blocks, in the thread of the failed write.
+
+        A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog.
+        """
+        records = self.snapshots.list_records()
+        restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
+        for image in records:
+            files = self._directories.get(image.volume)
+            is_image = image.kind is SnapshotKind.RESYNC and image.state is SnapshotState.VALID
+            if is_image and files is not None and files.device == device and image.volume not in restoring:
+                loop.call_soon_threadsafe(self._spawn, self._invalidate_image(image.volume, image.number))
+                with suppress(OSError):  # the write fails again
+                    files.delete_now(image.number)
+
+    async def _invalidate_image(self, name: str, number: int) -> None:
+        with suppress(UserError, VolumeError):  # the volume is closed, or the next write repeats this
+            reason = "no space for its side file: a write to a volume on that file system needed the space"
+            await self.snapshots.get_snapshots(name).invalidate(number, reason)
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
 
 
-def _is_regular_file(store: BackingStore) -> bool:
-    return isinstance(store, FileVolume) and not is_block_device(store.path)
+def _get_file(store: BackingStore) -> Path | None:
+    return store.path if isinstance(store, FileVolume) and not is_block_device(store.path) else None
 
 
 async def _retire(volume: SnapshotVolume, files: SideFileDirectory | None, numbers: list[int]) -> None:

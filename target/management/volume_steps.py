@@ -19,6 +19,7 @@ from storage_model.options.sizes import format_exact_size
 from storage_model.pair.states import PairRole
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.snapshot import SnapshotKind, SnapshotState
 from target.array import Array
 from target.configuration.config import ArrayConfig
 from target.configuration.drop_ins import Document
@@ -291,6 +292,8 @@ def _choose_file(context: Context, name: str, requested: str | None) -> str:
 async def set_pending(context: Context, arguments: Arguments) -> JsonObject:
     """Hide the volume ``name`` from hosts with the mark ``pending``, or serve it if that is empty."""
     name, pending = take_name(arguments), arguments.take("pending", str, "")
+    if pending == Pending.REMOVE.value:
+        _check_has_no_snapshots(context, name)
     drop_in = context.drop_ins.read(_drop_in_name(name)) or {}
     for entry in drop_in.get("volumes", ()):
         if not entry.get("overlay"):
@@ -298,6 +301,15 @@ async def set_pending(context: Context, arguments: Arguments) -> JsonObject:
             entry |= {"pending": pending} if pending else {}
     await _apply(context, name, drop_in)
     return {}
+
+
+def _check_has_no_snapshots(context: Context, name: str) -> None:
+    for each in context.array.snapshots.list_records(volume=name):
+        if each.kind is SnapshotKind.USER and each.state in (SnapshotState.VALID, SnapshotState.RESTORING):
+            raise UserError(
+                f"volume {name} has snapshots at {context.array.config.site_name}; delete them there first, starting"
+                f" with: pairctl snapshot delete {each.scope} {each.name}"
+            )
 
 
 async def unpair(context: Context, arguments: Arguments) -> JsonObject:
@@ -322,10 +334,13 @@ async def drop(context: Context, arguments: Arguments) -> JsonObject:
     async def prepare(new: ArrayConfig) -> None:
         if find_volume(new, name) is not None:
             raise UserError(f"volume {name} is also in {new.source}; delete its sections there, and repeat the command")
+        if name in context.array.volumes:
+            await context.array.snapshots.erase(name, "the volume was removed")
         if erase:  # first, because no record of the file remains for a repeated command once the drop-in is gone
             await asyncio.to_thread(os.truncate, path, 0)
 
     await context.reloader.apply({**_without_grants(context, name), _drop_in_name(name): None}, prepare)
+    await context.array.snapshots.forget(name)
     if control is not None:
         await asyncio.to_thread(_delete_file, base_directory(config) / f"{control.replica.identity.name}.bitmap")
     if erase:

@@ -51,10 +51,11 @@ class ArraySnapshots:
         """Called after a record has changed, or a volume has been detached."""
         self.on_invalidated: dict[str, Callable[[], None]] = {}
         """The function to call after snapshots of a volume have become INVALID, by volume name."""
+        self.is_sanitizing: Callable[[str], bool] = lambda volume: False
 
     def list_records(self, *, volume: str | None = None, number: int | None = None) -> list[SnapshotRecord]:
         """Return the records of a volume, of a snapshot, or all, oldest first. This includes deleted snapshots."""
-        found = (self._records[key] for key in sorted(self._records))
+        found = (record for _, record in sorted(self._records.items()))  # one step, so that any thread may call this
         return [each for each in found if volume in (None, each.volume) and number in (None, each.number)]
 
     def get_used_bytes(self, record: SnapshotRecord) -> int:
@@ -113,6 +114,14 @@ class ArraySnapshots:
         """Delete the records of a volume that is not attached."""
         await self._save((), self.list_records(volume=name))
 
+    async def rename(self, old_name: str, new_name: str) -> None:
+        """Move the records of a volume that is not attached to a name that has none."""
+        old = self.list_records(volume=old_name)
+        scopes = {old_name: new_name}
+        await self._save(
+            [replace(each, volume=new_name, scope=scopes.get(each.scope, each.scope)) for each in old], old
+        )
+
     async def _stop_deletions(self, name: str) -> None:
         deletions = [task for (_, volume), task in self._deletions.items() if volume == name]
         for task in deletions:
@@ -154,6 +163,7 @@ class ArraySnapshots:
 
     def _check_can_create(self, volume: str, name: str, kind: SnapshotKind) -> None:
         self.get_snapshots(volume)
+        self._check_not_sanitizing([volume])
         existing = [each for each in self.list_records(volume=volume) if not each.state.is_deleted]
         if any(each.state is SnapshotState.RESTORING for each in existing):
             raise UserError(f"volume {volume} is being restored; wait until that has finished")
@@ -162,6 +172,10 @@ class ArraySnapshots:
             raise UserError(f"volume {volume} already has a snapshot {name}; choose another name, or delete it first")
         if kind is SnapshotKind.USER and len(names) >= MAX_SNAPSHOTS:
             raise UserError(f"volume {volume} has {MAX_SNAPSHOTS} snapshots, which is the limit; delete one first")
+
+    def _check_not_sanitizing(self, volumes: Iterable[str]) -> None:
+        for volume in filter(self.is_sanitizing, volumes):
+            raise UserError(f"volume {volume}: a SANITIZE is in progress or has failed; wait until one has succeeded")
 
     async def _take(self, records: Sequence[SnapshotRecord], check: Callable[[], None]) -> None:
         number, volumes = records[0].number, [self.volumes[each.volume] for each in records]
@@ -173,6 +187,7 @@ class ArraySnapshots:
                 pause.enter_context(volume.paused())
             await self._wait_until_idle(volumes)
             check()
+            self._check_not_sanitizing(each.volume for each in records)
             if any(volume.size_bytes != each.size_bytes for volume, each in zip(volumes, records, strict=True)):
                 raise UserError("a volume has just grown; repeat the command")
             await _activate(number, pauses)
@@ -203,6 +218,7 @@ class ArraySnapshots:
             with suppress(SnapshotLost):  # the state below has the reason
                 await self.get_snapshots(record.volume).check_restore(number)
         async with self._creation_lock:  # not during the check, for which a resync cannot wait
+            self._check_not_sanitizing(each.volume for each in records)
             await self._change_state(number, SnapshotState.VALID, SnapshotState.RESTORING)
 
     async def export(self, number: int, exports: Mapping[str, SnapshotExport]) -> None:
@@ -255,6 +271,14 @@ class ArraySnapshots:
         """Discard the data of all snapshots of an attached volume at once. Their records remain, as INVALID."""
         for record in reversed(self.list_records(volume=volume)):
             await self.get_snapshots(volume).invalidate(record.number, reason)
+
+    async def erase(self, volume: str, reason: str) -> None:
+        """Invalidate all snapshots of an attached volume, and raise ``VolumeError`` unless their data is deleted."""
+        if self.list_records(volume=volume):
+            async with self._creation_lock:
+                await self.invalidate(volume, reason)
+                for record in self.list_records(volume=volume):
+                    await self.get_snapshots(volume).remove(record.number)
 
     def _start_deletion(self, record: SnapshotRecord) -> None:
         key = record.number, record.volume

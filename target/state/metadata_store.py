@@ -85,6 +85,10 @@ CREATE TABLE IF NOT EXISTS volume_file (
 CREATE TABLE IF NOT EXISTS snapshot (
     volume TEXT NOT NULL, number INTEGER NOT NULL, record TEXT NOT NULL, PRIMARY KEY (volume, number)
 ) STRICT;
+-- The closed volumes that have snapshots. The size and mtime are NULL unless the volume is a file.
+CREATE TABLE IF NOT EXISTS closed_volume (
+    volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
+) STRICT;
 -- Data that is never read: it tests the disk, and reserves space.
 CREATE TABLE IF NOT EXISTS scratch (id INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
 -- The size and mtime of a pair's file at a clean shutdown; detects changes made while the array was stopped.
@@ -112,6 +116,13 @@ class ServedFile(NamedTuple):
     is_configured: bool
     volume_id: str
     size_bytes: int
+
+
+class ClosedVolume(NamedTuple):
+    """A closed volume that has snapshots. ``stat`` is its file's size in bytes and mtime in ns, if it has a file."""
+
+    name: str
+    stat: tuple[int, int] | None
 
 
 class MetadataStore:
@@ -496,6 +507,20 @@ class MetadataStore:
         statements: list[_Statement] = [(store, (each.volume, each.number, each.encode())) for each in changed]
         statements += [(delete, (each.volume, each.number)) for each in removed]
         await self._execute_all("the list of snapshots", statements)
+
+    def load_closed_volumes(self) -> dict[str, ClosedVolume]:
+        """Return the closed volumes that have snapshots, by volume ID."""
+        rows = self._fetch_all("SELECT volume_id, name, size_bytes, mtime_ns FROM closed_volume")
+        return {key: ClosedVolume(name, None if size is None else (size, mtime)) for key, name, size, mtime in rows}
+
+    async def save_closed_volume(self, volume_id: str, closed: ClosedVolume | None) -> None:
+        """Durably store the entry of a closed volume, or delete it if None. Raises MediumFailure."""
+        what = "the mtime of a volume with snapshots"
+        if closed is None:
+            await self._execute(what, "DELETE FROM closed_volume WHERE volume_id = ?", (volume_id,))
+        else:
+            row = volume_id, closed.name, *(closed.stat or (None, None))
+            await self._execute(what, "REPLACE INTO closed_volume VALUES (?, ?, ?, ?)", row)
 
     def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""

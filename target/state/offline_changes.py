@@ -33,7 +33,7 @@ class OfflineChangeDetector:
         changed file are kept until :meth:`clear`. By then, the pair's record holds the result.
         """
         unchanged = {
-            name: _is_unchanged(files[name], recorded) for name, recorded in self._file_stats.items() if name in files
+            name: is_unchanged(files[name], recorded) for name, recorded in self._file_stats.items() if name in files
         }
         await self._store.save_file_stats(dict.fromkeys(name for name, same in unchanged.items() if same))
         return frozenset(name for name, same in unchanged.items() if same is False)
@@ -54,7 +54,7 @@ class OfflineChangeDetector:
         If a failed start never opened a file, its previously stored values are kept.
         """
         states = self._file_stats | await asyncio.to_thread(
-            lambda: {name: _sync_and_stat(path) for name, path in files.items()}
+            lambda: {name: sync_and_stat(path) for name, path in files.items()}
         )
         try:
             await self._store.save_file_stats(states)
@@ -62,7 +62,7 @@ class OfflineChangeDetector:
             log.warning("%s; the next start cannot detect a volume file restored from a backup", error)
 
 
-def _is_unchanged(path: Path, recorded: tuple[int, int]) -> bool | None:
+def is_unchanged(path: Path, recorded: tuple[int, int]) -> bool | None:
     """Return whether the file has the recorded size and mtime, or None if stat fails."""
     try:
         status = path.stat()
@@ -73,7 +73,7 @@ def _is_unchanged(path: Path, recorded: tuple[int, int]) -> bool | None:
     return status.st_size == size and status.st_mtime_ns in (mtime_ns, mtime_ns - mtime_ns % _NS_PER_SECOND)
 
 
-def _sync_and_stat(path: Path) -> tuple[int, int] | None:
+def sync_and_stat(path: Path) -> tuple[int, int] | None:
     """Sync a file and return (size, mtime in ns). Return None for a block device or on error.
 
     Volumes flush with fdatasync, which does not persist the mtime, so a power loss could otherwise revert it.

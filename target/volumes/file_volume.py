@@ -71,6 +71,7 @@ _HUNG_SECONDS = 1.0
 """A write that a worker thread has been executing for longer counts as hung."""
 _PAGE_OFFSET_MASK: Final = 4095
 _ZERO_CHUNK_BYTES = 1 << 20
+_NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 _FALLOC_FL_KEEP_SIZE = 0x01
 _FALLOC_FL_PUNCH_HOLE = 0x02
@@ -128,6 +129,8 @@ class FileVolume:
         self._flushes = SharedFlushes(self, self._flush_disk, monotonic)
         self.needs_first_flush = False
         """True until a flush has shown whether the previous process's writes have reached the disk."""
+        self.free_space: Callable[[int], None] | None = None
+        """Called with the device ID if the file system is full, before the write is repeated. Blocks, in any thread."""
 
     @classmethod
     def open(
@@ -321,14 +324,17 @@ class FileVolume:
         length = len(data)
         try:
             done = self._write_inline(os.pwrite, data, offset_bytes, length)
-            if done < length:
-                self._write_all(memoryview(data)[done:], offset_bytes + done)
         except OSError as error:
-            raise _to_volume_error(error, self.path, writes=True, offset_bytes=offset_bytes) from error
+            if error.errno not in _NO_SPACE_ERRNOS or self.free_space is None:
+                raise _to_volume_error(error, self.path, writes=True, offset_bytes=offset_bytes) from error
+            done = 0
+        if done < length:
+            rest = memoryview(data)[done:]
+            self._write_inline(lambda _, part, at: self._write_all(part, at), rest, offset_bytes + done, len(rest))
 
     def _write_inline(
-        self, write: Callable[[int, Any, int], int], data: Any, offset_bytes: int, length_bytes: int
-    ) -> int:
+        self, write: Callable[[int, Any, int], _T], data: Any, offset_bytes: int, length_bytes: int
+    ) -> _T:
         """Call ``write`` on the event loop. If it hangs on the disk, another thread takes over the loop."""
         recent = self.unflushed.recent
         recent.append((offset_bytes, length_bytes))
@@ -426,7 +432,7 @@ class FileVolume:
         if self._atomic_log is None:
             self._atomic_log = AtomicWriteLog(self.path)
         journal, length = self._atomic_log, len(data)
-        work = partial(journal.write, self._descriptor, offset_bytes, data)
+        work = partial(self._retry_if_full, journal.write, self._descriptor, offset_bytes, data)
         # An exception may concern only the log, so only the kernel's writeback error counts as data loss.
         await self._modify_durably(offset_bytes, length, partial(self._errors.run_and_check, work), journal.executor)
 
@@ -469,7 +475,7 @@ class FileVolume:
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         def punch() -> None:
             with self._extents.punching_hole():
-                self._punch_hole(offset_bytes, length_bytes)
+                self._retry_if_full(self._punch_hole, offset_bytes, length_bytes)
 
         await self._modify(offset_bytes, length_bytes, punch)
 
@@ -617,9 +623,19 @@ class FileVolume:
         done = 0
         try:
             while done < len(data):
-                done += write(self._descriptor, memoryview(data)[done : done + step], offset_bytes + done)
+                part = memoryview(data)[done : done + step]
+                done += self._retry_if_full(write, self._descriptor, part, offset_bytes + done)
         except OSError as error:
             raise _to_volume_error(error, self.path, writes=True, offset_bytes=offset_bytes + done) from error
+
+    def _retry_if_full(self, write: Callable[..., _T], *arguments: object) -> _T:
+        try:
+            return write(*arguments)
+        except OSError as error:
+            if error.errno not in _NO_SPACE_ERRNOS or self.free_space is None:
+                raise
+        self.free_space(os.fstat(self._descriptor).st_dev)
+        return write(*arguments)
 
     def _punch_hole(self, offset_bytes: int, length_bytes: int) -> None:
         if self._can_unmap:
@@ -649,6 +665,6 @@ def _voluntary_switches() -> int:
 
 
 def _to_volume_error(error: OSError, path: Path, *, writes: bool, offset_bytes: int | None = None) -> VolumeError:
-    if writes and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+    if writes and error.errno in (*_NO_SPACE_ERRNOS, errno.EFBIG):
         return SpaceExhausted(f"{path}: {error.strerror}")
     return MediumFailure(f"{path}: {error.strerror}", offset_bytes=offset_bytes)

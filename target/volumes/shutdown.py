@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 
 from storage_model.volume import Volume, VolumeError
@@ -15,22 +15,17 @@ _SLOW_CLOSE_SECONDS = 2.0
 
 
 async def close_volumes(
-    volumes: Mapping[str, Volume], detach: Callable[[str], Awaitable[None]] | None = None
+    volumes: Mapping[str, Volume], close_one: Callable[[str], Coroutine[None, None, None]] | None = None
 ) -> set[str]:
     """Close all volumes in parallel, and return the names of those that closed without error.
 
-    ``detach`` is awaited first, with each name. If a disk hangs, log a warning and keep waiting for it.
+    ``close_one``, if given, closes the volume with a name. If a disk hangs, log a warning and keep waiting for it.
     """
     slots, closed = asyncio.Semaphore(_MAX_PARALLEL_CLOSES), set[str]()
 
-    async def detach_and_close(name: str, volume: Volume) -> None:
-        if detach is not None:
-            await detach(name)
-        await volume.close()
-
     async def close(name: str, volume: Volume) -> None:
         async with slots:  # a hung volume gives up its slot after the timeout
-            closing = asyncio.create_task(detach_and_close(name, volume))
+            closing = asyncio.create_task(volume.close() if close_one is None else close_one(name))
             await asyncio.wait([closing], timeout=_SLOW_CLOSE_SECONDS)
         try:
             await closing
@@ -44,6 +39,15 @@ async def close_volumes(
         log.warning("shutdown: waiting for the disk of volume %s; send the signal again to exit without it", names)
     await asyncio.gather(*tasks)
     return closed
+
+
+async def run_unless_stalled(work: Coroutine[None, None, None], is_stalled: Callable[[], bool]) -> None:
+    """Run ``work``, but stop waiting for it if disk I/O is stalled, because it may depend on that I/O."""
+    task = asyncio.create_task(work)
+    while not task.done() and not is_stalled():
+        await asyncio.wait([task], timeout=_SLOW_CLOSE_SECONDS)
+    if task.done():
+        task.result()
 
 
 async def flush_all(flushes: Sequence[Callable[[], Coroutine[None, None, None]]], seconds: float) -> None:

@@ -5,13 +5,15 @@ import logging
 import os
 import re
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.snapshot import compute_reserve_bytes
 from storage_model.volume import MediumFailure, SpaceExhausted, Volume
@@ -33,11 +35,19 @@ _T = TypeVar("_T")
 
 def directory_beside(volume: Path) -> Path:
     """Return the directory for the side files of a volume file."""
-    volume = volume.resolve()
-    return volume.with_name(f"{volume.name}.snapshots")
+    return Path(f"{os.path.realpath(volume)}.snapshots")
 
 
-def list_side_files(directory: Path) -> list[re.Match[str]]:
+def check_has_no_side_files(name: str, volume: Path) -> None:
+    """Raise UserError if the file of a volume that an array without a state directory would write has snapshots."""
+    if _list_side_files(directory := directory_beside(volume)):
+        raise UserError(
+            f"volume {name}: it has snapshots, which writes without their state directory would damage; add"
+            f" --state-dir, make the volume write-protected, or delete them: rm -r {directory}"
+        )
+
+
+def _list_side_files(directory: Path) -> list[re.Match[str]]:
     """Return the parsed names of the side files in a directory. An unreadable directory has none. Blocks."""
     try:
         return [match for name in os.listdir(directory) if (match := _NAME.fullmatch(name))]
@@ -57,6 +67,7 @@ class SideFileDirectory:
         self._found: list[int] = []
         self._threads = WorkerThreads(_MAX_THREADS, "snapshots")
         self._directory_thread = WorkerThreads(1, "snapshots")  # serialises the changes of the directory
+        self._deletion_lock = threading.Lock()
         self._usable_bytes, self._measured_at = 0, 0.0
         self.device: int | None = None
         """The ID of the file system, once a file has been opened."""
@@ -67,14 +78,14 @@ class SideFileDirectory:
         Those of another catalog or an earlier volume would miss the coming writes, so they are deleted if the volume
         ``is_writable``.
         """
-        for name in list_side_files(self.directory):
+        for name in _list_side_files(self.directory):
             path = self.directory / name.string
             if name["owner"] == self._owner:
                 self._found.append(-int(name["number"]) if name["overlay"] else int(name["number"]))
             elif is_writable:
                 log.warning("side file %s: belongs to another state directory or volume file; deleting it", path)
                 with suppress(OSError):  # its catalog still detects the volume's new mtime
-                    self._delete_path(path)
+                    _delete_file(path)
 
     async def list_numbers(self) -> Collection[int]:
         return self._found
@@ -86,11 +97,13 @@ class SideFileDirectory:
         return await self._run(lambda: self._make_volume(os.open(self._path(number), _OPEN_FLAGS), number))
 
     async def delete(self, number: int) -> None:
-        await self._run(partial(self._delete_path, self._path(number), and_directory=True))
+        await self._run(partial(self.delete_now, number))
+        await self._run(self._remove_directory)
 
     def delete_now(self, number: int) -> None:
         """Durably delete a file and free its space, although it is open. Blocks; thread-safe. Raises OSError."""
-        self._delete_path(self._path(number))
+        with self._deletion_lock:
+            self._delete(number)
 
     async def check_space(self, length_bytes: int) -> None:
         if length_bytes > self._usable_bytes or time.monotonic() > self._measured_at + _MEASUREMENT_SECONDS:
@@ -144,22 +157,12 @@ class SideFileDirectory:
         self.device = status.st_dev
         return FileVolume(descriptor, self._path(number), status.st_size, _BLOCK_LENGTH, False, True, "", threads)
 
-    def _delete_path(self, path: Path, *, and_directory: bool = False) -> None:
-        descriptor = None
-        with suppress(OSError):
-            descriptor = os.open(path, _OPEN_FLAGS)
-        try:
-            with suppress(FileNotFoundError):
-                path.unlink(missing_ok=True)
-                sync_parent_directory(path)
-            if descriptor is not None and not os.fstat(descriptor).st_nlink:
-                os.ftruncate(descriptor, 0)  # otherwise the last close would free the space, on the event loop
-        finally:
-            if descriptor is not None:
-                os.close(descriptor)
-        if and_directory:
-            with suppress(OSError):  # it has other files
-                self.directory.rmdir()
+    def _delete(self, number: int) -> None:
+        _delete_file(self._path(number))
+
+    def _remove_directory(self) -> None:
+        with suppress(OSError):  # it has other files
+            self.directory.rmdir()
 
 
 class TemporarySideFiles(SideFileDirectory):
@@ -169,23 +172,36 @@ class TemporarySideFiles(SideFileDirectory):
         super().__init__(directory, "temporary-snapshot")
         self._descriptors: dict[int, int] = {}
 
-    async def delete(self, number: int) -> None:
-        await self._run(partial(self.delete_now, number))
+    def close(self) -> None:
+        super().close()
+        while self._descriptors:
+            os.close(self._descriptors.popitem()[1])
 
-    def delete_now(self, number: int) -> None:
+    def _remove_directory(self) -> None:
+        return
+
+    def _delete(self, number: int) -> None:
         if (descriptor := self._descriptors.pop(number, None)) is not None:
             try:
                 os.ftruncate(descriptor, 0)
             finally:
                 os.close(descriptor)
 
-    def close(self) -> None:
-        super().close()
-        while self._descriptors:
-            os.close(self._descriptors.popitem()[1])
-
     def _create(self, number: int, size_bytes: int) -> Volume:
         with tempfile.TemporaryFile(dir=self.directory) as file:
             file.truncate(size_bytes)
             self._descriptors[number] = os.dup(file.fileno())
             return self._make_volume(os.dup(file.fileno()), number)
+
+
+def _delete_file(path: Path) -> None:
+    with ExitStack() as stack:
+        descriptor = None
+        with suppress(OSError):
+            descriptor = os.open(path, _OPEN_FLAGS)
+            stack.callback(os.close, descriptor)
+        with suppress(FileNotFoundError, NotADirectoryError):
+            path.unlink(missing_ok=True)
+            sync_parent_directory(path)
+        if descriptor is not None and not os.fstat(descriptor).st_nlink:
+            os.ftruncate(descriptor, 0)  # otherwise the last close would free the space, on the event loop

@@ -70,6 +70,7 @@ class ErasableUnit(Protocol):
     operation: "BackgroundOperation | None"
     operation_store: OperationStore
     throttle: ThrottleFunction
+    erase_snapshots: Callable[[], Awaitable[None]] | None
 
 
 class BackgroundOperation:
@@ -209,6 +210,8 @@ class BackgroundOperation:
 
     async def _process_passes(self) -> None:
         lu, operation = self._lu, self.operation
+        if operation.is_sanitize and lu.erase_snapshots is not None:
+            await lu.erase_snapshots()  # first, or the passes would copy the data to them
         if operation.is_sanitize and isinstance(lu.volume, AtomicVolume):
             await lu.volume.erase_atomic_journal()
         checkpoint_bytes = logged_bytes = self._done_bytes

@@ -353,6 +353,7 @@ class LogicalUnit:
         """False while the LU is offline, stopped, ejected, or blocked by SANITIZE or FORMAT UNIT."""
         self.operation_store: OperationStore = NullOperationStore()
         self.throttle: ThrottleFunction = no_throttle
+        self.erase_snapshots: Callable[[], Awaitable[None]] | None = None
         self._is_read_only = write_protected
         self.block_length = volume.block_length
         self.physical_block_length = physical_block_length or volume.block_length

@@ -1,0 +1,267 @@
+"""Snapshots across restarts, reloads and changes of a volume's file, on an array in the test's process."""
+
+import asyncio
+import os
+import shutil
+import stat
+import threading
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.nexus import ITNexus
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.standards.scsi_sanitize import SANITIZE_IMMED, Overwrite, Sanitize
+from storage_model.standards.scsi_task import ScsiStatus
+from target.array import Array
+from target.check import check_start
+from target.reload import reload_array
+from target.scsi.unit.background_operation import BackgroundOperation
+from target.scsi.unit.task import ScsiTask
+from target.volumes.side_files import SideFileDirectory
+from tests.support.snapshot_array import (
+    FILE,
+    MEMORY,
+    NEW,
+    OLD,
+    OTHER,
+    SIZE_BYTES,
+    list_states,
+    make_config,
+    read_snapshot,
+    running,
+    snapshot_and_overwrite,
+)
+
+NEXUS = ITNexus("iqn.2026-11.org.example:a", b"\x80\0\0\0\0\x01")
+PAIR = """
+[remote_copy]
+listen = "127.0.0.1:0"
+peer = "127.0.0.1:9"
+peer_serial = "30096"
+[[pairs]]
+name = "p"
+volume = "v"
+"""
+FULL = FILE + 'provisioning = "full"\n'
+MODIFIED = "invalid the volume file was modified or restored while the array did not serve it"
+
+
+@pytest.fixture
+async def number(tmp_path: Path) -> int:
+    """The number of a snapshot of the volume v of a stopped array."""
+    async with running(tmp_path) as array:
+        return await snapshot_and_overwrite(array)
+
+
+def modify(path: Path) -> None:
+    """Write to an unchanged region. The file system's clock may not have advanced since the last write."""
+    before = path.stat().st_mtime_ns
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"stranger", REGION_BYTES)
+    os.utime(path, ns=(before + 1, before + 1))
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_snapshot_survives_restarts(tmp_path: Path, has_crashed: bool) -> None:
+    async with running(tmp_path) as array:
+        number = await snapshot_and_overwrite(array)
+    async with running(tmp_path) as array:
+        await array.units[0].volume.write(REGION_BYTES, NEW)
+        if has_crashed:
+            await array.crash()
+    async with running(tmp_path) as array:
+        assert await read_snapshot(array, number, length_bytes=SIZE_BYTES) == OLD.ljust(SIZE_BYTES, b"\0")
+        (side_file,) = (tmp_path / "v.img.snapshots").iterdir()
+        assert stat.S_IMODE(side_file.stat().st_mode) == 0o600 and side_file.stat().st_blocks * 512 < 3 * REGION_BYTES
+        await array.snapshots.delete(number)
+        assert not side_file.parent.exists()
+
+
+async def test_preallocation_and_growth_at_startup_are_not_offline_changes(tmp_path: Path, number: int) -> None:
+    async with running(tmp_path, FULL.replace(str(SIZE_BYTES), str(2 * SIZE_BYTES))) as array:
+        await array.units[0].volume.write(SIZE_BYTES, NEW)
+        assert await read_snapshot(array, number) == OLD
+
+
+@pytest.mark.parametrize("pair", ["", PAIR], ids=["unpaired", "paired"])
+async def test_file_modified_while_the_array_was_stopped_loses_its_snapshots(tmp_path: Path, pair: str) -> None:
+    async with running(tmp_path, FILE + pair) as array:
+        await array.snapshots.create(["v"], "v", "s")
+    modify(tmp_path / "v.img")
+    async with running(tmp_path, FILE + pair) as array:
+        assert list_states(array) == [MODIFIED] and not (tmp_path / "v.img.snapshots").exists()
+
+
+async def test_replaced_file_loses_its_snapshots(tmp_path: Path, number: int) -> None:
+    shutil.copyfile(tmp_path / "v.img", tmp_path / "copy")
+    (tmp_path / "copy").rename(tmp_path / "v.img")
+    (tmp_path / "v.img.identity").unlink(missing_ok=True)
+    async with running(tmp_path) as array:
+        assert list_states(array) == ["invalid the side file of snapshot s is missing"]
+        assert not (tmp_path / "v.img.snapshots").exists()
+
+
+async def test_renamed_volume_keeps_its_snapshots(tmp_path: Path, number: int) -> None:
+    async with running(tmp_path, FILE.replace('"v"', '"w"')) as array:
+        assert [(each.volume, each.scope) for each in array.snapshots.list_records()] == [("w", "w")]
+        assert await read_snapshot(array, number, "w") == OLD
+
+
+@pytest.mark.parametrize("is_modified", [False, True])
+async def test_volume_removed_and_added_by_reloads(tmp_path: Path, is_modified: bool) -> None:
+    async with running(tmp_path, FILE + OTHER) as array:
+        number = await snapshot_and_overwrite(array)
+        await reload_array(array, make_config(tmp_path, OTHER))
+        if is_modified:
+            modify(tmp_path / "v.img")
+        await reload_array(array, make_config(tmp_path, FILE + OTHER))
+        assert list_states(array) == [MODIFIED if is_modified else "valid"]
+        assert is_modified or await read_snapshot(array, number) == OLD
+
+
+async def test_offline_volume_keeps_its_snapshots(tmp_path: Path, number: int) -> None:
+    (tmp_path / "v.img").rename(tmp_path / "unmounted")
+    async with running(tmp_path, FILE + OTHER) as array:
+        with pytest.raises(UserError, match="volume v is offline"):
+            await array.snapshots.create(["v"], "v", "another")
+        (tmp_path / "unmounted").rename(tmp_path / "v.img")
+        await reload_array(array, make_config(tmp_path, FILE + OTHER))
+        assert await read_snapshot(array, number) == OLD
+
+
+async def test_writes_are_copied_after_a_pair_is_attached_and_detached(tmp_path: Path) -> None:
+    unpaired = FILE + PAIR.partition("[[pairs]]")[0]
+    async with running(tmp_path, unpaired) as array:
+        number = await array.snapshots.create(["v"], "v", "s")
+        for region, sections in enumerate((FILE + PAIR, unpaired)):
+            await reload_array(array, make_config(tmp_path, sections))
+            await array.units[0].volume.write(region * REGION_BYTES, NEW)
+        assert await read_snapshot(array, number, length_bytes=SIZE_BYTES) == bytes(SIZE_BYTES)
+
+
+async def test_snapshots_of_a_memory_volume_end_with_the_process(tmp_path: Path) -> None:
+    async with running(tmp_path, MEMORY) as array:
+        assert await read_snapshot(array, await snapshot_and_overwrite(array)) == OLD
+        await array.crash()
+    async with running(tmp_path, MEMORY) as array:
+        assert list_states(array) == []
+
+
+async def test_array_without_a_state_directory_leaves_no_side_files(tmp_path: Path) -> None:
+    async with running(tmp_path, state=None) as array:
+        files = set(tmp_path.iterdir())
+        assert await read_snapshot(array, await snapshot_and_overwrite(array)) == OLD
+        assert set(tmp_path.iterdir()) == files
+    assert not [link for link in Path("/proc/self/fd").iterdir() if link.resolve().is_relative_to(tmp_path)]
+
+
+async def test_array_without_the_state_directory_does_not_write_to_the_file(tmp_path: Path, number: int) -> None:
+    for attempt in (
+        Array(make_config(tmp_path, state=None)).start(),
+        check_start(make_config(tmp_path, state=None), None),
+    ):
+        with pytest.raises(UserError, match=r"volume v: it has snapshots, .* rm -r .*v\.img\.snapshots$"):
+            await attempt
+    for state in (None, "another"):
+        async with running(tmp_path, FILE + "write_protected = true\n", state=state):
+            pass
+    await check_start(make_config(tmp_path), None)
+    async with running(tmp_path) as array:
+        assert await read_snapshot(array, number) == OLD
+
+
+async def test_array_with_another_state_directory_deletes_the_side_files(tmp_path: Path) -> None:
+    """After a crash, the first array has no mtime to compare."""
+    async with running(tmp_path) as array:
+        await snapshot_and_overwrite(array)
+        await array.crash()
+    async with running(tmp_path, state="another"):
+        pass
+    async with running(tmp_path) as array:
+        assert list_states(array) == ["invalid the side file of snapshot s is missing"]
+
+
+async def test_side_files_of_a_volume_share_their_threads(tmp_path: Path) -> None:
+    def count_threads() -> int:
+        return sum(thread.name.startswith("snapshots") for thread in set(threading.enumerate()) - before)
+
+    before = set(threading.enumerate())
+    async with running(tmp_path) as array:
+        for name in "abcdefgh":
+            await array.snapshots.create(["v"], "v", name)
+            await array.units[0].volume.write(0, NEW)
+        assert 0 < count_threads() <= 5
+    await wait_until(lambda: not count_threads(), what="the end of the threads")
+
+
+async def test_no_plaintext_of_an_encrypted_volume_reaches_a_side_file(tmp_path: Path) -> None:
+    async with running(tmp_path, FILE + "encrypted = true\n") as array:
+        number = await snapshot_and_overwrite(array)
+        (side_file,) = (tmp_path / "v.img.snapshots").iterdir()
+        assert (
+            await read_snapshot(array, number) in side_file.read_bytes() and b"old!old!" not in side_file.read_bytes()
+        )
+        await array.snapshots.restore(number)
+        assert await array.units[0].volume.read(0, len(OLD)) == OLD
+
+
+async def execute(array: Array, cdb: bytes, data: bytes = b"") -> None:
+    outcome = await array.server.execute(ScsiTask(NEXUS, 0, 1, cdb.ljust(16, b"\0"), data))
+    assert outcome.status is ScsiStatus.GOOD
+
+
+async def start_sanitize(array: Array) -> None:
+    data = Overwrite(b"\xaa").encode()
+    await array.server.execute(ScsiTask(NEXUS, 0, 1, bytes(16), b""))  # clears the unit attention
+    await execute(array, bytes((0x48, SANITIZE_IMMED | Sanitize.OVERWRITE, 0, 0, 0, 0, 0, 0, len(data), 0)), data)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+async def test_sanitize_erases_snapshots_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_resumed: bool
+) -> None:
+    async with running(tmp_path) as array:
+        await snapshot_and_overwrite(array)
+        monkeypatch.setattr(SideFileDirectory, "check_space", lambda *_: pytest.fail("the volume is being copied"))
+        with monkeypatch.context() as patch:
+            if is_resumed:
+                patch.setattr(BackgroundOperation, "resume", lambda self: None)
+            await start_sanitize(array)
+        await wait_until(lambda: is_resumed or array.units[0].operation is None, what="the end of the SANITIZE")
+        assert (tmp_path / "v.img.snapshots").exists() == is_resumed
+    async with running(tmp_path) as array:
+        await wait_until(lambda: array.units[0].operation is None, what="the end of the SANITIZE")
+        assert list_states(array) == ["invalid erased by SANITIZE"] and not (tmp_path / "v.img.snapshots").exists()
+
+
+async def test_no_snapshot_is_created_or_restored_during_a_sanitize(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        number = await snapshot_and_overwrite(array)
+        array.units[0].erase_snapshots = asyncio.Event().wait
+        await start_sanitize(array)
+        for attempt in (array.snapshots.create(["v"], "v", "another"), array.snapshots.restore(number)):
+            with pytest.raises(UserError, match="volume v: a SANITIZE is in progress"):
+                await attempt
+
+
+async def test_sanitize_fails_if_a_side_file_cannot_be_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(30, "Read-only file system")
+
+    async with running(tmp_path) as array:
+        await snapshot_and_overwrite(array)
+        monkeypatch.setattr(SideFileDirectory, "delete_now", refuse)
+        await start_sanitize(array)
+        await wait_until(lambda: array.units[0].operation.has_failed, what="the failure of the SANITIZE")
+
+
+async def test_format_unit_keeps_snapshots(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        await array.units[0].volume.write(0, OLD)
+        number = await array.snapshots.create(["v"], "v", "s")
+        await array.server.execute(ScsiTask(NEXUS, 0, 1, bytes(16), b""))  # clears the unit attention
+        await execute(array, b"\x04")
+        assert await array.units[0].volume.read(0, 512) == bytes(512) and await read_snapshot(array, number) == OLD
