@@ -49,6 +49,7 @@ class SnapshotVolume:
         if isinstance(backing, BatchVolume):
             self.submit_writes = self._submit_writes
         self._cached = backing if isinstance(backing, CachedVolume) else None
+        self._direct, self._vectored = cast(DirectVolume, backing), cast(VectoredVolume, backing)
         self._is_writing_now = is_writing_now
         self._in_flight = 0
         self._resumed: Event | None = None  # exists while writes are paused
@@ -101,12 +102,15 @@ class SnapshotVolume:
         return self._resumed is None and self.chain.is_preserved(offset_bytes, length_bytes)
 
     def _can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        backing = cast(DirectVolume, self.backing)
-        return self._may_write(offset_bytes, len(data)) and backing.can_write_now(offset_bytes, data)
+        if self._resumed is not None or not self.chain.is_preserved(offset_bytes, len(data)):
+            return False
+        return self._direct.can_write_now(offset_bytes, data)
 
     def _writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        backing = cast(VectoredVolume, self.backing)
-        return self._may_write(offset_bytes, sum(map(len, parts))) and backing.writev_now(offset_bytes, parts)
+        length_bytes = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
+        if self._resumed is not None or not self.chain.is_preserved(offset_bytes, length_bytes):
+            return False
+        return self._vectored.writev_now(offset_bytes, parts)
 
     def _submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
@@ -130,7 +134,7 @@ class SnapshotVolume:
                 await self.chain.preserve(*each)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        if self._is_checked:
+        if self._is_checked and not self._may_write(offset_bytes, len(data)):
             await self._wait_until_writable([(offset_bytes, len(data))])
         self._in_flight += 1
         try:
