@@ -142,6 +142,10 @@ class ArraySnapshots:
         flushed, so a power loss can remove unflushed writes from it.
         """
         records: list[SnapshotRecord] = []
+        if kind is SnapshotKind.USER:  # or the first copies, for which hosts wait, would compete with a long flush
+            for volume in volumes:
+                self._check_can_create(volume, name, kind)
+            await gather_all([self.volumes[each].flush() for each in volumes])
         try:
             async with self._creation_lock:
                 for volume in volumes:
@@ -150,7 +154,7 @@ class ArraySnapshots:
                 fields = scope, name, kind, SnapshotState.CREATING, self._clock()
                 filters = [self.volumes[each] for each in volumes]
                 records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
-                await self._take(records, check)
+                pause_seconds = await self._take(records, check)
             if kind is SnapshotKind.USER:  # it shares unchanged regions with the volume, so they must be durable there
                 await gather_all(each.flush() for each in filters)
             await self._change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
@@ -158,7 +162,7 @@ class ArraySnapshots:
             for record in records:
                 self._start_deletion(record)
             raise
-        log.info("snapshot %s of %s: created", name, scope)
+        log.info("snapshot %s of %s: created; writes were paused for %.1f ms", name, scope, pause_seconds * 1000)
         return number
 
     def _check_can_create(self, volume: str, name: str, kind: SnapshotKind) -> None:
@@ -177,10 +181,12 @@ class ArraySnapshots:
         for volume in filter(self.is_sanitizing, volumes):
             raise UserError(f"volume {volume}: a SANITIZE is in progress or has failed; wait until one has succeeded")
 
-    async def _take(self, records: Sequence[SnapshotRecord], check: Callable[[], None]) -> None:
+    async def _take(self, records: Sequence[SnapshotRecord], check: Callable[[], None]) -> float:
+        """Prepare and activate a snapshot. Return the seconds for which writes were paused."""
         number, volumes = records[0].number, [self.volumes[each.volume] for each in records]
         await gather_all(self.get_snapshots(each.volume).prepare(each) for each in records)
         await self._save(records)
+        paused_at = self._clock()
         with ExitStack() as stack:
             pauses = {volume: stack.enter_context(ExitStack()) for volume in volumes}
             for volume, pause in pauses.items():
@@ -191,6 +197,7 @@ class ArraySnapshots:
             if any(volume.size_bytes != each.size_bytes for volume, each in zip(volumes, records, strict=True)):
                 raise UserError("a volume has just grown; repeat the command")
             await _activate(number, pauses)
+        return self._clock() - paused_at
 
     async def _wait_until_idle(self, volumes: Collection[SnapshotVolume]) -> None:
         for _ in range(round(MAX_PAUSE_SECONDS / _PAUSE_POLL_SECONDS)):
@@ -319,7 +326,8 @@ class ArraySnapshots:
             self._apply(changed, ())
             if changed and volume in self.on_invalidated:
                 self.on_invalidated[volume]()
-            await self._save_locked(changed)
+            # Not only the changed ones, because an earlier save may have failed.
+            await self._save_locked([each for each in self.list_records(volume=volume) if each.number in numbers])
 
     def _require_state(self, number: int, state: SnapshotState) -> list[SnapshotRecord]:
         if not (records := self.list_records(number=number)):

@@ -12,7 +12,17 @@ from itertools import islice
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord, SnapshotState
-from storage_model.volume import Buffer, Extent, MediumFailure, SpaceExhausted, Volume, VolumeError
+from storage_model.volume import (
+    Buffer,
+    Extent,
+    InStandby,
+    InTransition,
+    MediumFailure,
+    NotReady,
+    SpaceExhausted,
+    Volume,
+    VolumeError,
+)
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
 from target.snapshots.overlay import Overlays
 from target.snapshots.side_file import SideFile, SideFileDamaged, count_regions, has_copies, list_runs, side_file_bytes
@@ -59,13 +69,17 @@ class SnapshotChain:
 
     def is_preserved(self, offset_bytes: int, length_bytes: int) -> bool:
         """Return True if the range may be overwritten now."""
-        first, end = offset_bytes // REGION_BYTES, -(-(offset_bytes + length_bytes) // REGION_BYTES)
-        return self._preserved.find(0, first, end) < 0 and self._unrecorded_loss is None
+        first, last = offset_bytes // REGION_BYTES, (offset_bytes + length_bytes - 1) // REGION_BYTES
+        preserved = self._preserved
+        if first == last < len(preserved):  # the usual case, for which a search would take three times as long
+            return preserved[first] == 1 and self._unrecorded_loss is None
+        return preserved.find(0, first, last + 1) < 0 and self._unrecorded_loss is None
 
     async def preserve(self, offset_bytes: int, length_bytes: int) -> None:
         """Copy the regions of a range that are not preserved yet, or wait for their copies.
 
-        If the side file fails, the snapshots are invalidated. Raises ``VolumeError`` only if that cannot be recorded.
+        If the side file fails, the snapshots are invalidated. Raises ``VolumeError`` only if that cannot be recorded,
+        or if the volume is temporarily unavailable.
         """
         first, end = offset_bytes // REGION_BYTES, count_regions(offset_bytes + length_bytes)
         while not self.is_preserved(offset_bytes, length_bytes):
@@ -86,6 +100,8 @@ class SnapshotChain:
             async with self._copy_slots:
                 await self._store.check_space(len(regions) * REGION_BYTES)
                 await file.store(await self._read_base(file, regions))
+        except (InTransition, InStandby, NotReady):
+            raise  # the write would fail in the same way, and its host retries
         except VolumeError as error:
             if self._restoring is not None:
                 raise  # the restore depends on the snapshots
@@ -155,8 +171,11 @@ class SnapshotChain:
             return False  # it has no size yet
         try:
             return await has_copies(file)
+        except VolumeError:
+            return True
         finally:
-            await file.close()
+            with suppress(VolumeError):  # the file is deleted next
+                await file.close()
 
     async def prepare(self, record: SnapshotRecord) -> None:
         await self._store.check_space(REGION_BYTES)

@@ -1,0 +1,237 @@
+"""Snapshots on storage that is full, broken or damaged. The live volume is unaffected, and no wrong data is served."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.volume import InTransition, MediumFailure, SpaceExhausted, VolumeError
+from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.interfaces import SnapshotLost
+from tests.support.snapshot_storage import CachingFile, FakeCatalog, FakeSideFiles, Power
+
+SIZE_BYTES = 4 * REGION_BYTES
+BITMAP_AT, ENTRIES_AT, DATA_AT = 0, REGION_BYTES, 2 * REGION_BYTES
+
+
+def block(value: int) -> bytes:
+    return bytes([value]) * 512
+
+
+class Bench:
+    """A volume whose first block is 1 in snapshot 1, 2 in snapshot 2, and 3 now."""
+
+    def __init__(self) -> None:
+        power = Power(0)
+        self.disk, self.store, self.catalog = CachingFile(power, SIZE_BYTES), FakeSideFiles(power), FakeCatalog(power)
+
+    async def start(self) -> None:
+        self.snapshots = ArraySnapshots(self.catalog, lambda: 0.0, lambda _: asyncio.sleep(0))
+        self.volume = await self.snapshots.attach("v", self.disk, self.store)
+
+    async def create(self, name: str) -> int:
+        return await self.snapshots.create(["v"], "v", name)
+
+    async def read(self, number: int, offset_bytes: int = 0) -> bytes:
+        return bytes(await self.volume.chain.read(number, offset_bytes, 512))
+
+    @property
+    def states(self) -> list[str]:
+        return [each.state.value for each in self.snapshots.list_records()]
+
+    @property
+    def problem(self) -> str:
+        return self.snapshots.list_records()[0].problem
+
+    async def settle(self) -> None:
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
+
+    async def check_volume_works(self) -> None:
+        await self.volume.write(REGION_BYTES, block(9))
+        assert (await self.volume.read(0, 512), await self.volume.read(REGION_BYTES, 512)) == (block(3), block(9))
+
+
+@pytest.fixture
+async def bench() -> Bench:
+    bench = Bench()
+    await bench.start()
+    for number in (1, 2):
+        await bench.volume.write(0, block(number))
+        await bench.create(str(number))
+    await bench.volume.write(0, block(3))
+    return bench
+
+
+def fail_with(error: Exception) -> Callable[..., Awaitable[None]]:
+    async def fail(*_: object, **__: object) -> None:
+        raise error
+
+    return fail
+
+
+async def flip_bit(file: CachingFile, offset_bytes: int) -> None:
+    sector = bytearray(await file.read(offset_bytes - offset_bytes % 512, 512))
+    sector[offset_bytes % 512] ^= 1
+    await file.write(offset_bytes - offset_bytes % 512, sector)
+
+
+async def test_full_store_refuses_a_snapshot_and_keeps_the_others(bench: Bench) -> None:
+    bench.store.is_full = True
+    with pytest.raises(SpaceExhausted):
+        await bench.create("3")
+    await bench.volume.write(512, block(4))  # its region has been copied
+    await bench.settle()
+    assert bench.states == ["valid", "valid"]
+
+
+async def test_full_store_loses_the_snapshots_and_not_the_write(bench: Bench) -> None:
+    bench.store.is_full = True
+    await bench.check_volume_works()
+    assert bench.states == ["invalid", "invalid"] and "no space" in bench.problem and not bench.store.files
+    with pytest.raises(SnapshotLost):
+        await bench.read(1)
+
+
+@pytest.mark.parametrize("method", ["write", "flush"])
+async def test_failed_side_file_loses_the_snapshots_and_not_the_write(bench: Bench, method: str) -> None:
+    setattr(bench.store.files[2], method, fail_with(MediumFailure("bad disk")))
+    await bench.check_volume_works()
+    assert bench.states == ["invalid", "invalid"] and bench.problem == "a copy failed: bad disk"
+
+
+async def test_unavailable_volume_fails_the_write_and_keeps_the_snapshots(bench: Bench) -> None:
+    bench.disk.read = fail_with(InTransition("the server is down"))
+    with pytest.raises(InTransition):
+        await bench.volume.write(REGION_BYTES, block(9))
+    del bench.disk.read
+    await bench.check_volume_works()
+    assert await bench.read(1, REGION_BYTES) == block(0)
+
+
+@pytest.mark.parametrize("broken", ["catalog", "store"])
+async def test_loss_is_durable_if_either_the_catalog_or_the_store_works(bench: Bench, broken: str) -> None:
+    bench.store.is_full, bench.catalog.is_broken, bench.store.can_delete = True, broken == "catalog", broken != "store"
+    await bench.check_volume_works()
+    bench.catalog.is_broken = False
+    await bench.start()
+    assert bench.states == ["invalid", "invalid"]
+
+
+async def test_write_fails_while_the_loss_cannot_be_recorded(bench: Bench) -> None:
+    """After a restart, the snapshots would be served with the new data."""
+    bench.store.is_full, bench.catalog.is_broken, bench.store.can_delete = True, True, False
+    for _ in range(2):
+        with pytest.raises(VolumeError):
+            await bench.volume.write(REGION_BYTES, block(9))
+    assert await bench.disk.read(REGION_BYTES, 512) == block(0)
+    bench.catalog.is_broken = False
+    await bench.check_volume_works()
+    await bench.start()
+    assert bench.states == ["invalid", "invalid"]
+
+
+@pytest.mark.parametrize("offset_bytes", [ENTRIES_AT, ENTRIES_AT + 4, DATA_AT + 600], ids=["kind", "checksum", "data"])
+async def test_damaged_region_is_not_served_and_newer_snapshots_remain(bench: Bench, offset_bytes: int) -> None:
+    await flip_bit(bench.store.files[1], offset_bytes)
+    with pytest.raises(SnapshotLost):
+        await bench.read(1)
+    await bench.check_volume_works()
+    assert bench.states == ["invalid", "valid"] and await bench.read(2) == block(2)
+
+
+async def test_damaged_snapshot_is_not_restored(bench: Bench) -> None:
+    await flip_bit(bench.store.files[1], DATA_AT)
+    with pytest.raises(UserError, match="snapshot 1 of volume v is invalid: a side file is damaged"):
+        await bench.snapshots.restore(1)
+    await bench.check_volume_works()
+
+
+async def test_damage_is_not_merged_into_an_older_snapshot(bench: Bench) -> None:
+    await bench.check_volume_works()
+    await flip_bit(bench.store.files[2], ENTRIES_AT + 8)
+    await bench.snapshots.delete(2)
+    assert bench.states == ["invalid"] and not bench.store.files
+
+
+@pytest.mark.parametrize("damage", ["bitmap", "truncated", "missing", "swapped", "unreadable"])
+async def test_unusable_side_file_invalidates_the_older_snapshots_at_startup(bench: Bench, damage: str) -> None:
+    await bench.create("3")
+    files = bench.store.files
+    if damage == "bitmap":
+        await flip_bit(files[2], BITMAP_AT + 8)
+    elif damage == "truncated":
+        files[2]._size_bytes -= 512
+    elif damage == "missing":
+        del files[2]
+    elif damage == "swapped":
+        files[2] = files[1]
+    else:
+        files[2].read = fail_with(MediumFailure("bad disk"))
+    await bench.start()
+    await bench.check_volume_works()
+    assert bench.states == ["invalid", "invalid", "valid"] and "side file of snapshot 2 is" in bench.problem
+    assert list(files) == [3] and await bench.read(3, REGION_BYTES) == block(0)
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+async def test_catalog_that_lacks_a_newer_snapshot_invalidates_the_others(bench: Bench, is_readable: bool) -> None:
+    del bench.catalog.records[2, "v"]
+    if not is_readable:
+        bench.store.files[2].read = fail_with(MediumFailure("bad disk"))
+    await bench.start()
+    assert bench.states == ["invalid"] and "restored from a backup" in bench.problem and not bench.store.files
+
+
+async def test_delete_that_lacks_space_keeps_the_older_snapshot_and_can_be_repeated(bench: Bench) -> None:
+    await bench.check_volume_works()
+    bench.store.is_full = True
+    with pytest.raises(SpaceExhausted):
+        await bench.snapshots.delete(2)
+    assert await bench.read(1, REGION_BYTES) == block(0)
+    bench.store.is_full = False
+    await bench.snapshots.delete(2)
+    assert list(bench.store.files) == [1] and await bench.read(1, REGION_BYTES) == block(0)
+
+
+async def test_stalled_write_fails_the_snapshot_and_ends_the_pause(bench: Bench) -> None:
+    resumed, write = asyncio.Event(), bench.disk.write
+    bench.disk.write = lambda *_, **__: resumed.wait()
+    stalled = asyncio.create_task(bench.volume.write(0, block(3)))
+    with pytest.raises(UserError, match="writes in flight did not finish"):
+        await bench.create("3")
+    bench.disk.write = write
+    await bench.check_volume_works()
+    resumed.set()
+    await stalled
+    await bench.settle()
+    assert bench.states == ["valid", "valid"] and list(bench.store.files) == [1, 2]
+
+
+@pytest.mark.parametrize("steps", range(1, 60, 4))
+async def test_cancelled_create_leaves_nothing_behind(bench: Bench, steps: int) -> None:
+    tasks = [asyncio.create_task(bench.create("3")), asyncio.create_task(bench.check_volume_works())]
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    is_cancelled = tasks[0].cancel()
+    await tasks[1]
+    await bench.settle()
+    numbers = [1, 2] if is_cancelled else [1, 2, 3]
+    assert list(bench.store.files) == [number for number, _ in bench.catalog.records] == numbers
+    assert await bench.read(1) == block(1) and await bench.read(2, REGION_BYTES) == block(0)
+
+
+async def test_cancelled_write_does_not_cancel_the_copy_that_another_waits_for(bench: Bench) -> None:
+    first, second = (asyncio.create_task(bench.volume.write(REGION_BYTES + at, block(9))) for at in (0, 512))
+    await asyncio.sleep(0)
+    first.cancel()
+    await second
+    assert await bench.read(2, REGION_BYTES + 512) == block(0)
+
+
+async def test_write_after_the_close_does_not_invalidate_snapshots(bench: Bench) -> None:
+    await bench.snapshots.detach("v")
+    with pytest.raises(MediumFailure, match="closed"):
+        await bench.volume.write(REGION_BYTES, block(9))
+    assert bench.states == ["valid", "valid"]
