@@ -46,6 +46,7 @@ class ArraySnapshots:
         """The attached volumes, by name."""
         self._creation_lock = Lock()
         self._save_lock = Lock()
+        self._in_doubt: dict[tuple[int, str], SnapshotRecord] = {}  # the catalog may differ from _records here
         self._deletions: dict[tuple[int, str], Task[None]] = {}
         self.on_changed: Callable[[], None] = lambda: None
         """Called after a record has changed, or a volume has been detached."""
@@ -112,7 +113,8 @@ class ArraySnapshots:
 
     async def forget(self, name: str) -> None:
         """Delete the records of a volume that is not attached."""
-        await self._save((), self.list_records(volume=name))
+        if records := self.list_records(volume=name):
+            await self._save((), records)
 
     async def rename(self, old_name: str, new_name: str) -> None:
         """Move the records of a volume that is not attached to a name that has none."""
@@ -326,8 +328,7 @@ class ArraySnapshots:
             self._apply(changed, ())
             if changed and volume in self.on_invalidated:
                 self.on_invalidated[volume]()
-            # Not only the changed ones, because an earlier save may have failed.
-            await self._save_locked([each for each in self.list_records(volume=volume) if each.number in numbers])
+            await self._save_locked(changed)
 
     def _require_state(self, number: int, state: SnapshotState) -> list[SnapshotRecord]:
         if not (records := self.list_records(number=number)):
@@ -354,8 +355,16 @@ class ArraySnapshots:
             await self._save_locked(changed, removed)
 
     async def _save_locked(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord] = ()) -> None:
-        if changed or removed:
-            await self._catalog.save_snapshots(changed, removed)
+        """Save and apply a change. A save that failed or was cancelled may be on disk, so this also undoes those."""
+        self._in_doubt |= {(each.number, each.volume): each for each in (*changed, *removed)}
+        if self._in_doubt:
+            wanted = {key: self._records[key] for key in self._in_doubt if key in self._records}
+            wanted |= {(each.number, each.volume): each for each in changed}
+            for each in removed:
+                wanted.pop((each.number, each.volume), None)
+            absent = [each for key, each in self._in_doubt.items() if key not in wanted]
+            await self._catalog.save_snapshots(list(wanted.values()), absent)
+            self._in_doubt.clear()
             self._apply(changed, removed)
 
     def _apply(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:

@@ -115,5 +115,5 @@ class FakeCatalog:
             raise MediumFailure("the state directory has failed")
         self.records |= {(each.number, each.volume): each for each in changed}
         for each in removed:
-            del self.records[each.number, each.volume]
+            self.records.pop((each.number, each.volume), None)
         await self._power.step()
