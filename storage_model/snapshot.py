@@ -6,6 +6,7 @@ from enum import Enum
 
 MAX_SNAPSHOTS = 64
 """The limit for the snapshots of one volume. A resync image does not count."""
+RESYNC_IMAGE_NAME = "resync-image"
 RESERVE_FRACTION = 0.05
 MAX_RESERVE_BYTES = 4 << 30
 
@@ -70,6 +71,13 @@ class SnapshotRecord:
     size_bytes: int
     problem: str = ""
     export: SnapshotExport | None = None
+    is_restore_failed: bool = False
+    """True if the snapshot became INVALID while it was RESTORING."""
+
+    @property
+    def is_restore_unfinished(self) -> bool:
+        """True if the volume is a mix of this snapshot and later data."""
+        return self.state is SnapshotState.RESTORING or (self.state is SnapshotState.INVALID and self.is_restore_failed)
 
     def encode(self) -> str:
         return json.dumps(asdict(self) | {"kind": self.kind.value, "state": self.state.value})

@@ -53,6 +53,7 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskResult
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.restores import Restores
 from target.state.lun_identity_store import LunIdentityStore
 from target.state.metadata_store import MetadataStore, ServedFile, VolumeReservationStore
 from target.state.offline_changes import OfflineChangeDetector
@@ -130,6 +131,7 @@ class Array:
         self.urls: list[str] = []
         self.history = EventHistory()
         self.command_log = CommandLog()
+        self.restores = Restores(self)
 
     def set_management(self, execute_task: Callable[[ScsiTask], TaskResult], execute_call: RpcHandler) -> None:
         """Set the handlers of management commands and of the peer's calls. Call before :meth:`start`."""
@@ -171,6 +173,7 @@ class Array:
                 await self.peer.start()
             for unit in self.units.values():
                 self._sanitize_store.resume(unit)
+            self.restores.resume()
             await self._start_portals()
             self._health.start()
         except BaseException as error:
@@ -359,6 +362,7 @@ class Array:
 
     def _attach_unit(self, unit: LogicalUnit, config: VolumeConfig, volume_id: str) -> None:
         """Connect the LU to its persisted SANITIZE state and its Ceph gateway. Hosts may use the LU after this call."""
+        unit.is_restoring = self.restores.find_unfinished(config.name) is not None
         self._sanitize_store.attach(unit, config.name, volume_id, config.file or config.remote_url)
         self.filters.connect(config.name, unit)
         self._backends.attach(unit, self._volumes[config.name], self._server)
@@ -634,6 +638,7 @@ class Array:
         """
         self.history.make_current()
         await self._health.stop()
+        await self.restores.stop()
         if self.portal is not None:
             await self.portal.stop(gracefully=gracefully)
         for unit in self.units.values():

@@ -18,6 +18,8 @@ DEFERRED_MODULES = (
     "target.management.join_service",
     "target.management.table",
     "target.pair_factory",
+    "target.pairs.restore",
+    "target.pairs.snapshot_point",
     "target.peer",
 )
 

@@ -226,7 +226,10 @@ class PairFactory:
         group = self._find_or_create_group(pair.group, peer, snapshots)
         hooks = ReplicaHooks(
             is_busy=lambda: (
-                unit.operation is not None or _may_have_lost_writes(replica) or self._is_reloading(pair.name)
+                unit.operation is not None
+                or unit.is_restoring
+                or _may_have_lost_writes(replica)
+                or self._is_reloading(pair.name)
             ),
             has_peer_paths=self._has_peer_paths,
             list_hosts=lambda: self._server.lun_identities.list_users(unit),

@@ -214,6 +214,7 @@ async def reload_array(array: Array, config: ArrayConfig) -> None:
     for volume in volumes.retained:
         array.update_visibility(volume)
     await array.apply_settings(old, *access, {volume.lun for volume in volumes.retained})
+    array.restores.resume()
 
 
 def _new_size_bytes(array: Array, config: VolumeConfig, source: str) -> int:

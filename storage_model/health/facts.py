@@ -9,6 +9,7 @@ from enum import StrEnum
 
 GROUP_CAUSE = "its consistency group"
 """The start of the cause of an intact volume that is offline only because another member of its group is."""
+RESTORE_CAUSE = "the restore of a snapshot has not finished"
 
 
 class Service(StrEnum):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from storage_model.health.facts import GROUP_CAUSE, DiskState, Service, VolumeFacts
+from storage_model.health.facts import GROUP_CAUSE, RESTORE_CAUSE, DiskState, Service, VolumeFacts
 from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.health.site_findings import site_argument
 from storage_model.health.volume_view import VolumeView
@@ -52,6 +52,8 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
     if volume.service is Service.OFFLINE:
         kind, fixes = Kind.OFFLINE, (Fix(f"After fixing the cause, at {site}", "pairctl reload"),)
         fixes += suggest_replacement(view, site) if volume.pair and not detail.startswith(GROUP_CAUSE) else ()
+    elif detail == RESTORE_CAUSE:
+        fixes = (Fix("To see the state of the snapshot", "pairctl snapshot list"),)
     elif volume is view.volume:
         detail = (detail + _describe_risk(view)).removeprefix("; ")
     text = f"{_REFUSALS[volume.service]} at {site}"

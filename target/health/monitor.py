@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from storage_model.health.evaluate import evaluate_health
 from storage_model.health.facts import (
+    RESTORE_CAUSE,
     CertificateFacts,
     DiskState,
     EndpointFacts,
@@ -235,6 +236,8 @@ class HealthMonitor:
 
     def _find_service(self, unit: LogicalUnit, control: PairControl | None) -> tuple[Service, str]:
         """Return the service of a volume that is online, and its cause if there is one to report."""
+        if unit.is_restoring:
+            return Service.REFUSED, RESTORE_CAUSE
         if control is None or self._array.peer is None:
             return Service.READ_WRITE, ""
         if unit.offline is not None:

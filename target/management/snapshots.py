@@ -12,8 +12,9 @@ from target.array import Array
 from target.management.context import Arguments, Command, Context, Handler
 from target.management.snapshot_exports import export_snapshot, unexport_snapshot
 from target.management.volume_steps import find_pair, is_this_site
+from target.pairs.snapshot_point import is_left_behind
 from target.snapshots.operations import create_snapshot, delete_snapshot
-from target.snapshots.scope import find_volumes
+from target.snapshots.scope import find_controls, find_volumes
 
 PROGRESS_SECONDS = 2.0
 MAX_LISTED_VOLUMES = 2048
@@ -85,12 +86,17 @@ def _at_site(step: str, activity: str, **option_types: type) -> Handler:
 
 
 async def _create(context: Context, arguments: Arguments) -> JsonObject:
-    return describe_snapshot(context.array, await create_snapshot(context.array, *take_names(arguments)))
+    result = describe_snapshot(context.array, await create_snapshot(context.array, *take_names(arguments)))
+    replicas = [control.replica for control in find_controls(context.array, result["volumes"])]
+    note = "is suspended, so the snapshot lacks what hosts have written to its P-VOL since"
+    return result | {"notes": [f"pair {each.identity.name} {note}" for each in replicas if is_left_behind(each)]}
 
 
 async def _delete(context: Context, arguments: Arguments) -> JsonObject:
     records = await delete_snapshot(context.array, *take_names(arguments))
-    return describe_snapshot(context.array, records) | {"state": "deleted"}
+    is_abandoned = any(each.is_restore_failed for each in records)
+    notes = ["the volumes are half restored; restore another snapshot or a backup, or see pairctl health for a pair"]
+    return describe_snapshot(context.array, records) | {"state": "deleted", "notes": notes if is_abandoned else []}
 
 
 async def _list_here(context: Context, arguments: Arguments) -> JsonObject:

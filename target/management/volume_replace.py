@@ -113,7 +113,7 @@ async def _replace_here(context: Context, name: str, path: Path | None, *, overw
         raise UserError(f"pair {name} has not been created, so there is no second copy; run pairctl create {name}")
     is_done = control is not None and await _is_replaced(context, control, old_path, path, overwrite=overwrite)
     result = {"name": volume.name, "site": configured.site_name, "is_changed": not is_done}
-    result["was_armed"] = control is not None and _is_armed(control) and not is_done
+    result["was_armed"] = control is not None and control.replica.is_armed and not is_done
     if is_done:
         assert control is not None and volume.file is not None
         if _path_of(configured, _find_replica(configured, volume.name)[0]) != old_path:
@@ -156,11 +156,6 @@ def _path_of(config: ArrayConfig, volume: VolumeConfig) -> Path | None:
 
 def _absolute_base(config: ArrayConfig) -> Path:
     return Path(os.path.abspath(base_directory(config)))
-
-
-def _is_armed(control: PairControl) -> bool:
-    replica = control.replica
-    return replica.identity.is_won_by_claim and replica.state is PairState.PSUS and replica.quorum_owner is None
 
 
 async def _is_replaced(

@@ -81,9 +81,9 @@ def check_pairable(replica: Replica, *, is_source: bool, is_forced: bool) -> Non
 
 
 def check_not_busy(replica: Replica) -> None:
-    """Raise PairRefused during a SANITIZE, a FORMAT UNIT, the flush after a crash, or a reload of the pair."""
+    """Raise PairRefused during a SANITIZE, a FORMAT UNIT, a restore, the flush after a crash, or a reload."""
     if replica.hooks.is_busy():
-        activity = "is being sanitized or formatted, flushed after a crash, or changed by a reload"
+        activity = "is being sanitized, formatted or restored, flushed after a crash, or changed by a reload"
         raise PairRefused(Refusal.BUSY, f"the volume of pair {replica.identity.name} {activity}")
 
 

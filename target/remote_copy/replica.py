@@ -58,7 +58,7 @@ class ReplicaHooks:
 
     is_busy: Callable[[], bool] = lambda: False
     """Returns True while mirroring must not start: SANITIZE or FORMAT UNIT is running or has failed, a reload is
-    changing the pair, or it is not yet known whether a crash of the array lost writes."""
+    changing the pair, a snapshot is being restored, or it is not yet known whether a crash of the array lost writes."""
     has_peer_paths: Callable[[], bool] = lambda: False
     """Returns True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
     list_hosts: Callable[[], Collection[ITNexus]] = tuple
@@ -240,6 +240,11 @@ class Replica:
     def quorum_owner(self) -> Owner | None:
         """The host that owns the quorum volume: by a committed claim or, if stretched, by its SCSI-2 reservation."""
         return self.record.committed.owner or self.owner.reserve_holder
+
+    @property
+    def is_armed(self) -> bool:
+        """True for a quorum volume that is split and has no owner, so that the next RESERVE races."""
+        return self.identity.is_won_by_claim and self.state is PairState.PSUS and self.quorum_owner is None
 
     def set_reserve_holder(self, holder: Owner | None) -> None:
         """Note the holder of the replicated SCSI-2 reservation, and report a quorum volume's change of owner."""

@@ -26,7 +26,7 @@ from storage_model.pair.resync_image import (
 )
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.timeouts import RESYNC_IMAGE_TIMEOUT_SECONDS
-from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.remote_copy.image_restore import ImageRestore
 from target.remote_copy.replica import Replica
@@ -35,8 +35,6 @@ from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 from target.snapshots.array_snapshots import ArraySnapshots
 
 log = logging.getLogger("pairvol.pair")
-
-IMAGE_NAME = "resync-image"
 
 _Assignments = dict[str, tuple[int, str]]
 """The new ``image`` and ``image_problem`` of pair records, by pair name."""
@@ -205,7 +203,7 @@ class ResyncImages:
         identity, names = replicas[0].identity, ", ".join(each.identity.name for each in replicas)
         scope = identity.group if len(replicas) > 1 else identity.name
         volumes = [each.identity.volume_name for each in replicas]
-        task = create_task(self._snapshots.create(volumes, scope, IMAGE_NAME, SnapshotKind.RESYNC))
+        task = create_task(self._snapshots.create(volumes, scope, RESYNC_IMAGE_NAME, SnapshotKind.RESYNC))
         try:
             return await self._wait_for(task, RESYNC_IMAGE_TIMEOUT_SECONDS), ""
         except TimeoutError:

@@ -218,14 +218,20 @@ class ArraySnapshots:
             await self.get_snapshots(record.volume).restore(number, on_progress)
         await self._change_state(number, SnapshotState.RESTORING, SnapshotState.VALID)
 
-    async def begin_restore(self, number: int) -> None:
-        """Check a snapshot, and durably change it to RESTORING unless it is already. No volume is changed yet."""
+    async def begin_restore(self, number: int, prepare: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Check a snapshot, and durably change it to RESTORING unless it is already. No volume is changed yet.
+
+        ``prepare`` runs between the two steps.
+        """
         records = self.list_records(number=number)
         if records and all(each.state is SnapshotState.RESTORING for each in records):
             return
         for record in self._require_state(number, SnapshotState.VALID):
             with suppress(SnapshotLost):  # the state below has the reason
                 await self.get_snapshots(record.volume).check_restore(number)
+        self._require_state(number, SnapshotState.VALID)
+        if prepare is not None:
+            await prepare()
         async with self._creation_lock:  # not during the check, for which a resync cannot wait
             self._check_not_sanitizing(each.volume for each in records)
             await self._change_state(number, SnapshotState.VALID, SnapshotState.RESTORING)
@@ -262,8 +268,9 @@ class ArraySnapshots:
         """Durably delete a snapshot, or only that of ``volumes``. With ``wait``, return after its space is freed."""
         async with self._save_lock:
             records = [each for each in self.list_records(number=number) if volumes is None or each.volume in volumes]
-            if any(each.state is SnapshotState.RESTORING for each in records):
-                raise UserError(f"snapshot {records[0].name} is being restored; wait until that has finished")
+            states = {each.state for each in records}
+            if SnapshotState.RESTORING in states and SnapshotState.INVALID not in states:
+                raise UserError(f"snapshot {records[0].name} is being restored; complete that first")
             if host := next((each.export.host for each in records if each.export is not None), ""):
                 raise UserError(
                     f"snapshot {records[0].name} is exported to {host}; first run pairctl snapshot unexport"
@@ -321,7 +328,10 @@ class ArraySnapshots:
                 if record.number in numbers and record.state is SnapshotState.MERGING:
                     changed.append(replace(record, state=SnapshotState.REMOVING))
                 elif record.number in numbers and record.state in _STORED_STATES:
-                    changed.append(replace(record, state=SnapshotState.INVALID, problem=reason, export=None))
+                    failed = record.state is SnapshotState.RESTORING
+                    problem = f"{reason} (the volume is half restored)" if failed else reason
+                    lost = replace(record, state=SnapshotState.INVALID, problem=problem, export=None)
+                    changed.append(replace(lost, is_restore_failed=failed))
                     log.error(
                         "snapshot %s of volume %s: %s -> invalid: %s", record.name, volume, record.state.value, reason
                     )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Protocol
 
 from storage_model.errors import UserError
 from storage_model.options.suggestion import did_you_mean
@@ -10,10 +11,27 @@ from storage_model.snapshot import SnapshotRecord
 from target.configuration.config import ArrayConfig
 
 if TYPE_CHECKING:
-    from target.array import Array
+    from target.pairs.control import PairControl
+    from target.peer import Peer
+    from target.scsi.unit.logical_unit import LogicalUnit
+    from target.snapshots.array_snapshots import ArraySnapshots
 
 
-def find_volumes(array: Array, name: str) -> list[str]:
+class ServedVolumes(Protocol):
+    """The members of ``target.array.Array`` that snapshot operations use."""
+
+    @property
+    def config(self) -> ArrayConfig: ...
+    @property
+    def snapshots(self) -> ArraySnapshots: ...
+    @property
+    def units(self) -> Mapping[int, LogicalUnit]: ...
+    @property
+    def peer(self) -> Peer | None: ...
+    async def try_drain(self, unit: LogicalUnit) -> bool: ...
+
+
+def find_volumes(array: ServedVolumes, name: str) -> list[str]:
     """Return the volumes of the consistency group, volume or pair ``name``. Raises UserError.
 
     A group that is named after one of its own volumes or pairs is selected as a whole. A name that is offline or no
@@ -35,18 +53,23 @@ def _list_names(config: ArrayConfig) -> set[str]:
     return names | {volume.name for volume in config.volumes}
 
 
-def find_snapshot(array: Array, name: str, snapshot: str, *, is_partial: bool = False) -> list[SnapshotRecord]:
+def find_snapshot(
+    array: ServedVolumes, name: str, snapshot: str, *, is_partial: bool = False, may_be_deleted: bool = False
+) -> list[SnapshotRecord]:
     """Return the records, one per volume, of the snapshot ``snapshot`` of ``name``. Raises UserError.
 
     With ``is_partial``, ``name`` may select some volumes of a larger snapshot, and only their records are returned.
+    With ``may_be_deleted``, a deleted snapshot whose space is not free yet is found too.
     """
     volumes, site = find_volumes(array, name), array.config.site_name
     known = [each for each in array.snapshots.list_records() if each.volume in volumes or each.scope == name]
-    known = [each for each in known if not each.state.is_deleted]
     records = [each for each in known if each.name == snapshot]
+    records = [each for each in records if not each.state.is_deleted] or (records if may_be_deleted else [])
     records = [each for each in records if each.scope == name] or records
     if not records:
-        hint = did_you_mean(snapshot, {each.name for each in known}) or f"; see pairctl snapshot list {name}"
+        hint = (
+            did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or f"; see pairctl snapshot list {name}"
+        )
         raise UserError(f"{name} has no snapshot {snapshot[:40]} at {site}{hint}")
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))
@@ -55,3 +78,26 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, is_partial: bool = 
         scope = records[0].scope
         raise UserError(f"snapshot {snapshot} covers all of {scope}; give {scope} instead of {name}")
     return records
+
+
+def find_unit(array: ServedVolumes, volume: str) -> LogicalUnit:
+    """Return the logical unit of a volume. Raises UserError unless the volume is online."""
+    config = next((each for each in array.config.volumes if each.name == volume), None)
+    if config is None:
+        raise UserError(f"volume {volume} is offline or was removed; see pairctl health")
+    if config.pending is not None:
+        raise UserError(f"volume {volume} is incomplete; see pairctl volume list for the command to repeat")
+    return array.units[config.lun]
+
+
+def find_controls(array: ServedVolumes, volumes: Sequence[str]) -> list[PairControl]:
+    """Return the controls of the pairs that are configured for any of ``volumes``."""
+    controls = () if array.peer is None else array.peer.controls.values()
+    return [control for control in controls if control.replica.identity.volume_name in volumes]
+
+
+def check_no_operation(array: ServedVolumes, volumes: Sequence[str]) -> None:
+    """Raise UserError if a volume is offline, or if a SANITIZE or FORMAT UNIT of it is running or has failed."""
+    for volume in volumes:
+        if find_unit(array, volume).operation is not None:
+            raise UserError(f"volume {volume} is being sanitized or formatted; wait until that has completed")

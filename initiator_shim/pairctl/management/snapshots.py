@@ -1,4 +1,4 @@
-"""The commands ``pairctl snapshot create``, ``list`` and ``delete``. [IO]"""
+"""The commands ``pairctl snapshot create``, ``list``, ``restore`` and ``delete``. [IO]"""
 
 import argparse
 import time
@@ -13,6 +13,14 @@ The snapshot is crash-consistent across all volumes of NAME, and is stored at on
 
 example:
   pairctl snapshot create shop before-upgrade"""
+
+_RESTORE_EPILOG = """\
+ALL WRITES SINCE THE SNAPSHOT ARE LOST, at both sites, unless you take another snapshot first. Run the command at the
+site that has the snapshot. It is refused while a host is logged in to the volumes. Pairs are resynced from the restored
+replica. The WWIDs, the reservations and all snapshots stay. After a crash, the array continues the restore by itself.
+
+example:
+  pairctl snapshot restore shop before-upgrade"""
 
 
 def add_names(parser: argparse.ArgumentParser) -> None:
@@ -34,9 +42,26 @@ def _format_time(snapshot: JsonObject) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot["created_at"]))
 
 
+def _add_notes(result: JsonObject, *lines: str) -> str:
+    return "\n".join((*lines, *(f"note: {note}" for note in result["notes"])))
+
+
 def _format_created(result: JsonObject) -> str:
     volumes = ", ".join(result["volumes"])
-    return f"snapshot {result['snapshot']} of {result['name']} created at {result['site']}: {volumes}"
+    return _add_notes(
+        result, f"snapshot {result['snapshot']} of {result['name']} created at {result['site']}: {volumes}"
+    )
+
+
+def _format_restored(result: JsonObject) -> str:
+    what = f"snapshot {result['snapshot']} of {_format_time(result)}"
+    lines = [f"{result['name']} restored to {what}: {format_bytes(result['restored_bytes'])} written"]
+    lines += [f"  pair {name}: {state}" for name, state in result["pairs"].items()]
+    return _add_notes(result, *lines)
+
+
+def _format_deleted(result: JsonObject) -> str:
+    return _add_notes(result, f"snapshot {result['snapshot']} of {result['name']} deleted at {result['site']}")
 
 
 def _describe_state(snapshot: JsonObject) -> str:
@@ -51,7 +76,7 @@ def _format_list(result: JsonObject) -> str:
         used = format_bytes(each["used_bytes"])
         rows.append((each["name"], each["snapshot"], each["site"], _format_time(each), used, _describe_state(each)))
     table = format_table(rows) if rows[1:] else "no snapshots; take one with pairctl snapshot create NAME SNAPSHOT"
-    return "\n".join((table, *(f"note: {note}" for note in result["notes"])))
+    return _add_notes(result, table)
 
 
 COMMANDS = [
@@ -71,9 +96,17 @@ COMMANDS = [
         lambda args: {"name": args.name},
     ),
     CliCommand(
+        "snapshot restore",
+        "return the volumes to a snapshot, and resync their pairs",
+        _format_restored,
+        add_names_and_site,
+        build_request,
+        epilog=_RESTORE_EPILOG,
+    ),
+    CliCommand(
         "snapshot delete",
         "delete a snapshot, and free its space",
-        lambda result: f"snapshot {result['snapshot']} of {result['name']} deleted at {result['site']}",
+        _format_deleted,
         add_names_and_site,
         build_request,
     ),

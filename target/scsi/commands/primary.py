@@ -26,9 +26,11 @@ _UNMAP_GRANULARITY_BYTES = 4096
 
 
 def check_ready(lu: LogicalUnit) -> None:
-    """Raise NOT READY if the medium is ejected or the LU is offline or stopped (SBC-3 4.4)."""
+    """Raise NOT READY if the medium is ejected or the LU is offline, being restored or stopped (SBC-3 4.4)."""
     if lu.offline is not None:
         raise CheckCondition(SenseKey.NOT_READY, lu.offline.code)
+    if lu.is_restoring:
+        raise CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY)
     if not lu.is_loaded:
         raise CheckCondition(SenseKey.NOT_READY, AscAscq.MEDIUM_NOT_PRESENT)
     if not lu.is_started:

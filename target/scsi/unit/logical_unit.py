@@ -349,8 +349,9 @@ class LogicalUnit:
         self._is_started = self._is_loaded = True
         self._operation: BackgroundOperation | None = None
         self.offline: Offline | None = None
+        self._is_restoring = False
         self.is_accessible = True
-        """False while the LU is offline, stopped, ejected, or blocked by SANITIZE or FORMAT UNIT."""
+        """False while the LU is offline, stopped, ejected, being restored, or blocked by SANITIZE or FORMAT UNIT."""
         self.operation_store: OperationStore = NullOperationStore()
         self.throttle: ThrottleFunction = no_throttle
         self.erase_snapshots: Callable[[], Awaitable[None]] | None = None
@@ -464,13 +465,24 @@ class LogicalUnit:
         self._operation = value
         self._update_accessible()
 
+    @property
+    def is_restoring(self) -> bool:
+        """True while an operator's restore of a snapshot has not finished. The LU is not ready then."""
+        return self._is_restoring
+
+    @is_restoring.setter
+    def is_restoring(self, value: bool) -> None:
+        self._is_restoring = value
+        self._update_accessible()
+
     def set_offline(self, offline: Offline | None) -> None:
         """Take the LU offline or, with None, bring it online."""
         self.offline = offline
         self._update_accessible()
 
     def _update_accessible(self) -> None:
-        self.is_accessible = self._is_started and self._is_loaded and self._operation is None and self.offline is None
+        is_blocked = self._operation is not None or self.offline is not None or self._is_restoring
+        self.is_accessible = self._is_started and self._is_loaded and not is_blocked
 
     def on_capacity_changed(self) -> None:
         """Update the block count after the volume has grown, and notify every nexus by unit attention (SBC-3 4.7)."""

@@ -1,0 +1,219 @@
+"""``pairctl snapshot create``, ``list``, ``restore`` and ``delete`` on two array processes."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import run_command
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.management import ManagementRequest
+from tests.support import pausing_array
+from tests.support.pair_of_arrays import BLOCK, write_cdb
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+HOST = "iqn.2026-11.org.example:node1"
+OFFSETS = (0, 2 * MIB, 5 * MIB)
+NOT_READY = (2, 0x0401)
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
+    sites = ManagedSites(tmp_path)
+    sites.berlin.module = sites.paris.module = pausing_array.__name__
+    async with sites:
+        yield sites
+
+
+async def add_group(sites: ManagedSites, mode: str) -> None:
+    """Add the group shop, with db at LUN 0 and logs at LUN 1, and fill both with "a"."""
+    for name in ("db", "logs"):
+        await sites.berlin.manage("volume add", name=name, size="8M", mode=mode, group="shop")
+    await fill(sites.berlin, b"a")
+
+
+async def write(session: IscsiSession, lun: int, offset_bytes: int, byte: bytes) -> tuple[int, int] | None:
+    """Write one block, and return the sense key and code if that fails."""
+    while (outcome := await session.execute(lun, write_cdb(offset_bytes // BLOCK, 1), byte * BLOCK, 0)).status:
+        if outcome.sense[2] & 0xF != 6:
+            return outcome.sense[2] & 0xF, int.from_bytes(outcome.sense[12:14])
+    return None
+
+
+async def try_write(site: ManagedSite, lun: int = 0) -> tuple[int, int] | None:
+    session = await site.admin_session()
+    try:
+        return await write(session, lun, 7 * MIB, b"x")
+    finally:
+        await session.logout()
+
+
+async def fill(site: ManagedSite, byte: bytes) -> None:
+    session = await site.admin_session()
+    assert not any([await write(session, lun, offset, byte) for lun in (0, 1) for offset in OFFSETS])
+    await session.logout()
+
+
+def contents(site: ManagedSite, name: str) -> bytes:
+    """Return the first byte at each of ``OFFSETS``."""
+    data = (site.state / f"{name}.img").read_bytes()
+    return bytes(data[offset] for offset in OFFSETS)
+
+
+async def start_paused_restore(site: ManagedSite, snapshot: str) -> asyncio.Task[object]:
+    (site.state / "pause").touch()
+    count, task = site.log.count(pausing_array.PAUSED), asyncio.create_task(restore(site, snapshot))
+    await wait_until(lambda: site.log.count(pausing_array.PAUSED) > count or task.done(), within=60, what="the pause")
+    assert not task.done(), task.result()
+    return task
+
+
+async def restore(site: ManagedSite, snapshot: str) -> object:
+    return await site.manage("snapshot restore", name="shop", snapshot=snapshot)
+
+
+async def kill(site: ManagedSite, command: asyncio.Task[object]) -> None:
+    await site.kill()
+    with suppress(SessionError):
+        await command
+
+
+async def until_protected(sites: ManagedSites) -> None:
+    async def is_protected() -> bool:
+        statuses = [await site.status(lun) for site in (sites.berlin, sites.paris) for lun in (0, 1)]
+        return all(each.protection is Protection.PROTECTED for each in statuses)
+
+    await wait_until(is_protected, within=60, what="protection")
+
+
+async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    await add_group(sites, "stretched")
+    created = await berlin.pairctl("snapshot", "create", "shop", "one", "--site", "paris")
+    assert created.output == "snapshot one of shop created at paris: db, logs\n"
+    await fill(berlin, b"b")
+    wwids = [each["wwid"] for each in (await berlin.manage("volume list"))["volumes"]]
+
+    await berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
+    host = await berlin.connect(HOST)
+    refused = await paris.pairctl("snapshot", "restore", "shop", "one")
+    assert (refused.status, refused.error.count("\n")) == (2, 1)
+    assert f"hosts are logged in: {HOST} at berlin; log them out" in refused.error
+    assert (await paris.status(0)).role is PairRole.S_VOL
+    await host.logout()
+
+    command = await start_paused_restore(paris, "one")
+    assert [await try_write(site, lun) for site in (berlin, paris) for lun in (0, 1)] == [NOT_READY] * 4
+    await kill(paris, command)
+    assert await try_write(berlin) is not None  # no failover
+    await paris.start()
+    await sites.linked()
+    assert await try_write(paris) == NOT_READY
+    assert await try_write(berlin) is not None
+    assert (await berlin.pairctl("resync", "shop", "--good", "p")).status != 0
+    assert [each["state"] for each in (await berlin.manage("snapshot list"))["snapshots"]] == ["restoring"]
+    assert "the restore of a snapshot has not finished" in (await paris.pairctl("health")).output
+    assert (contents(paris, "logs"), contents(berlin, "db")) == (b"bbb", b"bbb")
+
+    (paris.state / "pause").unlink()
+    await until_protected(sites)
+    assert {contents(site, name) for site in (berlin, paris) for name in ("db", "logs")} == {b"aaa"}
+    assert "snapshot resync-image of shop: created" in berlin.log
+    assert (await paris.pairctl("verify", "shop", "--wait")).status == 0
+    assert [each["wwid"] for each in (await berlin.manage("volume list"))["volumes"]] == wwids
+    assert "snapshot restore shop (snapshot one) by" in (await berlin.pairctl("events", "shop")).output
+
+    await paris.stop()
+    await paris.start()
+    await until_protected(sites)
+    assert "rolled back" not in paris.log + berlin.log
+
+
+async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never_served(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    await add_group(sites, "replicated")
+    await paris.manage("snapshot create", name="shop", snapshot="one")
+    await fill(berlin, b"b")
+    await berlin.manage("snapshot create", name="shop", snapshot="two")
+    result = json.loads((await paris.pairctl("snapshot", "restore", "shop", "one", "--json")).output)
+    assert (result["pairs"], result["notes"]) == ({"db": "PAIR", "logs": "PAIR"}, [])
+    assert result["restored_bytes"] == 2 * len(OFFSETS) * 65536
+    assert {contents(site, name) for site in (berlin, paris) for name in ("db", "logs")} == {b"aaa"}
+    assert (await berlin.status(1)).role is PairRole.P_VOL
+
+    await kill(berlin, await start_paused_restore(berlin, "two"))
+    for side_file in (berlin.state / "logs.img.snapshots").iterdir():
+        side_file.write_bytes(b"damaged")
+    await berlin.start()
+    await sites.linked()
+    assert await try_write(berlin) == NOT_READY
+    with pytest.raises(UserError, match=r"invalid: .*damaged.*half-restored volumes, run pairctl snapshot delete shop"):
+        await restore(berlin, "two")
+    await berlin.manage("snapshot delete", name="shop", snapshot="two")
+    assert await try_write(berlin) == (2, 0x0403)
+    assert (await berlin.pairctl("resync", "shop", "--good", "p")).status != 0
+    assert (await berlin.pairctl("resync", "shop", "--good", "s", "--wait")).status == 0
+    assert (contents(berlin, "db"), (await berlin.status(0)).state) == (b"aaa", PairState.PAIR)
+
+
+async def test_armed_quorum_disk_is_armed_again_after_a_restore(sites: ManagedSites) -> None:
+    berlin = sites.berlin
+    await berlin.manage("volume add", name="shop", size="8M", mode="replicated", quorum=True)
+    if (await berlin.status(0)).state is PairState.PAIR:
+        await berlin.pairctl("split", "shop")
+    await berlin.manage("snapshot create", name="shop", snapshot="one")
+    epoch = (await berlin.status(0)).epoch
+    result = await berlin.manage("snapshot restore", name="shop", snapshot="one")
+    assert (result["pairs"], result["notes"], (await berlin.status(0)).epoch) == ({"shop": "PSUS"}, [], epoch + 2)
+
+
+async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    await add_group(sites, "replicated")
+    await berlin.manage("snapshot create", name="shop", snapshot="one")
+    for verb, arguments, expected in (
+        ("create", {"name": "shpo"}, "berlin serves no volume, pair or group shpo.*did you mean shop"),
+        ("create", {}, "already has a snapshot one; choose another name"),
+        ("create", {"snapshot": "a/b"}, "is not a name"),
+        ("create", {"snapshot": "resync-image"}, "is reserved"),
+        ("create", {"site": "rome"}, "no such site; use berlin or paris"),
+        ("restore", {"snapshot": "other"}, "shop has no snapshot other at berlin; see pairctl snapshot list shop"),
+        ("restore", {"name": "db"}, "covers all of shop; give shop instead of db"),
+        ("restore", {"site": "paris"}, "run the command there"),
+        ("delete", {"name": "db"}, "covers all of shop"),
+        ("delete", {"site": "paris"}, "at paris: shop has no snapshot one"),
+    ):
+        with pytest.raises(UserError, match=expected):
+            await berlin.manage(f"snapshot {verb}", **{"name": "shop", "snapshot": "one"} | arguments)
+
+    assert (await berlin.pairctl("split", "-d", "db", "-rw")).status == 0
+    with pytest.raises(UserError, match="pair db was suspended without pair logs"):
+        await paris.manage("snapshot create", name="shop", snapshot="two")
+    assert "pair db is suspended" in (await paris.manage("snapshot create", name="db", snapshot="two"))["notes"][0]
+    with pytest.raises(UserError, match="has a writable S-VOL, whose changes would be lost"):
+        await restore(berlin, "one")
+    listed = (await berlin.pairctl("snapshot", "list", "shop")).output.splitlines()
+    assert [line.split()[:3] for line in listed[1:]] == [["shop", "one", "berlin"], ["db", "two", "paris"]]
+
+    await berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
+    host = await berlin.connect(HOST)
+    for verb in ("create", "restore", "delete"):
+        with pytest.raises(UserError, match="needs an administrator"):
+            await run_command(host, ManagementRequest(f"snapshot {verb}", {"name": "shop", "snapshot": "one"}), 30)
+    await host.logout()
+
+    await paris.kill()
+    await berlin.manage("snapshot delete", name="shop", snapshot="one")
+    result = await berlin.manage("snapshot list")
+    assert result["snapshots"] == [] and "the snapshots of paris are missing" in result["notes"][0]

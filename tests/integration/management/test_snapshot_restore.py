@@ -1,0 +1,240 @@
+"""The restore of an operator's snapshot in each state of a pair, on arrays that run in the test's process."""
+
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairState, PairVerb, Refusal
+from storage_model.protocol.pair_status import StatusFlag
+from storage_model.volume import Buffer, SpaceExhausted, Volume
+from target.snapshots import write_back
+from target.snapshots.operations import create_snapshot, delete_snapshot
+from target.snapshots.restores import Restore
+from target.snapshots.scope import find_snapshot
+from target.testing import IscsiArray, start_array
+from target.testing.sites import ArrayPair, Site, StretchedPair
+from target.volumes.side_files import SideFileDirectory
+
+LBAS = (0, 4096)
+REGION_BYTES = 65536
+
+
+class Pause:
+    """Holds each restore after its writes, until ``is_held`` is cleared. ``error`` makes them fail instead."""
+
+    def __init__(self) -> None:
+        self.is_held, self.reached = True, threading.Event()
+        self.error: Exception | None = None
+
+
+@pytest.fixture
+def iscsi_array() -> Iterator[IscsiArray]:
+    with start_array() as array:
+        yield array
+
+
+@pytest.fixture
+def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
+    with closing(ArrayPair(tmp_path)) as pair:
+        yield pair
+
+
+@pytest.fixture
+def stretched_pair(tmp_path: Path) -> Iterator[StretchedPair]:
+    with closing(StretchedPair(tmp_path)) as pair:
+        yield pair
+
+
+@pytest.fixture
+def pause(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pause]:
+    pause, write = Pause(), write_back._write_sparse
+
+    async def write_and_pause(base: Volume, offset_bytes: int, data: Buffer) -> None:
+        await write(base, offset_bytes, data)
+        pause.reached.set()
+        if pause.error is not None:
+            raise pause.error
+        await wait_until(lambda: not pause.is_held, within=120, what="the end of the pause")
+
+    monkeypatch.setattr(write_back, "_write_sparse", write_and_pause)
+    yield pause
+    pause.is_held = False
+
+
+def fill(array: IscsiArray, byte: bytes, lun: int = 0) -> None:
+    with array.device(lun) as device:
+        for lba in LBAS:
+            assert device.send(f"2a00{lba:08x}00000100", write=byte * 512).is_good
+
+
+def read(array: IscsiArray) -> bytes | None:
+    """Return the first byte at each of ``LBAS``, or None if the LU is not ready."""
+    with array.device() as device:
+        replies = [device.send(f"2800{lba:08x}00000100", read=512) for lba in LBAS]
+    return bytes(each.data[0] for each in replies) if all(each.is_good for each in replies) else None
+
+
+def read_file(directory: Path, site: str) -> bytes:
+    (path,) = directory.glob(f"state-{site}/data.img")
+    with path.open("rb") as file:
+        data = file.read(512 * LBAS[-1] + 1)
+    return bytes(data[512 * lba] for lba in LBAS)
+
+
+def take_snapshot(array: IscsiArray, name: str = "data", lun: int = 0) -> None:
+    """Take the snapshot one of the data "a", and overwrite that with "b"."""
+    fill(array, b"a", lun)
+    array.thread.run(create_snapshot(array.array, name, "one"))
+    fill(array, b"b", lun)
+
+
+def start(array: IscsiArray, name: str = "data") -> Restore:
+    return array.thread.call(lambda: array.array.restores.start(find_snapshot(array.array, name, "one")))
+
+
+def restore(array: IscsiArray, name: str = "data") -> None:
+    array.thread.run(start(array, name).wait())
+
+
+def request(site: Site, verb: PairVerb, *, force: bool = False) -> None:
+    pair = site.pairs[-1]
+    site.thread.run(pair.request(PairRequest(verb, pair.serial, force=force)))
+
+
+def test_unpaired_volume_is_not_ready_until_a_failed_restore_is_repeated(iscsi_array: IscsiArray, pause: Pause) -> None:
+    name = iscsi_array.array.config.volumes[0].name
+    take_snapshot(iscsi_array, name)
+    pause.is_held, pause.error = False, SpaceExhausted("disk full")
+    with pytest.raises(UserError, match=f"disk full; the volumes stay not ready.*snapshot restore {name} one"):
+        restore(iscsi_array, name)
+    assert read(iscsi_array) is None
+    for operation in (create_snapshot(iscsi_array.array, name, "two"), delete_snapshot(iscsi_array.array, name, "one")):
+        with pytest.raises(UserError, match="is being restored"):
+            iscsi_array.thread.run(operation)
+    pause.error = None
+    restore(iscsi_array, name)
+    assert read(iscsi_array) == b"aa"
+
+
+def test_sanitize_excludes_a_snapshot_and_a_restore(iscsi_array: IscsiArray, monkeypatch: pytest.MonkeyPatch) -> None:
+    name = iscsi_array.array.config.volumes[0].name
+    take_snapshot(iscsi_array, name)
+    with monkeypatch.context() as patch:
+        patch.setattr(iscsi_array.array.units[0], "operation", object())
+        with pytest.raises(UserError, match="is being sanitized"):
+            iscsi_array.thread.run(create_snapshot(iscsi_array.array, name, "two"))
+        with pytest.raises(UserError, match="is being sanitized"):
+            restore(iscsi_array, name)
+
+
+def test_restore_without_the_peer_is_resynced_only_after_its_end(
+    stretched_pair: StretchedPair, pause: Pause, tmp_path: Path
+) -> None:
+    a, b = stretched_pair.a, stretched_pair.b
+    take_snapshot(a)
+    b.kill()
+    stretched_pair.wait_for_failover()
+    running = start(a)
+    assert pause.reached.wait(30)
+    b.restart()
+    stretched_pair.wait_until(lambda: StatusFlag.STALE in b.status().flags, what="the peer to be stale")
+    with pytest.raises(PairRefused) as refused:
+        request(b, PairVerb.SWAP_RECOVER)
+    assert refused.value.refusal is Refusal.BUSY
+    assert (read(a), read(b), read_file(tmp_path, "a"), read_file(tmp_path, "b")) == (None, None, b"ab", b"bb")
+    pause.is_held = False
+    a.thread.run(running.wait())
+    stretched_pair.wait_until_mirrored(60)
+    assert read_file(tmp_path, "b") == b"aa"
+
+
+def test_forced_takeover_during_a_crashed_restore_needs_an_operator(
+    stretched_pair: StretchedPair, pause: Pause, tmp_path: Path
+) -> None:
+    a, b = stretched_pair.a, stretched_pair.b
+    take_snapshot(a)
+    start(a)
+    assert pause.reached.wait(30)
+    assert a.status().differing_bytes == len(LBAS) * REGION_BYTES
+    a.kill()
+    stretched_pair.wait_until(lambda: not b.thread.call(lambda: b.peer.link.is_up), what="the link loss")
+    with pytest.raises(PairRefused, match="stale"):
+        request(b, PairVerb.TAKEOVER)
+    request(b, PairVerb.TAKEOVER, force=True)
+    pause.is_held = False
+    a.restart()
+    stretched_pair.wait_until(lambda: StatusFlag.SPLIT_BRAIN in b.status().flags, what="the split brain")
+    stretched_pair.wait_until(lambda: not a.array.restores.running, what="the restore")
+    assert (read_file(tmp_path, "a"), read_file(tmp_path, "b"), a.status().state) == (b"aa", b"bb", PairState.PSUE)
+
+
+def test_host_that_logs_in_late_cancels_the_restore_and_the_pair_resyncs(array_pair: ArrayPair, tmp_path: Path) -> None:
+    a, refusals = array_pair.a, iter((None, UserError("hosts are logged in; log them out")))
+
+    async def check_hosts() -> None:
+        if refusal := next(refusals):
+            raise refusal
+
+    take_snapshot(a, lun=1)
+    running = a.thread.call(lambda: a.array.restores.start(find_snapshot(a.array, "data", "one"), check_hosts))
+    with pytest.raises(UserError, match="was not restored: hosts are logged in"):
+        a.thread.run(running.wait())
+    array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
+    assert read_file(tmp_path, "a") == b"bb"
+    fill(a, b"c", lun=1)
+
+
+def test_split_pair_is_restored_at_its_p_vol_and_resyncs_when_the_link_returns(
+    array_pair: ArrayPair, tmp_path: Path
+) -> None:
+    a, b = array_pair.a, array_pair.b
+    b.thread.run(create_snapshot(b.array, "data", "one"))
+    take_snapshot(a, lun=1)
+    request(a, PairVerb.SPLIT)
+    with pytest.raises(UserError, match="is suspended, and this site has its S-VOL; first resync it"):
+        restore(b)
+    array_pair.cut_link()
+    restore(a)
+    array_pair.restore_link()
+    array_pair.wait_until(lambda: b.status(1).state is PairState.PAIR, what="the resync")
+    assert read_file(tmp_path, "b") == b"aa"
+
+
+def test_target_of_a_resync_has_no_snapshot_and_keeps_its_image(array_pair: ArrayPair) -> None:
+    a, b = array_pair.a, array_pair.b
+    request(a, PairVerb.SPLIT)
+    with a.device(1) as device:
+        for lba in range(0, 32768, 2048):
+            assert device.send(f"2a00{lba:08x}00080000", write=b"b" * (1 << 20)).is_good
+    a.thread.call(lambda: a.pairs[1].set_copy_rate(1))
+    request(a, PairVerb.RESYNC)
+    with pytest.raises(UserError, match="inconsistent: it is the target of a copy"):
+        b.thread.run(create_snapshot(b.array, "data", "one"))
+    with pytest.raises(UserError, match="only consistent copy"):
+        b.thread.run(delete_snapshot(b.array, "data", "resync-image"))
+
+
+def test_full_disk_refuses_a_snapshot(array_pair: ArrayPair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SideFileDirectory, "_measure", lambda self: (0, 1 << 20))
+    with pytest.raises(SpaceExhausted, match="free some space, or delete a snapshot"):
+        array_pair.a.thread.run(create_snapshot(array_pair.a.array, "data", "one"))
+    fill(array_pair.a, b"a", lun=1)
+
+
+def test_damaged_snapshot_is_not_restored_and_the_volume_is_unaffected(array_pair: ArrayPair, tmp_path: Path) -> None:
+    a = array_pair.a
+    take_snapshot(a, lun=1)
+    (path,) = tmp_path.glob("state-a/data.img.snapshots/*")
+    path.write_bytes(path.read_bytes().replace(b"aaaa", b"cccc"))
+    with pytest.raises(UserError, match=r"was not restored: .* is invalid: a side file is damaged.*; "):
+        restore(a)
+    array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
+    assert (read_file(tmp_path, "a"), read_file(tmp_path, "b")) == (b"bb", b"bb")
+    fill(a, b"c", lun=1)
