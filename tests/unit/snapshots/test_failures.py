@@ -46,7 +46,8 @@ class Bench:
         return self.snapshots.list_records()[0].problem
 
     async def settle(self) -> None:
-        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(tasks)
 
     async def check_volume_works(self) -> None:
         await self.volume.write(REGION_BYTES, block(9))
