@@ -46,7 +46,7 @@ def test_unusable_snapshot_is_rejected_without_a_restart(iscsi_array_factory: Ar
     array, other = iscsi_array_factory("1M"), iscsi_array_factory("1M")
     disk, deleted, erased = array.device(), array.snapshot(), array.snapshot()
     deleted.delete()
-    array.thread.run(array.array.snapshots.invalidate("volume0", "erased"))
+    assert disk.send(BLOCK_ERASE).is_good
     for snapshot, message in ((deleted, "was deleted"), (erased, "is invalid"), (other.snapshot(), "same array")):
         with pytest.raises(UserError, match=message):
             array.restore(snapshot)

@@ -119,6 +119,10 @@ async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport
     export = site.disk(BACKUP, 255)
     assert read_letters(export, 0, 2) == b"aa" and read_identity(export)[:40] != identity[:40]
 
+    assert site.disk(APP, 0).send(BLOCK_ERASE).is_good
+    assert read(export).sense == NO_SUCH_LUN and not overlay.exists()
+    assert await site.list_findings() == ["snapshot_invalid"]
+
 
 async def test_damaged_snapshot_ends_its_export(site: Site) -> None:
     await site.snapshot("export", host=BACKUP)
