@@ -1,0 +1,184 @@
+"""Random snapshots, deletions and restores under random writes and SIGKILL, compared with a model in memory.
+
+``PAIRVOL_SNAPSHOT_KILLS`` sets the number of kills, and ``PAIRVOL_SNAPSHOT_SEED`` repeats the choices of a run.
+"""
+
+import asyncio
+import os
+import random
+import struct
+from collections import Counter
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.arrays import Array
+from storage_model.standards.scsi_task import ScsiStatus
+from tests.support.management import manage
+
+HOST, BACKUP = "iqn.2026-11.org.example:host", "iqn.2026-11.org.example:backup"
+CHUNK_BYTES, CHUNKS, WRITERS = 12 << 10, 60, 3
+"""The chunks straddle regions. Writer ``n`` has every third chunk, so the writers share all regions."""
+
+Share = tuple[int, ...]
+"""The stamps in the chunks of one writer."""
+Choices = list[list[Share]]
+"""The shares that each writer may have in an image."""
+
+
+def make_chunk(stamp: int) -> bytes:
+    return struct.pack(">Q", stamp) * (CHUNK_BYTES // 8)
+
+
+async def execute(session: IscsiSession, lun: int, cdb: bytes, data: bytes = b"", length: int = 0) -> bytes:
+    while (outcome := await session.execute(lun, cdb, data, length)).status != ScsiStatus.GOOD:
+        assert outcome.sense[2] & 0xF in (2, 6), outcome  # NOT READY while a restore resumes, or a unit attention
+        await asyncio.sleep(0.01)
+    return bytes(outcome.data_in)
+
+
+class Campaign:
+    """An array and its model. ``history`` has each writer's successive shares; the last may be unacknowledged."""
+
+    def __init__(self, directory: Path, seed: int) -> None:
+        self.state = directory / "state"
+        volume = f"{CHUNKS * CHUNK_BYTES},name=v"
+        options = "--portal", "127.0.0.1:0", "--state-dir", str(self.state), "--volume", volume
+        self.array = Array(directory, *options, name="array")
+        self.random, self.stamps, self.counts = random.Random(seed), count(1), Counter[str]()
+        self.history: Choices = [[(0,) * (CHUNKS // WRITERS)] for _ in range(WRITERS)]
+        self.acknowledged = [0] * WRITERS  # the index in the history
+        self.snapshots: dict[str, list[Share]] = {}
+        self.pending: tuple[str, str, list[int]] | None = None  # the verb, the name and `acknowledged` before
+        self.writers: list[asyncio.Task[None]] = []
+        self.is_writing = False
+
+    async def manage(self, verb: str, snapshot: str, **arguments: Any) -> Any:
+        return await manage(self.state, f"snapshot {verb}", name="v", snapshot=snapshot, **arguments)
+
+    async def write(self, writer: int) -> None:
+        session, history = await self.array.connect(f"{HOST}{writer}"), self.history[writer]
+        try:
+            while self.is_writing:
+                index, stamp = (
+                    self.random.randrange(CHUNKS // WRITERS),
+                    next(self.stamps) * (self.random.random() < 0.9),
+                )
+                history.append((*history[-1][:index], stamp, *history[-1][index + 1 :]))
+                extent = (index * WRITERS + writer) * CHUNK_BYTES // 512, 0, CHUNK_BYTES // 512, 0
+                if stamp:
+                    await execute(session, 0, struct.pack(">BBIBHB", 0x2A, 0, *extent), make_chunk(stamp))
+                else:  # WRITE SAME with UNMAP
+                    await execute(session, 0, struct.pack(">BBIBHB", 0x41, 8, *extent), bytes(512))
+                self.acknowledged[writer] = len(history) - 1
+                self.counts["write"] += 1
+                await asyncio.sleep(self.random.random() / 100)  # leaves some regions unchanged between snapshots
+        finally:
+            with suppress(SessionError):
+                await session.logout()
+
+    async def read(self, host: str, lun: int) -> list[Share]:
+        session, length = await self.array.connect(host), CHUNKS * CHUNK_BYTES
+        try:
+            data = await execute(session, lun, struct.pack(">BBIBHB", 0x28, 0, 0, 0, length // 512, 0), length=length)
+        finally:
+            with suppress(SessionError):
+                await session.logout()
+        stamps = [int.from_bytes(data[at : at + 8]) for at in range(0, length, CHUNK_BYTES)]
+        assert data == b"".join(map(make_chunk, stamps))
+        return [tuple(stamps[writer::WRITERS]) for writer in range(WRITERS)]
+
+    async def read_snapshot(self, name: str) -> list[Share]:
+        image = await self.read(BACKUP, (await self.manage("export", name, host=BACKUP))["luns"][0]["lun"])
+        await self.manage("unexport", name)
+        self.counts["comparison"] += 1
+        return image
+
+    def is_possible(self, image: list[Share], since: list[int]) -> bool:
+        return all(share in history[start:] for share, history, start in zip(image, self.history, since, strict=True))
+
+    async def learn_snapshot(self, name: str, since: list[int]) -> None:
+        self.snapshots[name] = await self.read_snapshot(name)
+        assert self.is_possible(self.snapshots[name], since)
+
+    def set_volume(self, image: list[Share]) -> None:
+        self.history, self.acknowledged = [[share] for share in image], [0] * WRITERS
+
+    async def operate(self) -> None:
+        if not self.is_writing:
+            self.is_writing, self.writers = True, [asyncio.create_task(self.write(each)) for each in range(WRITERS)]
+        verb = self.random.choice(
+            ["create"] * (len(self.snapshots) < 5) * 2 + ["delete", "restore"] * bool(self.snapshots)
+        )
+        name = f"s{next(self.stamps)}" if verb == "create" else self.random.choice(list(self.snapshots))
+        if verb == "restore":
+            self.is_writing = False
+            await asyncio.gather(*self.writers)
+        self.pending = verb, name, (since := list(self.acknowledged))
+        await self.manage(verb, name)
+        if verb == "create":
+            await self.learn_snapshot(name, since)
+        elif verb == "delete":
+            del self.snapshots[name]
+        else:
+            self.set_volume(self.snapshots[name])
+            assert await self.read(HOST, 0) == self.snapshots[name]
+        self.pending = None
+        self.counts[verb] += 1
+
+    async def run_until_killed(self) -> None:
+        async def operate_forever() -> None:
+            while True:
+                await self.operate()
+
+        operator, wanted = asyncio.create_task(operate_forever()), self.counts["create"] + 2
+        while self.counts["create"] < wanted and not operator.done():
+            await asyncio.wait([operator], timeout=0.01)
+        await asyncio.wait([operator], timeout=self.random.random() / 2)
+        assert not operator.done(), operator.result()
+        await self.array.kill()
+        for result in await asyncio.gather(operator, return_exceptions=True) + await asyncio.gather(
+            *self.writers, return_exceptions=True
+        ):
+            assert result is None or isinstance(result, SessionError | OSError), result
+        self.is_writing = False
+
+    async def check(self) -> None:
+        """Compare the volume and every snapshot with the model, and settle the operation that the kill interrupted."""
+        verb, name, since = self.pending or ("none", "", [])
+        self.counts[f"kill during {verb}"] += 1
+        image = await self.read(HOST, 0)
+        assert self.is_possible(image, self.acknowledged) or (verb == "restore" and image == self.snapshots[name])
+        listed = (await manage(self.state, "snapshot list"))["snapshots"]
+        states = {each["snapshot"]: each["state"] for each in listed if each["state"] not in ("deleting", "creating")}
+        if verb == "create" and name in states:
+            await self.learn_snapshot(name, since)
+        elif verb == "delete" and name not in states:
+            del self.snapshots[name]
+        assert states == dict.fromkeys(self.snapshots, "valid")
+        for each, expected in self.snapshots.items():
+            assert await self.read_snapshot(each) == expected
+        self.set_volume(image)
+        self.pending = None
+
+
+@pytest.mark.slow
+async def test_snapshots_match_a_model_across_kills(tmp_path: Path) -> None:
+    seed = int(os.environ.get("PAIRVOL_SNAPSHOT_SEED", random.getrandbits(32)))
+    print("seed", seed)
+    campaign = Campaign(tmp_path, seed)
+    try:
+        await campaign.array.start()
+        for _ in range(int(os.environ.get("PAIRVOL_SNAPSHOT_KILLS", "2"))):
+            await campaign.run_until_killed()
+            await campaign.array.start()
+            await campaign.check()
+    finally:
+        await campaign.array.stop()
+    print(dict(campaign.counts))
+    assert "Traceback" not in campaign.array.log
