@@ -109,7 +109,7 @@ class VolumeFilters:
         beside = None if (file := _get_file(store)) is None else directory_beside(file)
         if self._state_dir is None:
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
-        directory = beside or self._state_dir / f"{store.volume_id}.snapshots"
+        directory = beside or self._state_dir / "snapshots" / store.volume_id
         files = SideFileDirectory(directory, f"{self._store.identity[:8]}-{store.volume_id}")
         await asyncio.to_thread(files.scan, is_writable=not config.write_protected)
         return files

@@ -135,18 +135,20 @@ class SideFileDirectory:
 
     def _measure(self) -> tuple[int, int]:
         """Return the free and the reserved bytes of the file system."""
-        space = os.statvfs(self.directory if self.directory.exists() else self.directory.parent)
+        space = os.statvfs(next(filter(os.path.lexists, (self.directory, *self.directory.parents))))
         if not space.f_blocks:  # it has no limit, or reports none
             return 1 << 62, 0
         return space.f_bavail * space.f_frsize, compute_reserve_bytes(space.f_blocks * space.f_frsize)
 
     def _create(self, number: int, size_bytes: int) -> Volume:
-        self.directory.mkdir(0o700, exist_ok=True)
+        for directory in (self.directory.parent, self.directory):
+            if not directory.is_dir():
+                directory.mkdir(0o700, exist_ok=True)
+                sync_parent_directory(directory)
         descriptor = os.open(self._path(number), _OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             os.ftruncate(descriptor, size_bytes)
             sync_parent_directory(self._path(number))
-            sync_parent_directory(self.directory)
         except OSError:
             os.close(descriptor)
             raise

@@ -21,6 +21,7 @@ from target.reload import reload_array
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
 from target.volumes.side_files import SideFileDirectory
+from tests.support.loop_device import AttachLoop
 from tests.support.snapshot_array import (
     FILE,
     MEMORY,
@@ -78,6 +79,14 @@ async def test_snapshot_survives_restarts(tmp_path: Path, has_crashed: bool) -> 
         assert stat.S_IMODE(side_file.stat().st_mode) == 0o600 and side_file.stat().st_blocks * 512 < 3 * REGION_BYTES
         await array.snapshots.delete(number)
         assert not side_file.parent.exists()
+
+
+async def test_side_files_of_a_block_device_are_in_the_state_directory(tmp_path: Path, attach_loop: AttachLoop) -> None:
+    device = f'[[volumes]]\nname = "v"\nfile="{attach_loop()}"\n'
+    async with running(tmp_path, device) as array:
+        number = await snapshot_and_overwrite(array)
+    async with running(tmp_path, device) as array:
+        assert await read_snapshot(array, number) == OLD and len(list(tmp_path.glob("state/snapshots/*/*"))) == 1
 
 
 async def test_preallocation_and_growth_at_startup_are_not_offline_changes(tmp_path: Path, number: int) -> None:
