@@ -8,8 +8,10 @@ as the data or one step ahead.
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
+from tests.simulation.disks import BLOCK
 from tests.simulation.features import DATA, LOG
 from tests.simulation.journal import Journal
 from tests.simulation.ledger import Ledger
@@ -18,8 +20,8 @@ _SUSPENDED = (PairState.PSUS, PairState.PSUE)
 
 
 def lba_of(writer: int) -> int:
-    """Return the LBA that belongs to this writer on the log and data volumes."""
-    return 64 + 2 * writer
+    """Return the LBA that belongs to this writer on the log and data volumes. No other workload writes it."""
+    return writer * REGION_BYTES // BLOCK + 13
 
 
 Epochs = tuple[int, int]
@@ -164,6 +166,7 @@ class Groups:
                 continue
             log, data = (self._steps.get(self._number_at(other, pair, lba_of(writer)), -1) for pair in (LOG, DATA))
             self.images += 1
+            self._journal.outcomes["suspended group checked"] += 1
             if not data <= log <= data + 1:
                 self._journal.violated(
                     f"the suspended S-VOLs at array {other} are not crash-consistent: the log is at step {log}, the"

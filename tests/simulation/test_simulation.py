@@ -16,11 +16,13 @@ from scripts.harness.processes import ROOT
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side
+from tests.simulation.arrays import REGIONS
 from tests.simulation.catching_seeds import candidate_seeds
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume, numbered
 from tests.simulation.event_loop import Process
 from tests.simulation.features import DATA, LOG, Schedule, draw_features
-from tests.simulation.groups import Groups
+from tests.simulation.groups import Groups, lba_of
+from tests.simulation.hosts import WORKERS, Host
 from tests.simulation.journal import Journal
 from tests.simulation.ledger import Ledger
 from tests.simulation.mutants import MUTANTS, apply_mutant
@@ -230,6 +232,12 @@ def test_swapped_p_vol_counts_as_complete_once_it_has_reached_pair() -> None:
     for state in (PairState.PAIR, PairState.PSUE):
         ledger.saved("2", "data", PairRecord(swapped, state, was_in_sync=True))
         assert ledger.whole("data")
+
+
+def test_blocks_of_dependent_writes_exist_and_have_no_other_writer() -> None:
+    others = {lba for index in range(3 * WORKERS) for unit in Host._units(index) for lba in unit}
+    for lba in map(lba_of, range(3)):
+        assert lba not in others and lba * BLOCK < min(REGIONS[LOG], REGIONS[DATA]) * REGION_BYTES
 
 
 def test_suspended_s_vols_that_are_not_crash_consistent_are_detected() -> None:
