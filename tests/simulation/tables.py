@@ -80,6 +80,8 @@ class _Fence:
     good: float
     unreached: str
     """The S-VOL's array, if the link failed after its vote so that the P-VOL's array replied alone."""
+    suspended: str
+    """The S-VOL's array, if the pair was suspended. Its disk may finish the writes that the P-VOL has (I6)."""
 
 
 class Tables:
@@ -105,6 +107,7 @@ class Tables:
         self._requests: dict[str, list[PendingRequest]] = {pair: [] for pair in pairs}
         self._fences: dict[str, list[_Fence]] = {pair: [] for pair in pairs}
         self._writers: dict[int, ITNexus] = {}
+        self._landed: set[tuple[str, int]] = set()
         self._alone = dict.fromkeys(pairs, "")
         """Per pair, the array that a forced takeover has superseded."""
         self._cut_off = dict.fromkeys(pairs, "")
@@ -265,8 +268,9 @@ class Tables:
         first = next(index for index, moment in enumerate(history) if moment.entry is entry)
         alone = self._writes_alone(order.pair, order.serial) and not self.connected(order.pair, order.serial)
         unreached = self._other(order.serial) if alone else ""
+        suspended = next((self._other(each) for each in self._serials if self._writes_alone(order.pair, each)), "")
         for nexus in sorted(order.victims - {order.order.requester}, key=str):
-            self._fences[order.pair].append(_Fence(nexus, first, self._journal.clock(), unreached))
+            self._fences[order.pair].append(_Fence(nexus, first, self._journal.clock(), unreached, suspended))
 
     def read_keys(self, pair: str, serial: str, begin: float, generation: int, keys: list[int]) -> None:
         """Check a READ KEYS result against the states since ``begin``."""
@@ -316,10 +320,13 @@ class Tables:
 
     def landed(self, serial: str, pair: str, value: int) -> None:
         """Check that a write that reached an array's page cache was not fenced by PREEMPT AND ABORT."""
+        self._landed.add((serial, value))
         if serial in (self._alone.get(pair), self._cut_off.get(pair)):
             return
         for fence in self._fences.get(pair, ()):
             if fence.nexus != self._writers.get(value) or serial == fence.unreached:
+                continue
+            if serial == fence.suspended and (self._other(serial), value) in self._landed:
                 continue
             since = self._history[pair][fence.first :]
             if all(_keeps_out(moment.entry.state, fence.nexus, writes=True) for moment in since):
