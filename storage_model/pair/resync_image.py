@@ -7,13 +7,22 @@ snapshot that a crash left behind earlier is never used. The pairs that name an 
 
 from dataclasses import replace
 
-from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.record import PairEpoch, PairRecord, commit_epoch
 from storage_model.pair.states import PairRole, PairState, Side
 
 
 def is_resync_target(value: PairEpoch, serial: str) -> bool:
     """Return True if the epoch ``value`` starts a copy to the replica at the array ``serial``."""
     return value.state is PairState.COPY and (value.p_serial == serial) is (value.source is Side.S_VOL)
+
+
+def needs_image(record: PairRecord, value: PairEpoch, serial: str) -> bool:
+    """Return True if the replica at the array ``serial`` counts as the target of a copy once ``value`` is committed.
+
+    That is also so for the source of an interrupted copy that adopts the peer's takeover. It may be the only good copy.
+    """
+    is_demoted = value.superseded == serial and record.is_complete(serial)
+    return is_resync_target(value, serial) or (is_demoted and not commit_epoch(record, value).is_complete(serial))
 
 
 def is_partly_overwritten(record: PairRecord, serial: str) -> bool:

@@ -21,7 +21,7 @@ from storage_model.pair.resync_image import (
     carry_image,
     describe_damage,
     is_partly_overwritten,
-    is_resync_target,
+    needs_image,
     was_suspended_with,
 )
 from storage_model.pair.states import PairRole, PairState
@@ -127,7 +127,9 @@ class ResyncImages:
         The caller has closed the write gates of ``epochs``. Raises VolumeError only if the records cannot be saved.
         """
         targets = [self._replicas[name] for name in epochs]
-        targets = [each for each in targets if is_resync_target(epochs[each.identity.name], each.identity.serial)]
+        targets = [
+            each for each in targets if needs_image(each.record, epochs[each.identity.name], each.identity.serial)
+        ]
         async with self._lock:
             had_images = any(replica.record.image for replica in self._replicas.values())
             assigned = await self._release_unusable(targets)
@@ -184,7 +186,7 @@ class ResyncImages:
 
         def belongs_with(replica: Replica, target: Replica) -> bool:
             if (value := epochs.get(replica.identity.name)) is not None:
-                return value.state is PairState.COPY
+                return value.state is PairState.COPY or value.superseded == replica.identity.serial
             is_frozen = replica.is_fenced or (replica.role is PairRole.S_VOL and not replica.record.is_s_vol_writable)
             return is_frozen and was_suspended_with(replica.record, target.record)
 
