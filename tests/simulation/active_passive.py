@@ -64,7 +64,7 @@ class ActivePassiveCluster:
                 self.registers,
                 self.tables,
                 Readiness(self.journal, self.arrays),
-                Durability(self.journal, self.arrays),
+                Durability(self.journal, self.arrays, sites.order),
                 workload,
                 numbers,
                 features.fencing,
@@ -76,6 +76,7 @@ class ActivePassiveCluster:
             self.random, self.journal, self.registers, self.ledger, self._habits(features.force), features.pairs
         )
         self.operator.rewrite_in_place = self._rewrite_in_place
+        self.operator.accept_incomplete = sites.images.accept_incomplete
         self.backups = Backups((a, b), features.pairs, self.ledger, self.copies, self.journal)
         self.faults = Faults(sites, self.hosts, self.backups)
         self.ledger.decided.append(self.faults.decided)

@@ -4,7 +4,7 @@ import asyncio
 import errno
 import secrets
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -46,6 +46,7 @@ from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
 from tests.simulation.event_loop import PROCESS, Process
 from tests.simulation.features import Features
 from tests.simulation.network import Machine, Network
+from tests.simulation.side_files import SideFileDisk, SimulatedSideFiles
 from tests.simulation.state_directory import SimulatedBitmapFile, SimulatedStateDirectory, StateImage
 from tests.simulation.witness import SimulatedEtcd
 
@@ -142,6 +143,7 @@ class _Composed(Array):
         super().__init__(config)
         self._backends = _SimulatedBackends(machine)
         self._simulated_state = machine.state
+        self._side_files = machine.side_files
 
     def _open_state(self) -> None:
         store = self._simulated_state.open_metadata(self._config.serial)
@@ -149,13 +151,18 @@ class _Composed(Array):
         with patch.object(target.array, "MetadataStore", lambda *_, **__: store):
             super()._open_state()
         self._state_dir = self._simulated_state.as_path()
+        vars(self.filters)["open_side_files"] = self._open_side_files
+
+    async def _open_side_files(self, config: VolumeConfig, store: object) -> SimulatedSideFiles:
+        return SimulatedSideFiles(self._side_files, config.name)
 
 
 @dataclass(frozen=True)
 class Image:
-    """A backup of an array's volumes and state directory."""
+    """A backup of an array's volumes, side files and state directory."""
 
     volumes: Mapping[str, bytes]
+    side_files: Mapping[tuple[str, int], bytes]
     state: StateImage
 
 
@@ -168,10 +175,13 @@ class SimulatedArray:
         self.peer = next(other for other in SERIALS if other != name)
         self.machine: Machine = network.machine(name)
         self.disk = Disk(network.random, network.journal)
+        self.side_files = SideFileDisk(self.disk)
         self.state = SimulatedStateDirectory(network.random, network.journal)
         self.features = features
         """The source of the configuration file, which the array reads when it starts."""
         self.process: Process | None = None
+        self.crashed: Callable[[], None] = lambda: None
+        """Called after a crash or a power loss has changed the disks."""
         self._array: _Composed | None = None
         self._network = network
 
@@ -184,6 +194,10 @@ class SimulatedArray:
     def controls(self) -> dict[str, PairControl]:
         """The pair controls by name; empty while the array is not running."""
         return {} if self.peer_connection is None else self.peer_connection.controls
+
+    @property
+    def storage_fault_count(self) -> int:
+        return self.disk.device.fault_count + self.state.device.fault_count
 
     def new_volume_id(self) -> str:
         """Return the ID for a new volume. It is empty for active/passive pairs, whose hosts never rescan."""
@@ -225,6 +239,8 @@ class SimulatedArray:
         """Kill the array process. With ``power``, the machine loses power as well."""
         self.state.crash()  # first, because killing the process discards its pending I/O
         self.disk.crash(power=power)
+        self.side_files.crash(power=power)
+        self.crashed()
         if self.process is not None:
             self._network.kill(self.process, power=power)
         if power:
@@ -233,12 +249,14 @@ class SimulatedArray:
 
     def image(self) -> Image:
         """Return a backup of the durable data, for :meth:`restore`."""
-        return Image({name: volume.durable for name, volume in self.disk.volumes.items()}, self.state.image())
+        volumes = {name: volume.durable for name, volume in self.disk.volumes.items()}
+        return Image(volumes, self.side_files.image(), self.state.image())
 
     def restore(self, image: Image) -> None:
         """Restore a backup. The machine must be powered off."""
         for name, volume in self.disk.volumes.items():
             volume.restore(image.volumes[name])
+        self.side_files.restore(image.side_files)
         self.state.restore(image.state)
 
     def _config(self) -> ArrayConfig:

@@ -6,6 +6,7 @@ those blocks count as clean and remain readable from the page cache until they a
 """
 
 import asyncio
+import struct
 from collections import deque
 from collections.abc import Callable, Sequence
 from random import Random
@@ -19,6 +20,7 @@ from tests.simulation.journal import Journal
 
 BLOCK = 4096  # whole pages, so that fast-path commands are batched
 HUNG_POLL_SECONDS = 0.3
+_SLOW_SECONDS = 0.15
 _EMPTY_REGION = bytes(REGION_BYTES)
 
 
@@ -30,6 +32,12 @@ def numbered(value: int, count: int) -> bytes:
 def number_of(block: bytes | bytearray) -> int:
     """Return the write number that a block contains."""
     return int.from_bytes(block[:8])
+
+
+def list_numbers(data: bytes | bytearray) -> tuple[int, ...]:
+    """Return the write number of each block."""
+    heads = memoryview(data).cast("Q")[:: BLOCK // 8].tobytes()
+    return struct.unpack(f">{len(heads) // 8}Q", heads)
 
 
 class Device:
@@ -47,6 +55,10 @@ class Device:
         """Additional time for each write and flush."""
         self.write_error_rate = 0.0
         self.read_error_rate = 0.0
+        self.fault_count = 0
+        """A number that increases with each operation that fails or is very slow."""
+        self.starting: Callable[[], None] = lambda: None
+        """Called at the start of each operation that takes time."""
 
     @property
     def is_healthy(self) -> bool:
@@ -59,16 +71,23 @@ class Device:
     def delay(self, seconds: float) -> float:
         """Return a random duration for an operation with a nominal mean of ``seconds``, including a timed stall."""
         stall = max(0.0, self.stalled_until - self._journal.clock())
-        return stall + seconds * self.slowness * self._random.expovariate(1.0)
+        seconds = stall + seconds * self.slowness * self._random.expovariate(1.0)
+        self.fault_count += seconds > _SLOW_SECONDS or not self.is_healthy
+        self.starting()
+        return seconds
 
     async def wait(self, seconds: float, extra_seconds: float = 0.0) -> None:
         """Wait as long as an operation with a nominal mean of ``seconds`` takes."""
+        self.fault_count += extra_seconds > _SLOW_SECONDS
         await asyncio.sleep(self.delay(seconds) + extra_seconds)
-        while self.is_hung:  # noqa: ASYNC110 (time is virtual)
+        while self.is_hung:
+            self.fault_count += 1
             await asyncio.sleep(HUNG_POLL_SECONDS)
 
     def fails(self, rate: float) -> bool:
-        return rate > 0 and self._random.random() < rate
+        has_failed = rate > 0 and self._random.random() < rate
+        self.fault_count += has_failed
+        return has_failed
 
 
 class Disk:
@@ -89,6 +108,10 @@ class Disk:
         """Called with the volume name and write number of each block that is read for a comparison by checksum."""
         self.lost: Callable[[str], None] = lambda volume: None
         """Called with the volume name when a flush fails."""
+        self.applying: Callable[[str, bytes], None] = lambda volume, data: None
+        """Called with the volume name and the data of any write, before it reaches the page cache."""
+        self.stepped: Callable[[], None] = lambda: None
+        """Called at each moment at which a power loss is of special interest, such as before a flush ends."""
 
     def crash(self, *, power: bool) -> None:
         """Apply the effects of a process crash and, with ``power``, the loss of the page cache."""
@@ -149,6 +172,19 @@ class SimulatedVolume:
     def durable(self) -> bytes:
         """The contents that would be certain to survive a power loss."""
         return bytes(self._durable)
+
+    @property
+    def durable_numbers(self) -> tuple[int, ...]:
+        return list_numbers(self._durable)
+
+    def sample(self, random: Random) -> bytearray:
+        """Return contents that a power loss at this moment could leave. The caller must not change them."""
+        contents = self._durable.copy() if self._unflushed else self._durable
+        for _, offset, data in self._unflushed:
+            for start in range(0, len(data), BLOCK):
+                if random.random() < 0.5:
+                    contents[offset + start : offset + start + BLOCK] = data[start : start + BLOCK]
+        return contents
 
     def restore(self, data: bytes) -> None:
         """Replace both the durable and the cached contents with ``data``."""
@@ -264,6 +300,7 @@ class SimulatedVolume:
         """Write to the page cache. ``whole_bytes`` is the size of the whole write if ``data`` is only part of it."""
         if max(len(data), whole_bytes) < REGION_BYTES:  # a host's write, or blocks that were compared
             self._disk.landed(self._name, number_of(data))
+        self._disk.applying(self._name, data)
         self.live[offset : offset + len(data)] = data
         self.unflushed.record_write(offset, len(data))
         if data != bytes(len(data)):
@@ -284,6 +321,7 @@ class SimulatedVolume:
         except VolumeError:
             self._lose()
             raise
+        self._disk.stepped()
         while self._unflushed and self._unflushed[0][0] <= last:
             _, offset, data = self._unflushed.popleft()
             self._durable[offset : offset + len(data)] = data
@@ -294,6 +332,7 @@ class SimulatedVolume:
 
     def _lose(self) -> None:
         """Simulate a failed writeback: lose some unflushed blocks, and possibly evict the page cache."""
+        self._device.fault_count += 1
         self._flush_in_part()
         if self._disk.random.random() < 0.5:
             self._evict()
@@ -302,11 +341,7 @@ class SimulatedVolume:
 
     def _flush_in_part(self) -> None:
         """Make a random subset of the unflushed blocks durable and discard the rest."""
-        random = self._disk.random
-        for _, offset, data in self._unflushed:
-            for start in range(0, len(data), BLOCK):
-                if random.random() < 0.5:
-                    self._durable[offset + start : offset + start + BLOCK] = data[start : start + BLOCK]
+        self._durable = self.sample(self._disk.random)
         self._unflushed.clear()
 
     def _evict(self) -> None:

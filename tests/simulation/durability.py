@@ -10,6 +10,7 @@ from typing import NamedTuple
 from storage_model.pair.states import PairState
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.journal import Journal
+from tests.simulation.write_order import WriteOrder
 
 _CHECKED_WRITES = 16
 
@@ -25,15 +26,18 @@ class MirroredWrite(NamedTuple):
 class Durability:
     """The latest acknowledged writes of one host. Only pairs that have stayed in PAIR since a write are checked."""
 
-    def __init__(self, journal: Journal, arrays: Sequence[SimulatedArray]) -> None:
+    def __init__(self, journal: Journal, arrays: Sequence[SimulatedArray], order: WriteOrder) -> None:
         self._journal = journal
         self._arrays = arrays
+        self._order = order
         self._acknowledged: deque[MirroredWrite] = deque(maxlen=_CHECKED_WRITES)
 
     def begin_write(self, pair: str, value: int) -> MirroredWrite:
+        self._order.on_sent(value)
         return MirroredWrite(pair, value, self._identify_mirroring(pair))
 
     def on_write_acknowledged(self, write: MirroredWrite, *, fua: bool) -> None:
+        self._order.on_acknowledged(write.value)
         if fua:
             self.check([write], "a FUA write")
         else:
@@ -46,6 +50,7 @@ class Durability:
     def check(self, writes: Sequence[MirroredWrite], command: str = "a flush") -> None:
         """Report a violation unless ``writes`` are durable at both arrays."""
         for pair, value, mirroring in writes:
+            self._order.on_flushed(value)
             if mirroring is None or mirroring != self._identify_mirroring(pair):
                 continue
             self._journal.outcomes["durability checked"] += 1

@@ -4,6 +4,7 @@ import asyncio
 import heapq
 from collections.abc import Callable, Sequence
 from contextvars import Context
+from functools import partial
 
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState, Side
@@ -42,6 +43,10 @@ class Faults:
         self._at_decisions = random.choice((0.0, 0.1, 0.4))
         self._soon = random.choice((0.002, 0.01, 0.1))
         self._over = False
+        self._is_running = False
+        self._in_resync = random.choice((0.1, 0.4) if sites.features.force else (0.0, 0.03))
+        if not sites.features.is_stretched:  # those have a schedule of their own for this
+            sites.images.overwriting, sites.images.restoring = self._on_overwriting, self._on_restoring
 
     def _all_kinds(self) -> dict[str, Callable[[], None]]:
         features = self._sites.features
@@ -55,6 +60,7 @@ class Faults:
             "array paused": self._array_paused,
             "disk stalls": self._disk_stalls,
             "clock jumps": self._clock_jumps,
+            "side files fail": self._side_files_fail,
         }
         if features.has_host_faults:
             kinds |= {
@@ -78,6 +84,7 @@ class Faults:
     async def run(self, seconds: float, mean_pause: float) -> None:
         """Inject faults for ``seconds``, on average ``mean_pause`` seconds apart. Call :meth:`heal` afterwards."""
         end = self._loop.time() + seconds
+        self._is_running = not self._sites.features.lossy
         while self._kinds and self._loop.time() < end:
             next_fault = self._loop.time() + mean_pause * self._random.expovariate(1.0)
             await self._undo_until(min(next_fault, end))
@@ -106,6 +113,18 @@ class Faults:
         if value.state is PairState.COPY and value.source is Side.S_VOL and self._random.random() < 0.8:
             (source,) = (array for array in self._arrays if array.serial != value.p_serial)
             self._loop.call_later(0.8 * self._random.random(), self._cut_power, source, context=Context())
+
+    def _on_overwriting(self, target: SimulatedArray) -> None:
+        """Possibly interrupt a resync: take the link down so that the operator takes over, or cut the power."""
+        if self._is_running and self._random.random() < self._in_resync:
+            takes_over = self._sites.features.force and self._random.random() < 0.8
+            strike = partial(self._strike, "link down") if takes_over else partial(self._cut_power, target)
+            self._loop.call_later(0.01 * self._random.random(), strike, context=Context())
+
+    def _on_restoring(self, array: SimulatedArray) -> None:
+        if self._is_running and self._random.random() < 0.4:
+            seconds = 0.01 * array.disk.device.slowness * self._random.random()
+            self._loop.call_later(seconds, self._cut_power, array, context=Context())
 
     def _cut_power(self, array: SimulatedArray) -> None:
         if not self._over:
@@ -221,6 +240,7 @@ class Faults:
             return
         self._array_down(array, power=True)
         backups.restore(array)
+        self._sites.images.on_disk_replaced(array)
         self._journal.fault("array turned back", array.name)
 
     def _host_down(self) -> None:
@@ -241,6 +261,7 @@ class Faults:
 
     def _array_paused(self) -> None:
         array = self._random.choice(self._arrays)
+        array.disk.device.fault_count += 1  # to the array, its disk seems to have stalled
         self._pause("array paused", array.name, array.process)
 
     def _shim_paused(self) -> None:
@@ -303,6 +324,16 @@ class Faults:
         if array.disk.device.is_healthy and array.state.device.is_healthy:  # do not undo a persistent fault
             set_error_rate(0.3)
             self._begin("disk fails", name, lambda: set_error_rate(0.0), 2.0)
+
+    def _side_files_fail(self) -> None:
+        """Fill the storage of an array's side files, or make some of its operations fail. The volumes still work."""
+        array = self._random.choice(self._arrays)
+        name, storage = array.name + " side files", array.side_files
+        if name in self._busy:
+            return
+        kind, attribute, value = self._random.choice((("full", "is_full", True), ("fail", "error_rate", 0.2)))
+        self._begin(f"side files {kind}", name, partial(setattr, storage, attribute, getattr(storage, attribute)), 8.0)
+        setattr(storage, attribute, value)
 
     # ----------------------------------------------------------------------------------------------------- the witness
 

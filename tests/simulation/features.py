@@ -20,6 +20,8 @@ class Schedule(Enum):
     """One array restarts with a restored backup, without its state directory, or with an edited configuration."""
     FULL_LINK = auto()
     """The hosts write more than the link can carry."""
+    INTERRUPTED_RESYNC = auto()
+    """The source's site is lost during a resync, and the operator forces a takeover at the target."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +79,7 @@ def draw_features(seed: int) -> Features:
 
 
 def _draw_stretched(random: Random) -> Features:
-    (schedule,) = random.choices(tuple(Schedule), weights=(28, 58, 10, 4))
+    (schedule,) = random.choices(tuple(Schedule), weights=(28, 58, 10, 4, 0))
     pairs = random.choice(((DATA,), (DATA,), (DATA, LOG), (DATA, LOG), (DATA, QUORUM)))
     features = Features(
         pairs,
@@ -92,6 +94,9 @@ def _draw_stretched(random: Random) -> Features:
     )
     if schedule is Schedule.FULL_LINK:
         return replace(features, pairs=(DATA, BULK), group=(), has_shims=False)
+    if schedule is Schedule.PERSISTENT and random.random() < 0.15:
+        copy_rate = random.choice((0, 1 << 16))  # a slow copy lets the source clear dirty bits before it is lost
+        return replace(features, schedule=Schedule.INTERRUPTED_RESYNC, fencing=None, copy_rate=copy_rate)
     return features
 
 

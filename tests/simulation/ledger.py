@@ -48,7 +48,7 @@ class Ledger:
         self.parted: list[Callable[[str], None]] = []
         """Listeners called with the pair when a split brain begins."""
         self.incomplete: list[Callable[[str, str], None]] = []
-        """Listeners called with (pair, serial) when an inconsistent replica is promoted."""
+        """Listeners called with (pair, serial) when an inconsistent replica or its resync image is promoted."""
 
     def truth(self, pair: str) -> PairEpoch:
         """Return the latest committed epoch."""
@@ -123,12 +123,13 @@ class Ledger:
         incomplete = self._takeovers.pop((pair, serial))
         own_side = Side.P_VOL if before.committed.p_serial == serial else Side.S_VOL
         whole = before.was_in_sync or before.committed.source is own_side
-        if (before.committed.superseded == serial or not whole) and not incomplete:
+        restores = value.is_restored and bool(before.image)
+        if (before.committed.superseded == serial or not whole) and not (incomplete or restores):
             what = "which is superseded" if whole else "whose replica is inconsistent"
             self._journal.violated(f"{pair}: epoch {value.epoch} promotes array {serial}, {what}")
         self._go_alone(serial, pair, value)
-        if not whole:
-            self._journal.outcomes["incomplete half promoted"] += 1
+        if restores or not whole:  # tests.simulation.images checks the contents of a restored replica
+            self._journal.outcomes["takeover with image" if restores else "incomplete half promoted"] += 1
             for listener in self.incomplete:
                 listener(pair, serial)
 

@@ -9,11 +9,12 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry, par
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS, HOST_PATH_TIMEOUT_SECONDS
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.stretched.history import EMPTY, Kind, Operation
-from tests.simulation.arrays import LUNS, PORTAL
+from tests.simulation.arrays import LUNS, PORTAL, REGIONS
 from tests.simulation.clients import (
     FLUSH,
     INQUIRY,
@@ -130,7 +131,7 @@ class MultipathHost(HostMachine):
         self._arrays = arrays
         self._features = sites.features
         self._oracle = oracle
-        self._durability = Durability(sites.journal, sites.arrays)
+        self._durability = Durability(sites.journal, sites.arrays, sites.order)
         self._seen: dict[tuple[str, int], int] = {}
 
     def start_cluster(self) -> None:
@@ -154,6 +155,8 @@ class MultipathHost(HostMachine):
                 await self._flush(pair, path)
             elif chance < 0.1:
                 await self._read_during_write(pair, path)
+            elif chance < 0.25:
+                await self._write_region(pair, random.randrange(REGIONS[pair]), path)
             else:
                 (kind,) = random.choices((Kind.READ, Kind.WRITE, Kind.SWAP), weights=(4, 4, 2))
                 await self._run(_Command(pair, random.randrange(BLOCKS), kind), path)
@@ -176,14 +179,37 @@ class MultipathHost(HostMachine):
 
         await asyncio.gather(self._run(_Command(pair, lba, Kind.WRITE), path), read())
 
+    async def _write_region(self, pair: str, region: int, path: HostPath) -> bool:
+        """Write with FUA outside the contested blocks, so that a resync has several regions to copy in turn."""
+        lba, value = region * REGION_BYTES // BLOCK + BLOCKS, self._oracle.new_value()
+        write = self._durability.begin_write(pair, value)
+        if is_written := await self._succeeds(path, pair, write_cdb(lba, 1, fua=True), numbered(value, 1)):
+            self._durability.on_write_acknowledged(write, fua=True)
+        return is_written
+
+    async def write_every_region(self, array: str) -> None:
+        """Write to the volumes in turn, each time after the previous write has succeeded. Any process may call this."""
+
+        async def write() -> None:
+            for region in reversed(range(max(REGIONS[pair] for pair in self._features.data_pairs))):
+                for pair in self._features.data_pairs:
+                    while not await self._write_region(pair, region % REGIONS[pair], self.paths[array]):  # noqa: ASYNC110 (time is virtual)
+                        await asyncio.sleep(_RETRY_SECONDS)
+
+        await self.call(write)
+
     async def _flush(self, pair: str, path: HostPath) -> None:
         covered = self._durability.begin_flush(pair)
+        if await self._succeeds(path, pair, FLUSH):
+            self._durability.check(covered)
+
+    async def _succeeds(self, path: HostPath, pair: str, cdb: bytes, data: bytes = b"") -> bool:
         try:
-            outcome = await path.client.execute(LUNS[pair], FLUSH, timeout=HOST_COMMAND_TIMEOUT_SECONDS)
-            if outcome.status == ScsiStatus.GOOD:
-                self._durability.check(covered)
+            outcome = await path.client.execute(LUNS[pair], cdb, data, timeout=HOST_COMMAND_TIMEOUT_SECONDS)
         except SessionError:
             path.failed_until = self._journal.clock() + _PATH_CHECK_SECONDS
+            return False
+        return outcome.status == ScsiStatus.GOOD
 
     async def _run(self, command: _Command, path: HostPath) -> None:
         """Send a command until it has a final result, changing the path after a path failure."""

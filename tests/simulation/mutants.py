@@ -35,6 +35,7 @@ from target.runtime.batching import Batcher
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.state.metadata_store import MetadataStore
 from target.volumes.unflushed_writes import UnflushedWrites
+from tests.simulation.image_mutants import IMAGE_MUTANTS
 from tests.simulation.state_directory import SimulatedBitmapFile
 from tests.simulation.stretched_mutants import STRETCHED_MUTANTS, Patch
 
@@ -349,6 +350,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "flush-error-told-once": ((UnflushedWrites, "mark_all_lost", _told_once), (Replica, "flush", _told_to_nobody_else)),
     "quorum-open-to-all": ((host_access, "_quorum_write_status", _open_to_all),),
     **STRETCHED_MUTANTS,
+    **IMAGE_MUTANTS,
 }
 """Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""
 

@@ -76,6 +76,8 @@ class Operator:
         self.calm = False
         self.rewrite_in_place: Callable[[str], None] = lambda pair: None
         """Callback that rewrites a pair's volumes in place at both arrays, to clear lost writes."""
+        self.accept_incomplete: Callable[[str], None] = lambda array: None
+        """Called with the name of an array before a takeover with ``--incomplete``."""
         self._random = random
         self._journal = journal
         self._registers = registers
@@ -152,6 +154,8 @@ class Operator:
         if any(self._forced.get(name, array) != array for name in self._pairs) and not self._may_cause_split_brain():
             return
         incomplete = self._may_cause_split_brain()
+        if incomplete:
+            self.accept_incomplete(array)
         for unit in units:
             self._forced[unit.status.pair_name] = array
             self._ledger.forced(unit.status.pair_name, SERIALS[array], incomplete=incomplete)

@@ -81,6 +81,8 @@ class PairctlOperator:
                 self._oracle.on_release_sent()
             if verb == "takeover" and options == ["--force"]:
                 await self._accept_risk_of_takeover(array, name)
+            if "--incomplete" in options:
+                self._sites.images.accept_incomplete(array.name)
             reply = await self.run(array, " ".join((verb, name, *options)))
             if reply.status in (_TAKEOVER_SUCCEEDED if verb == "takeover" else (0,)):
                 return True

@@ -6,9 +6,11 @@ from random import Random
 from tests.simulation.arrays import SERIALS, SimulatedArray
 from tests.simulation.event_loop import Process, VirtualLoop
 from tests.simulation.features import Features
+from tests.simulation.images import Images
 from tests.simulation.journal import Journal
 from tests.simulation.network import Network
 from tests.simulation.witness import SimulatedEtcd
+from tests.simulation.write_order import WriteOrder
 
 
 class Sites:
@@ -21,10 +23,12 @@ class Sites:
         self.network = Network(random, self.journal)
         self.network.loop = self.loop = VirtualLoop(self.network.connect, self.network.listen)
         self.journal.clock = self.loop.now
+        self.order = WriteOrder(self.loop.now)
         self.wall_offset = 1.7e9
         self.etcd = SimulatedEtcd(self.network, random, self.journal)
         a, b = (SimulatedArray(name, self.network, features) for name in SERIALS)
         self.arrays = a, b
+        self.images = Images(self.journal, self.arrays, self.order, Random(f"power losses of {seed}"))
         self.link = self.network.path(a.name, b.name), self.network.path(b.name, a.name)
         self.operator = Process("operator", self.network.machine("operator"), self.loop)
         self.lost_power: Callable[[str], None] = lambda serial: None

@@ -22,6 +22,7 @@ from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import PairRecord
 from storage_model.reservations.replicated import ReservationRecord
+from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import MediumFailure
 from target.runtime.state_watchdog import StateWatchdog
 from target.state.metadata_store import MetadataStore
@@ -58,9 +59,14 @@ class SimulatedStateDirectory:
         """Called with the changed pair records of each transaction when it becomes durable."""
         self.saved_table: Callable[[str, ReservationRecord], None] = lambda pair, record: None
         """Called with each persistent reservation record when it becomes durable."""
+        self.snapshots: list[SnapshotRecord] = []
+        """The snapshot records that a restart would load."""
+        self.stepped: Callable[[], None] = lambda: None
+        """Called after each transaction."""
         self._database = sqlite3.connect(":memory:", factory=_Database)
         self._backups: list[sqlite3.Connection] = []
         self._rows: dict[str, set[tuple[Any, ...]]] = {"pair": set(), "pair_reservation": set()}
+        self._snapshot_rows: list[tuple[Any, ...]] = []
         self._abandoned_pairs: dict[str, None] = {}
         self._abandoned_tables: dict[str, None] = {}
         self._store: MetadataStore
@@ -94,11 +100,17 @@ class SimulatedStateDirectory:
         """
         pairs, tables = self._changed_names("pair"), self._changed_names("pair_reservation")
         self.records.update({name: self._store.load_pair(name) for name in pairs})
+        self._load_snapshots()
         if self._store.watchdog._is_stalled:
             self._abandoned_pairs |= dict.fromkeys(pairs)
             self._abandoned_tables |= dict.fromkeys(tables)
         else:
             self._report(pairs, tables)
+        self.stepped()
+
+    def _load_snapshots(self) -> None:
+        if (rows := self._database.execute("SELECT * FROM snapshot").fetchall()) != self._snapshot_rows:
+            self._snapshot_rows, self.snapshots = rows, self._store.load_snapshots()
 
     def _report(self, pairs: list[str], tables: list[str]) -> None:
         for name in pairs:
@@ -135,12 +147,13 @@ class SimulatedStateDirectory:
         self.bitmaps = {name: bytearray(pages) for name, pages in image.bitmaps.items()}
         self.records.update({name: self._store.load_pair(name) for name in self._changed_names("pair")})
         self._changed_names("pair_reservation")
+        self._load_snapshots()
 
     def erase(self) -> None:
         """Replace the directory with an empty one. The array must not be running."""
         sqlite3.Connection.close(self._database)
         self._database = sqlite3.connect(":memory:", factory=_Database)
-        self.bitmaps, self.records = {}, {}
+        self.bitmaps, self.records, self.snapshots, self._snapshot_rows = {}, {}, [], []
 
     def close(self) -> None:
         for database in (self._database, *self._backups):
@@ -186,6 +199,7 @@ class _Writer:
 
     def _end(self) -> None:
         if self._device.is_hung:
+            self._device.fault_count += 1
             asyncio.get_running_loop().call_later(HUNG_POLL_SECONDS, self._end)
             return
         save = self._queue.popleft()

@@ -12,6 +12,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.features import DATA, QUORUM, Schedule
 from tests.simulation.fencers import Fencers
 from tests.simulation.full_link import saturate_link
+from tests.simulation.interrupted_resync import InterruptedResync
 from tests.simulation.multipath import BLOCKS, MultipathHost
 from tests.simulation.oracle import Oracle
 from tests.simulation.pairctl_operator import PairctlOperator
@@ -151,6 +152,8 @@ class StretchedCluster:
             case Schedule.FULL_LINK:
                 await saturate_link(self.sites, self.operator)
                 self._needs_operator = True
+            case Schedule.INTERRUPTED_RESYNC:
+                await self._interrupt_resync(self._random.choice(self.sites.arrays))
 
     async def _inject_transient_faults(self) -> None:
         """Inject overlapping faults while hosts write quickly, nodes fence each other, and the operator interferes."""
@@ -272,6 +275,33 @@ class StretchedCluster:
         for pair in pairs:
             await self._nodes[array].complete(Kind.WRITE, pair, array)
 
+    async def write_every_region(self, array: str) -> None:
+        problem = f"hosts cannot write at {array}, although it is the only or a healthy array"
+        await self._within(STALL_FAILOVER_SECONDS, problem, [self._nodes[array].write_every_region(array)])
+
+    async def write_first_region(self, array: str) -> None:
+        problem = f"hosts cannot write at {array} after a forced takeover"
+        await self._within(STALL_FAILOVER_SECONDS, problem, [self._write_all(array, self._pairs)])
+
+    def expect_operator(self) -> None:
+        """Let the operator help with the recovery, and excuse the loss of unflushed writes from now on."""
+        self._needs_operator, self._is_redundant = True, False
+
+    async def _interrupt_resync(self, target: SimulatedArray) -> None:
+        """Lose the source during a resync, which may have restarted or lost its image, and take over at the target."""
+        random, scenario = self._random, InterruptedResync(self, target)
+        self.set_think_time(random.choice((0.1, 1.0, 5.0)))
+        await scenario.diverge()
+        if random.random() < 0.15:
+            self._journal.fault("side files fail", target.name)
+            target.side_files.error_rate = 0.1
+        if random.random() < 0.5:
+            await scenario.cut_power_in_resync(random.randrange(60), also_at_source=False)
+        await scenario.lose_source(random.randint(1, 10))
+        target.side_files.error_rate = 0.0
+        self.set_think_time(1.0)
+        await scenario.take_over(random.randrange(40))
+
     async def _replace_state(self, array: SimulatedArray) -> None:
         """Restart an array with an old backup, a copy of an old volume, no state, or a file without ``stretched``."""
         self.set_think_time(0.3)
@@ -293,6 +323,9 @@ class StretchedCluster:
             array.state.erase()
             if kind == "rebuilt":
                 array.disk.volumes.clear()
+                array.side_files.files.clear()
+        if kind != "reconfigured":
+            self.sites.images.on_disk_replaced(array)
         await asyncio.sleep(self._random.choice((0.1, 5.0)))
         array.start()
         await asyncio.sleep(8.0)
