@@ -9,7 +9,6 @@ unflushed writes from the image, exactly as it would from the suspended replica.
 import logging
 from asyncio import Lock, create_task
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -35,6 +34,9 @@ from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 from target.snapshots.array_snapshots import ArraySnapshots
 
 log = logging.getLogger("pairvol.pair")
+
+_CHANGE_QUERY_SECONDS = 0.5
+"""The time that a commit waits for the list of an image's changes. Ceph must query every object of the volume."""
 
 _Assignments = dict[str, tuple[int, str]]
 """The new ``image`` and ``image_problem`` of pair records, by pair name."""
@@ -173,9 +175,17 @@ class ResyncImages:
     async def _has_changed(self, number: int, targets: Sequence[Replica]) -> bool:
         """Return True if one of the consistent ``targets`` is newer than its image ``number``, or may be."""
         volumes = [each.identity.volume_name for each in targets if each.record.image == number]
-        with suppress(UserError, VolumeError):
+
+        async def has_changes() -> bool:
             return any([await self._snapshots.get_snapshots(volume).list_changes(number) for volume in volumes])
-        return True
+
+        task = create_task(has_changes())
+        try:
+            return bool(await self._wait_for(task, _CHANGE_QUERY_SECONDS))
+        except (TimeoutError, UserError, VolumeError):
+            return True
+        finally:
+            task.cancel()
 
     async def _take_missing(self, epochs: EpochsByPair, targets: Sequence[Replica], assigned: _Assignments) -> None:
         """Take images of the consistent ``targets`` that have none, and add the results to ``assigned``."""
