@@ -312,6 +312,17 @@ class RbdImage:
 
         return await self._call(self._snapshot_threads, read, {errno.ENOENT: f"there is no snapshot {name}"})
 
+    async def list_snapshot_ranges(self, name: str, offset_bytes: int, length_bytes: int) -> list[tuple[int, int]]:
+        """Return (offset, length) of the allocated parts of a snapshot's range. Raises ImageUnusable if it is gone."""
+
+        def query() -> list[tuple[int, int]]:
+            with self._borrow_reader(name) as reader:
+                found = _list_ranges(reader, offset_bytes, length_bytes, None, whole_object=False)
+                self._check_snapshot_exists(name, reader)
+                return found
+
+        return await self._call(self._snapshot_threads, query, {errno.ENOENT: f"there is no snapshot {name}"})
+
     async def list_differences(self, name: str, offset_bytes: int, length_bytes: int) -> list[tuple[int, int]]:
         """Return (offset, length) of the parts of a range that may differ from a snapshot.
 

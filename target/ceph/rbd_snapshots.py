@@ -18,7 +18,7 @@ from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError
 from target.ceph.rbd_image import ImageUnusable
-from target.ceph.rbd_volume import RbdVolume
+from target.ceph.rbd_volume import MAX_STATUS_OBJECTS, RbdVolume
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
 from target.snapshots.overlay import Overlays
 from target.snapshots.write_back import write_back
@@ -71,7 +71,7 @@ class RbdSnapshots:
         self._removal_lock = asyncio.Lock()
         self._used_bytes: dict[int, int] = {}
         self._successors: dict[int, str | None] = {}  # the next RBD snapshot when each estimate was made
-        self._is_restoring = False
+        self._is_restoring = self._is_closed = False
         self._reclaim_until = 0.0
         self._poller: asyncio.Task[None] | None = None
         self._record_loss: Invalidate
@@ -170,12 +170,8 @@ class RbdSnapshots:
             await self._record_loss([number], reason)
             await self.overlays.delete(number)
 
-    async def erase(self, reason: str) -> None:
-        """Also remove the snapshots that other gateways have made. The administrator's own snapshots remain."""
-        if self._creations:
-            await self._limit(asyncio.wait(self._creations.values()), REQUEST_TIMEOUT_SECONDS)
-        for number in sorted(self._valid):
-            await self._lose(number, reason)
+    async def erase_unrecorded(self) -> None:
+        """Remove the snapshots that other gateways have made. The administrator's own snapshots remain."""
         for name in await self._list_names():
             if name.startswith(NAME_PREFIX):
                 await self._remove_by_name(name)
@@ -191,8 +187,10 @@ class RbdSnapshots:
         )
 
     async def block_status(self, number: int, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        self._require(number)
-        return [Extent(offset_bytes, length_bytes, is_mapped=True)]
+        volume = self._volume
+        length = min(length_bytes, MAX_STATUS_OBJECTS * volume.image.object_bytes)
+        mapped = await self._query(number, lambda name: volume.image.list_snapshot_ranges(name, offset_bytes, length))
+        return build_extents(offset_bytes, offset_bytes + length, mapped, volume.block_length)
 
     async def list_changes(self, number: int) -> list[tuple[int, int]]:
         volume, size_bytes = self._volume, self._require(number).size_bytes
@@ -236,7 +234,7 @@ class RbdSnapshots:
         return self._used_bytes.get(number, 0) if number in self._valid else 0
 
     async def close(self) -> None:
-        self._volume.reclaim_space = None
+        self._is_closed, self._volume.reclaim_space = True, None
         tasks = [*self._creations.values(), *self._removals.values(), *filter(None, [self._poller])]
         for task in tasks:
             task.cancel()
@@ -288,6 +286,8 @@ class RbdSnapshots:
         return names
 
     def _start_polling(self) -> None:
+        if self._is_closed:
+            return
         self._update_reclaim_hook()
         if self._poller is None or self._poller.done():
             self._poller = asyncio.create_task(self._poll())

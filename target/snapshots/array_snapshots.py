@@ -295,6 +295,8 @@ class ArraySnapshots:
                 await self.invalidate(volume, reason)
                 for record in self.list_records(volume=volume):
                     await self.get_snapshots(volume).remove(record.number)
+        if volume in self.volumes:
+            await self.get_snapshots(volume).erase_unrecorded()
 
     def _start_deletion(self, record: SnapshotRecord) -> None:
         key = record.number, record.volume

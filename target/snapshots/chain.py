@@ -228,6 +228,9 @@ class SnapshotChain:
             self._drop(file, reason)
         await self._wait_loss_recorded()
 
+    async def erase_unrecorded(self) -> None:
+        """Do nothing, because unknown side files were deleted when the volume was opened."""
+
     def _drop(self, file: SideFile, reason: str) -> None:
         """Remove ``file`` and the older ones, which depend on it, from the chain, and start to record that."""
         end = self._files.index(file) + 1

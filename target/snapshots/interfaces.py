@@ -105,6 +105,10 @@ class VolumeSnapshots(Protocol):
         """Discard a snapshot at once, together with those that depend on it."""
         ...
 
+    async def erase_unrecorded(self) -> None:
+        """Delete the snapshots of the volume that are not in this array's catalog, for a SANITIZE."""
+        ...
+
     async def read(self, number: int, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read from a snapshot. Raises ``SnapshotLost``."""
         ...

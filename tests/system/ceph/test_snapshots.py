@@ -1,25 +1,45 @@
 """Snapshots of RBD volumes on a real cluster. Each creation or removal takes a second, so the tests make few."""
 
 import asyncio
+import json
 import random
+import struct
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
+from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
 from target.ceph import rbd_snapshots
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.record import Member
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
-from tests.support.disk_user import SECONDS
+from tests.support.disk_user import GOOD, SECONDS, read_cdb
+from tests.support.management import local_pairctl
+from tests.support.pair_of_arrays import PairOfArrays
+from tests.support.pairctl import pairctl
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 from tests.system.ceph.gateways import Gateways
 
 pytestmark = pytest.mark.slow
 OBJECT_BYTES = 4 << 20
 X, Y = b"x" * 4096, b"y" * 4096
+
+
+async def list_rbd_snapshots(gateways: Gateways) -> list[str]:
+    listing = await asyncio.to_thread(gateways.ceph.run, "rbd", "snap", "ls", "--format=json", gateways.image)
+    return [each["name"] for each in json.loads(listing)]
+
+
+async def succeed(state_dir: Path, *arguments: str) -> str:
+    status, output, error = await local_pairctl(state_dir, *arguments)
+    assert status == 0, error
+    return output
 
 
 async def test_changes_restore_and_space_are_right_and_a_removed_snapshot_is_never_read(
@@ -40,6 +60,8 @@ async def test_changes_restore_and_space_are_right_and_a_removed_snapshot_is_nev
         await volume.unmap(2 * OBJECT_BYTES + 4096, OBJECT_BYTES - 4096)  # truncates one
         await volume.write(5 * OBJECT_BYTES - 512, random.randbytes(1024))  # creates two
         assert sum(length for _, length in await rbd.list_changes(number)) <= 4 * OBJECT_BYTES
+        extents = await rbd.block_status(number, 0, len(before))
+        assert [each.offset_bytes for each in extents if each.is_mapped] == [at * OBJECT_BYTES for at in range(4)]
         await wait_until(lambda: rbd.get_used_bytes(number) == 3 * OBJECT_BYTES, within=SECONDS, what="the estimate")
         await snapshots.restore(number)
         assert await volume.read(0, len(before)) == before
@@ -57,3 +79,73 @@ async def test_changes_restore_and_space_are_right_and_a_removed_snapshot_is_nev
     finally:
         await snapshots.detach("disk")
         await volume.close()
+
+
+async def test_paired_image_restores_its_resync_image_and_a_snapshot(gateways: Gateways, tmp_path: Path) -> None:
+    backends = {"b": {"rbd": gateways.image, "ceph_conf": gateways.ceph.conf}}
+    arrays = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", copy_rate="1MiB", backends=backends)])
+
+    async def content() -> bytes:
+        return (await asyncio.to_thread(gateways.content)).rstrip(b"\0")
+
+    async def begins_with(data: bytes) -> bool:
+        return (await content()).startswith(data)
+
+    async def is_readable() -> bool:
+        return (await arrays.b.read(0, 0)).status == GOOD
+
+    await arrays.start()
+    try:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        await a.write(0, 0, X)
+        await succeed(b.state, "snapshot", "create", "data", "one")
+        await a.write(0, 8, X)
+        await a.control(0, PairOut.SPLIT)
+        for index in range(32):
+            await a.write(0, index * 2048, Y * 256)
+        await pairctl(a.port, "resync", "data")  # its commit continues if Ceph makes the command time out
+        await wait_until(lambda: begins_with(Y), within=SECONDS, what="the first copied region")
+        await a.kill()
+        await b.until(0, PairState.PSUE)
+        await pairctl(b.port, "takeover", "data", "--force", "--yes-i-know", "data")
+        await wait_until(is_readable, within=SECONDS, what="the restore")
+        assert await content() == X + X
+        assert b.session is not None
+        await b.session.logout()
+        await succeed(b.state, "snapshot", "restore", "data", "one")
+        assert await content() == X
+        await succeed(b.state, "snapshot", "delete", "data", "one")
+
+        async def has_no_snapshots() -> bool:
+            return not await list_rbd_snapshots(gateways)
+
+        await wait_until(has_no_snapshots, within=SECONDS, what="the removal of the resync image")
+        assert not list(tmp_path.rglob("*.snapshots"))
+    finally:
+        await arrays.stop()
+
+
+async def test_snapshot_of_a_shared_image_survives_a_failover_but_not_a_sanitize(
+    gateways: Gateways, tmp_path: Path
+) -> None:
+    state, name = tmp_path / "state", "volume0"
+    one, two = await gateways.start(1, "--state-dir", str(state)), await gateways.start(2)
+    assert await one.write(0, X) == GOOD
+    await succeed(state, "snapshot", "create", name, "one")
+    assert (await pairctl(gateways.arrays[2].port, "activate", "0"))[0] == 0
+    await two.until(GOOD)
+    assert await two.write(0, Y) == GOOD
+    status, _, error = await local_pairctl(state, "snapshot", "create", name, "two")
+    assert (status, error.count("\n")) == (2, 1) and f"rbd snap create {gateways.image}@two" in error
+    export = "snapshot", "export", name, "one", "--host", "iqn.2026-11.org.example:backup", "--json"
+    lun = json.loads(await succeed(state, *export))["luns"][0]["lun"]
+    backup = (await gateways.user(1, "backup")).session
+
+    async def read_export() -> bytes:
+        return bytes((await backup.execute(lun, read_cdb(0, 8), b"", len(X))).data_in)
+
+    assert await wait_until(read_export, within=SECONDS, what="the export") == X
+    assert await two.do(struct.pack(">BB8x", 0x48, 0x02)) == GOOD  # SANITIZE, BLOCK ERASE
+    assert await list_rbd_snapshots(gateways) == [] and await read_export() == b""
+    assert "invalid" in await succeed(state, "snapshot", "list")

@@ -242,7 +242,7 @@ async def test_erase_removes_the_snapshots_of_all_gateways_and_reports_the_other
 ) -> None:
     await site.create()
     site.image.snapshots |= {"pairvol.other.20260101T000000.000Z": b"", "manual": b""}
-    await site.rbd.erase("sanitized")
+    await site.snapshots.erase("disk", "sanitized")
     assert list(site.image.snapshots) == ["manual"] and site.states == [SnapshotState.INVALID]
     assert "rbd snap rm rbd/disk@manual" in caplog.text
 
