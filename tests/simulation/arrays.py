@@ -4,7 +4,7 @@ import asyncio
 import errno
 import secrets
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -183,6 +183,7 @@ class SimulatedArray:
         self.crashed: Callable[[], None] = lambda: None
         """Called after a crash or a power loss has changed the disks."""
         self._array: _Composed | None = None
+        self._is_serving = False
         self._network = network
 
     @property
@@ -224,11 +225,17 @@ class SimulatedArray:
                 self._network.journal.note(self.name, "cannot start:", error)
                 await asyncio.sleep(_RESTART_SECONDS)
             else:
+                self._is_serving = True
                 return
+
+    def run_in_array(self, command: Callable[[Array], Coroutine[None, None, None]]) -> None:
+        """Start ``command`` in the array's process, unless the array is down, starting or stopping."""
+        if self._array is not None and self.process is not None and self._is_serving:
+            _ = self.process.start(command(self._array))
 
     async def stop(self) -> None:
         """Stop the array as SIGTERM does, and kill it if that takes too long."""
-        array, process = self._array, self.process
+        array, process, self._is_serving = self._array, self.process, False
         if array is not None and array.portal is not None and process is not None:
             stopping = process.start(array.stop(gracefully=True))
             if (await asyncio.wait([stopping], timeout=_STOP_TIMEOUT_SECONDS))[0]:
@@ -246,6 +253,7 @@ class SimulatedArray:
         if power:
             self.machine.up = False
         self.process = self._array = None
+        self._is_serving = False
 
     def image(self) -> Image:
         """Return a backup of the durable data, for :meth:`restore`."""

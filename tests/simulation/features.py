@@ -51,6 +51,8 @@ class Features:
     fencing: Fencing | None = None
     tardy: float = 0.0
     """Probability of a delayed write, which PREEMPT AND ABORT must wait for."""
+    has_snapshots: bool = False
+    """Whether an operator creates and deletes snapshots."""
     # The remaining features apply to active/passive pairs only.
     force: float = 0.0
     split_brain: float = 0.0
@@ -75,7 +77,9 @@ def is_stretched(seed: int) -> bool:
 
 def draw_features(seed: int) -> Features:
     random = Random(f"features of {seed}")  # string seeds do not depend on PYTHONHASHSEED
-    return _draw_stretched(random) if is_stretched(seed) else _draw_active_passive(random)
+    features = _draw_stretched(random) if is_stretched(seed) else _draw_active_passive(random)
+    keeps_disks = features.schedule not in (Schedule.REPLACED_STATE, Schedule.FULL_LINK) and not features.turned_back
+    return replace(features, has_snapshots=keeps_disks and random.random() < 0.2)
 
 
 def _draw_stretched(random: Random) -> Features:

@@ -84,6 +84,8 @@ class Images:
         """Called before each write to an replica that is being resynced, except in its initial copy."""
         self.restoring: Callable[[SimulatedArray], None] = lambda array: None
         """Called when a forced takeover that restores a resync image has been committed."""
+        self.checked: Callable[[SimulatedArray], None] = lambda array: None
+        """Called after each check, for other checks that assume a power loss."""
         for array in arrays:
             array.disk.applying = partial(self._on_applying, array)
             array.disk.stepped = partial(self._on_step, array)
@@ -201,10 +203,21 @@ class Images:
         for pair, replica in replicas.items():
             if not replica.is_exempt and (values := self._recover(replica, needed - {0})):
                 contents[pair] = values
+        self._check_group(array, "the group", contents)
+        self.checked(array)
+
+    def check_snapshot(self, array: SimulatedArray, contents: Contents) -> None:
+        """Check that an operator's new snapshot is of one point in time."""
+        for pair, values in contents.items():
+            if not (replica := self._replicas[array.name][pair]).is_exempt:
+                self._check_order(replica, "a snapshot", values)
+        self._check_group(array, "a snapshot of the group", contents)
+
+    def _check_group(self, array: SimulatedArray, what: str, contents: Contents) -> None:
         since = max((self._together_since[array.name], *(self._since[pair] for pair in self._group)))
         if since < inf:
-            for pair, other in permutations(self._group, 2):
-                self._require(array, "the group", self._order.find_missing(contents, pair, other, since))
+            for pair, other in permutations([pair for pair in self._group if pair in contents], 2):
+                self._require(array, what, self._order.find_missing(contents, pair, other, since))
 
     def _recover(self, replica: _Replica, needed: set[int]) -> tuple[int, ...]:
         """Check and return the contents that a takeover would serve, or return () if the replica has become exempt."""
@@ -230,7 +243,7 @@ class Images:
         self._check_age(replica, "the resync image", values)
         return values
 
-    def _check_order(self, replica: _Replica, what: str, values: tuple[int, ...]) -> None:
+    def _check_order(self, replica: _Replica, what: str, values: Sequence[int]) -> None:
         pair = replica.pair
         self._require(replica.array, what, self._order.find_missing({pair: values}, pair, pair, self._since[pair]))
 

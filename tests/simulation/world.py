@@ -9,6 +9,7 @@ from tests.simulation.promises import checking_promises
 from tests.simulation.run import Result, run_until_violation, surroundings
 from tests.simulation.sites import Sites
 from tests.simulation.stretched import StretchedCluster
+from tests.simulation.user_snapshots import UserSnapshots
 
 Script = Callable[[StretchedCluster], Awaitable[None]]
 """A fixed sequence of faults, for situations that random seeds rarely produce."""
@@ -37,6 +38,8 @@ def run_seed(
         for array in sites.arrays:
             array.start()
         await cluster.start()
+        if sites.features.has_snapshots:
+            UserSnapshots(sites, seed).start()
         await (script(cluster) if script and isinstance(cluster, StretchedCluster) else cluster.inject_faults())
         await cluster.finish()
 
