@@ -45,6 +45,7 @@ class ArraySnapshots:
         self.volumes: dict[str, SnapshotVolume] = {}
         """The attached volumes, by name."""
         self._creation_lock = Lock()
+        self._preparing = 0  # the number of the snapshot that is not active yet, or 0
         self._save_lock = Lock()
         self._in_doubt: dict[tuple[int, str], SnapshotRecord] = {}  # the catalog may differ from _records here
         self._deletions: dict[tuple[int, str], Task[None]] = {}
@@ -186,10 +187,12 @@ class ArraySnapshots:
     async def _take(self, records: Sequence[SnapshotRecord], check: Callable[[], None]) -> float:
         """Prepare and activate a snapshot. Return the seconds for which writes were paused."""
         number, volumes = records[0].number, [self.volumes[each.volume] for each in records]
-        await gather_all(self.get_snapshots(each.volume).prepare(each) for each in records)
-        await self._save(records)
-        paused_at = self._clock()
         with ExitStack() as stack:
+            self._preparing = number
+            stack.callback(setattr, self, "_preparing", 0)
+            await gather_all(self.get_snapshots(each.volume).prepare(each) for each in records)
+            await self._save(records)
+            paused_at = self._clock()
             pauses = {volume: stack.enter_context(ExitStack()) for volume in volumes}
             for volume, pause in pauses.items():
                 pause.enter_context(volume.paused())
@@ -268,6 +271,8 @@ class ArraySnapshots:
         """Durably delete a snapshot, or only that of ``volumes``. With ``wait``, return after its space is freed."""
         async with self._save_lock:
             records = [each for each in self.list_records(number=number) if volumes is None or each.volume in volumes]
+            if records and number == self._preparing:
+                raise UserError(f"snapshot {records[0].name} is being created; wait until that has finished")
             states = {each.state for each in records}
             if SnapshotState.RESTORING in states and SnapshotState.INVALID not in states:
                 raise UserError(f"snapshot {records[0].name} is being restored; complete that first")
