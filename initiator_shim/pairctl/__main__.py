@@ -46,6 +46,7 @@ from initiator_shim.pairctl.exit_codes import (
 )
 from initiator_shim.pairctl.health_view import format_findings, format_health, format_status
 from initiator_shim.pairctl.hints import general_hint
+from initiator_shim.pairctl.image_restore import wait_for_restore
 from initiator_shim.pairctl.management.registry import CliCommand
 from initiator_shim.pairctl.operations import (
     change_pairs,
@@ -61,7 +62,7 @@ from initiator_shim.pairctl.progress import (
     is_copying_or_verifying,
     redraw,
 )
-from initiator_shim.pairctl.takeover import format_takeover_outcomes
+from initiator_shim.pairctl.takeover import TakeoverResult, format_takeover_outcomes
 from initiator_shim.pairctl.verify_and_rate import is_verifying, set_copy_rate, start_verify, verify_outcome
 from storage_model.errors import PairvolError, UserError
 from storage_model.faults.syntax import parse_fault
@@ -423,6 +424,9 @@ async def _cmd_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
         incomplete=args.incomplete,
         owner=_parse_owner(args.owner),
     )
+    if not args.incomplete and max(results.values()) <= TakeoverResult.PVOL_PSUE:
+        exit_code = await wait_for_restore(session, units, args.timeout_seconds, _error_printer(units))
+        results = {name: exit_code or result for name, result in results.items()}
     if args.json:
         after = await _refresh_status(session, units, args)
         pairs = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]

@@ -389,7 +389,8 @@ def _add_takeover(takeover: argparse.ArgumentParser) -> None:
     takeover.add_argument(
         "--incomplete",
         action="store_true",
-        help="with --force: promote even a superseded, stale or inconsistent replica",
+        help="with --force: promote even a superseded, stale or inconsistent replica as it is, and discard its resync"
+        " image",
     )
     takeover.add_argument(
         "--owner",

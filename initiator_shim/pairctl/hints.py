@@ -47,6 +47,7 @@ _DEFAULT_HINTS = {
     Refusal.NO_VOTE: "; check pairctl status, then retry",
     Refusal.NOT_ADMIN: "; run pairctl on the array's machine, or add admin = true to its [[access]] rule",
     Refusal.BUSY: "; retry",
+    Refusal.RESTORING: "; see pairctl status",
     Refusal.HAS_DATA: "; to discard that data, add --overwrite",
     Refusal.HAS_HOSTS: "; log them out (pairctl array lists them), or add --overwrite",
     Refusal.WRONG_DIRECTION: (

@@ -11,7 +11,7 @@ from enum import Enum, IntEnum
 from initiator_shim.pairctl.exit_codes import EX_CMDRJE, EX_INVSTP, EX_VOLCRE, EX_VOLCUR, refusal_exit_code
 from initiator_shim.pairctl.hints import refusal_hint
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
-from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
 
 
 class TakeoverResult(IntEnum):
@@ -79,6 +79,8 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
         raise _refusal_error(EX_INVSTP, Refusal.NOT_PAIRED, status)
     if status.is_isolated and not force:
         raise _refusal_error(EX_CMDRJE, Refusal.ISOLATED, status)
+    if status.image is not None and status.image.state is ImageState.RESTORING:
+        return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)  # an earlier takeover has started that restore
     # A stretched P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.
     is_blocked = status.state is PairState.PSUE and status.host_service is HostService.NONE
     stopped = not linked and (status.arbiter or is_blocked or StatusFlag.STALE in status.flags)

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from storage_model.health.facts import Service
+from storage_model.health.image_findings import check_resync_image
 from storage_model.health.report import Finding, Fix, Kind
 from storage_model.health.service_findings import suggest_replacement
 from storage_model.health.volume_view import VolumeView
@@ -30,6 +31,7 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
     if not (view.link.rebuild_commands or view.link.retirement):  # otherwise the site's finding has the repair
         damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
         yield from damage or _check_suspension(view, status)
+    yield from check_resync_image(view)
     yield from _check_blocks(view, status)
     yield from _check_only_replica(view, status)
     if status.state is PairState.COPY and view.has(StatusFlag.LINK_UP):

@@ -52,6 +52,8 @@ class Kind(StrEnum):
     UNREADABLE = "unreadable"
     MISMATCH = "mismatch"
     INCONSISTENT = "inconsistent"
+    IMAGE_DROPPED = "image_dropped"
+    RESYNC_IMAGE = "resync_image"
     STALE = "stale"
     ONE_SITE_ONLY = "one_site_only"
     SETTINGS_DIFFER = "settings_differ"

@@ -8,7 +8,7 @@ from storage_model.health.site_findings import site_argument
 from storage_model.health.volume_view import VolumeView
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import sides_needing_force
-from storage_model.protocol.pair_status import HostService, StatusFlag
+from storage_model.protocol.pair_status import HostService, ImageState, StatusFlag
 
 _REFUSALS = {
     Service.READ_ONLY: "hosts can only read",
@@ -63,7 +63,8 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
 def _is_known_bad(view: VolumeView) -> bool:
     assert view.status is not None
     own = "p" if view.status.role is PairRole.P_VOL else "s"
-    return view.has(_STALE_FLAGS) or own in sides_needing_force(view.status)
+    has_image = view.status.image is not None and view.status.image.state is not ImageState.KEPT
+    return has_image or view.has(_STALE_FLAGS) or own in sides_needing_force(view.status)
 
 
 def _describe_risk(view: VolumeView) -> str:
@@ -83,6 +84,11 @@ def _suggest_takeover(view: VolumeView) -> tuple[Fix, ...]:
         return ()  # a takeover is not needed, or would be wrong
     command = f"pairctl takeover {status.group_name or status.pair_name} --force"
     condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
+    image = None if status.image is None else status.image.state
+    if image is ImageState.RESTORABLE:
+        return (Fix(f"{condition}, and you accept the older data of the resync image", command),)
+    if image in (ImageState.RESTORING, ImageState.RESTORE_FAILED):
+        return ()  # the takeover has happened
     if _is_known_bad(view):
         return (Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete"),)
     return (Fix(condition, command),)

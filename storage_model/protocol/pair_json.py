@@ -5,7 +5,7 @@ from typing import Final
 from storage_model.pair.extents import Extents
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
-from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
+from storage_model.protocol.pair_status import ImageStatus, PairStatus, StatusFlag, VerifyState
 
 OTHER_SIDE: Final = {"p": "s", "s": "p"}
 INCONSISTENT_SIDES: Final = {StatusFlag.P_VOL_INCONSISTENT: "p", StatusFlag.S_VOL_INCONSISTENT: "s"}
@@ -61,6 +61,7 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "bytes_per_second": status.bytes_per_second,
         "seconds_left": seconds_left(status),
         "verify": _verify_as_json(status),
+        "resync_image": None if status.image is None else _image_as_json(status.image),
         "arbiter": status.arbiter.name.lower().replace("_", "-") if status.arbiter else None,
         "stretched": status.is_stretched,
         "protected": status.protection is Protection.PROTECTED,
@@ -72,6 +73,17 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
 
 def _extents_as_json(extents: Extents) -> list[dict[str, int]]:
     return [{"offset_bytes": start, "length_bytes": end - start} for start, end in extents]
+
+
+def _image_as_json(image: ImageStatus) -> dict[str, object]:
+    return {
+        "state": image.state.name.lower().replace("_", "-"),
+        "created_at": image.created_at or None,
+        "used_bytes": image.used_bytes,
+        "restored_bytes": image.restored_bytes,
+        "restore_bytes": image.restore_bytes or None,
+        "problem": image.problem or None,
+    }
 
 
 def _verify_as_json(status: PairStatus) -> dict[str, object] | None:

@@ -1,7 +1,9 @@
 """REPORT PAIR STATUS parameter data: the status of an array's replica, returned by PAIR CONTROL IN."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
 from enum import IntEnum, IntFlag
+from typing import Any
 
 import construct as c
 
@@ -71,6 +73,55 @@ class VerifyState(IntEnum):
     """The verify ended early because the pair changed state, the link went down or a disk failed."""
 
 
+class ImageState(IntEnum):
+    """The state of the local replica's resync image."""
+
+    KEPT = 1
+    """No replica of the image is inconsistent, but some are not in PAIR yet. A takeover would not restore it."""
+    RESTORABLE = 2
+    """A forced takeover would restore the image."""
+    DROPPED = 3
+    RESTORING = 4
+    RESTORE_FAILED = 5
+    """The image is intact, and another forced takeover repeats its restore."""
+    LOST = 6
+    """The image was dropped during its restore."""
+
+    @property
+    def is_restore_due(self) -> bool:
+        """True if a forced takeover starts a restore, or finds one running."""
+        return self in (ImageState.RESTORABLE, ImageState.RESTORING, ImageState.RESTORE_FAILED)
+
+    @property
+    def has_restore_failed(self) -> bool:
+        return self in (ImageState.RESTORE_FAILED, ImageState.LOST)
+
+
+@dataclass(frozen=True, slots=True)
+class ImageStatus:
+    """The resync image of a replica. ``created_at`` is the Unix time at which the first resync began, or 0.
+
+    ``restore_bytes`` is the amount that a restore must write, or 0 until that is known. ``problem`` says why the image
+    was dropped, or why its restore has failed.
+    """
+
+    state: ImageState
+    created_at: int = 0
+    used_bytes: int = 0
+    restored_bytes: int = 0
+    restore_bytes: int = 0
+    problem: str = ""
+
+
+_MAX_PROBLEM_CHARACTERS = 300
+_IMAGE = c.Struct(
+    "state" / c.Byte,
+    "created_at" / c.Int64ub,
+    "used_bytes" / c.Int64ub,
+    "restored_bytes" / c.Int64ub,
+    "restore_bytes" / c.Int64ub,
+    "problem" / c.PascalString(c.Int16ub, "utf8"),
+)
 _EXTENTS = c.PrefixedArray(c.Byte, c.Array(2, c.Int64ub))
 _STATUS = c.Struct(
     "length" / c.Int32ub,
@@ -111,7 +162,8 @@ _STATUS = c.Struct(
     "unreadable" / _EXTENTS,
     "mismatches" / _EXTENTS,
     "protection" / c.Byte,
-    "sites" / c.GreedyRange(c.PascalString(c.Byte, "utf8")),
+    "sites" / c.Optional(c.Array(2, c.PascalString(c.Byte, "utf8"))),
+    "image" / c.Optional(_IMAGE),
 )
 
 
@@ -167,6 +219,7 @@ class PairStatus:
     protection: Protection = Protection.NONE
     site: str = ""
     peer_site: str = ""
+    image: ImageStatus | None = None
 
     @property
     def site_names(self) -> SiteNames:
@@ -178,7 +231,9 @@ class PairStatus:
         owner = self.owner or ITNexus("", bytes(6), 0)
         fields = {name: getattr(self, name) for name in self.__slots__ if name != "owner"}
         fields.update(owner_isid=owner.isid, owner_target_port=owner.target_port, owner_name=owner.initiator_name)
-        fields["sites"] = [self.site, self.peer_site] if self.site or self.peer_site else []
+        fields["sites"] = [self.site, self.peer_site] if self.site or self.peer_site or self.image else None
+        if self.image is not None:
+            fields["image"] = asdict(self.image) | {"problem": self.image.problem[:_MAX_PROBLEM_CHARACTERS]}
         data = bytes(_STATUS.build({"length": 0, **fields}))
         return (len(data) - 4).to_bytes(4, "big") + data[4:]
 
@@ -193,7 +248,7 @@ class PairStatus:
                 else None
             )
             plain = {name: fields[name] for name in cls.__slots__ if name not in _CONVERTED_FIELDS}
-            site, peer_site = (list(fields.sites) + [""] * 2)[:2]
+            site, peer_site = fields.sites or ("", "")
             return cls(
                 role=PairRole(fields.role),
                 state=PairState(fields.state),
@@ -206,6 +261,7 @@ class PairStatus:
                 owner=owner,
                 site=site,
                 peer_site=peer_site,
+                image=None if fields.image is None else _decode_image(fields.image),
                 unreadable=decode_extents(fields.unreadable),
                 mismatches=decode_extents(fields.mismatches),
                 **plain,
@@ -214,6 +270,12 @@ class PairStatus:
             raise ValueError("pair status data is truncated or has an unsupported version") from None
 
 
+def _decode_image(fields: Mapping[str, Any]) -> ImageStatus:
+    return ImageStatus(
+        **{name: fields[name] for name in ImageStatus.__slots__} | {"state": ImageState(fields["state"])}
+    )
+
+
 _CONVERTED_FIELDS = frozenset(
-    "role state fence flags verify arbiter host_service protection owner unreadable mismatches site peer_site".split()
-)
+    "role state fence flags verify arbiter host_service protection owner unreadable mismatches".split()
+) | {"site", "peer_site", "image"}

@@ -36,6 +36,9 @@ class RestoreProgress:
     done_bytes: int = 0
     problem: str = ""
 
+    def begin(self, total_bytes: int) -> None:
+        self.total_bytes = total_bytes
+
     def advance(self, length_bytes: int) -> None:
         self.done_bytes += length_bytes
 
@@ -94,13 +97,11 @@ class ImageRestore:
         for chain in chains.values():
             await chain.check_restore(number)
         for replica, chain in chains.items():
-            changed = DirtyBitmap(replica.size_bytes)
-            for offset_bytes, length_bytes in await chain.list_changes(number):
-                replicas[replica].total_bytes += length_bytes
-                if offset_bytes < replica.size_bytes:  # the volume may be larger than the pair
-                    changed.set_range(
-                        changed.regions(offset_bytes, min(length_bytes, replica.size_bytes - offset_bytes))
-                    )
+            changes, changed = await chain.list_changes(number), DirtyBitmap(replica.size_bytes)
+            for start, length in changes:
+                if start < replica.size_bytes:  # the volume may be larger than the pair
+                    changed.set_range(changed.regions(start, min(length, replica.size_bytes - start)))
+            replicas[replica].begin(sum(length for _, length in changes))
             await replica.dirty.merge(changed)
         for replica, chain in chains.items():
             await chain.restore(number, replicas[replica].advance)

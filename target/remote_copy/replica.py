@@ -8,7 +8,7 @@ import logging
 from asyncio import Lock
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import RecordsByPair
@@ -40,6 +40,9 @@ from target.remote_copy.throttle import CopyControl, Throttle
 from target.remote_copy.unreadable import UnreadableBlocks
 from target.remote_copy.write_gate import WriteGate
 from target.scsi.unit.block_range_lock import BlockRangeLock
+
+if TYPE_CHECKING:
+    from target.remote_copy.resync_images import ResyncImages
 
 log = logging.getLogger("pairvol.pair")
 
@@ -89,6 +92,8 @@ class ConsistencyGroup(Protocol):
     def on_disk_recovered(self, replica: "Replica") -> None: ...
     @property
     def get_protection(self) -> Callable[[], Protection]: ...
+    @property
+    def images(self) -> "ResyncImages | None": ...
     @property
     def is_partitioned(self) -> bool: ...
     @property

@@ -26,8 +26,9 @@ from storage_model.pair.resync_image import (
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.timeouts import RESYNC_IMAGE_TIMEOUT_SECONDS
 from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.protocol.pair_status import ImageState, ImageStatus
 from storage_model.volume import VolumeError
-from target.remote_copy.image_restore import ImageRestore
+from target.remote_copy.image_restore import ImageRestore, RestoreProgress
 from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ReplicaGroup
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
@@ -83,25 +84,34 @@ class ResyncImages:
             self._start_sweep()
         self.restore.start([replica])
 
-    def find_snapshot(self, replica: Replica) -> SnapshotRecord | None:
-        """Return the snapshot record of the replica's image, which may be invalid."""
-        if not replica.record.image:
-            return None
-        return next((each for each in self._list_snapshots(replica) if each.number == replica.record.image), None)
+    def describe(self, replica: Replica) -> ImageStatus | None:
+        """Return the status of the replica's image, or None if it neither has one nor has lost one."""
+        record = replica.record
+        snapshot = self._snapshots.find_record(record.image, replica.identity.volume_name)
+        if snapshot is None or snapshot.state is not SnapshotState.VALID:
+            problem = self._find_problem(record.image) or record.image_problem
+            state = ImageState.LOST if record.is_restoring else ImageState.DROPPED
+            return ImageStatus(state, problem=problem) if problem or record.is_restoring else None
+        kept = int(snapshot.created_at), self._snapshots.get_used_bytes(snapshot)
+        if not record.is_restoring:
+            return ImageStatus(ImageState.RESTORABLE if self._is_needed(record.image) else ImageState.KEPT, *kept)
+        progress = self.restore.progress.get(replica, RestoreProgress())
+        state = ImageState.RESTORE_FAILED if progress.problem else ImageState.RESTORING
+        return ImageStatus(state, *kept, progress.done_bytes, progress.total_bytes, progress.problem)
 
     def list_holders(self, number: int) -> list[Replica]:
         """Return the replicas whose records name the image ``number``."""
-        return [replica for replica in self._replicas.values() if number and replica.record.image == number]
+        return [replica for replica in self._replicas.values() if replica.record.image == number] if number else []
 
     def is_restorable(self, number: int) -> bool:
         """Return True if a forced takeover would restore the image: it is intact, and a holder is inconsistent."""
-        return self._is_needed(number) and not self.find_problem(number)
+        return self._is_needed(number) and not self._find_problem(number)
 
-    def find_problem(self, number: int) -> str:
+    def _find_problem(self, number: int) -> str:
         """Return the reason why the image ``number`` cannot be restored as a whole, or ""."""
         holders = self.list_holders(number)
         for replica in holders:
-            snapshot = self.find_snapshot(replica)
+            snapshot = self._snapshots.find_record(number, replica.identity.volume_name)
             if snapshot is None:
                 problem = "its snapshot was deleted"
             else:
@@ -166,7 +176,7 @@ class ResyncImages:
         """Return the changes that release those images of ``targets`` that are damaged or obsolete."""
         assigned: _Assignments = {}
         for number in sorted({each.record.image for each in targets if each.record.image}):
-            if problem := self.find_problem(number):
+            if problem := self._find_problem(number):
                 assigned |= self._drop(number, problem)
             elif not self._is_needed(number) and await self._has_changed(number, targets):
                 assigned |= {each.identity.name: (0, "") for each in self.list_holders(number)}
@@ -272,7 +282,7 @@ class ResyncImages:
             self._is_sweep_due = False
             assigned: _Assignments = {}
             for number in self._list_numbers():
-                if (problem := self.find_problem(number)) or self._is_obsolete(number):
+                if (problem := self._find_problem(number)) or self._is_obsolete(number):
                     assigned |= self._drop(number, problem)
             await self._replicas.save(partial(_assign, assigned), assigned)
             unnamed: dict[int, list[str]] = {}

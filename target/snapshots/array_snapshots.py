@@ -60,6 +60,11 @@ class ArraySnapshots:
         found = (record for _, record in sorted(self._records.items()))  # one step, so that any thread may call this
         return [each for each in found if volume in (None, each.volume) and number in (None, each.number)]
 
+    def find_record(self, number: int, volume: str) -> SnapshotRecord | None:
+        """Return the record of one volume's snapshot, unless that has been deleted."""
+        record = self._records.get((number, volume))
+        return None if record is None or record.state.is_deleted else record
+
     def get_used_bytes(self, record: SnapshotRecord) -> int:
         """Return the space that a snapshot occupies, with the writes to its export. Older snapshots share its data."""
         if record.volume not in self.volumes:
