@@ -15,6 +15,7 @@ from itertools import zip_longest
 from typing import TypeVar
 
 from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError
 from target.ceph.rbd_image import ImageUnusable
@@ -81,6 +82,9 @@ class RbdSnapshots:
 
     async def preserve(self, offset_bytes: int, length_bytes: int) -> None:
         """Do nothing, because the OSDs copy the old data."""
+
+    def expect_writes(self, regions: DirtyBitmap) -> None:
+        """Do nothing, for the same reason."""
 
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
         self._record_loss = invalidate

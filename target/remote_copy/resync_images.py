@@ -152,6 +152,9 @@ class ResyncImages:
             finally:
                 if had_images or assigned:
                     self._start_sweep()
+        for replica in targets:
+            if (volume := self._snapshots.volumes.get(replica.identity.volume_name)) is not None:
+                volume.chain.expect_writes(replica.dirty.bitmap.copy())
         self.restore.start([self._replicas[name] for name in epochs if name in self._replicas])
 
     def _apply(

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotRecord, SnapshotState
 from storage_model.volume import (
     Buffer,
@@ -23,12 +23,13 @@ from storage_model.volume import (
     Volume,
     VolumeError,
 )
+from target.snapshots.copy_ahead import MAX_AHEAD_REGIONS, choose_ahead
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
 from target.snapshots.overlay import Overlays
 from target.snapshots.side_file import SideFile, SideFileDamaged, count_regions, has_copies, list_runs, side_file_bytes
 from target.snapshots.write_back import write_back
 
-_BATCH_REGIONS = 64
+_BATCH_REGIONS = 32
 """The most regions that one copy holds in memory, and makes durable with one pair of flushes."""
 _MAX_COPIES = 32
 _MAX_STATUS_BYTES = 1 << 30
@@ -52,6 +53,7 @@ class SnapshotChain:
         self._receiver: SideFile | None = None  # the newest file that is not being merged
         self._preserved = bytearray()  # 1 for each region that is durably in the receiver or in a newer file
         self._copies: dict[int, Task[None]] = {}  # by region
+        self._expected: DirtyBitmap | None = None
         self._copy_slots = Semaphore(_MAX_COPIES)
         self._merge_lock = Lock()
         self._restoring: int | None = None
@@ -92,7 +94,24 @@ class SnapshotChain:
             needed = list(islice(_find_all(self._preserved, 0, first, end), _BATCH_REGIONS))
             if new := [region for region in needed if region not in self._copies]:
                 self._copies |= dict.fromkeys(new, create_task(self._copy(self._receiver, new)))
+            if self._expected is not None and self._restoring is None:
+                self._copy_ahead(self._receiver, self._expected, needed[-1])
             await _wait_for_all([self._copies[region] for region in needed])
+
+    def expect_writes(self, regions: DirtyBitmap) -> None:
+        self._expected = None if self._receiver is None else regions
+
+    def _copy_ahead(self, file: SideFile, expected: DirtyBitmap, region: int) -> None:
+        """Start to copy the expected regions that follow ``region``, if a resync is working its way through them."""
+
+        def is_copied(each: int) -> bool:
+            return each in self._copies or each >= len(self._preserved) or bool(self._preserved[each])
+
+        if (room := MAX_AHEAD_REGIONS - len(self._copies)) >= _BATCH_REGIONS:
+            regions = choose_ahead(expected, region, is_copied)[:room]
+            for start in range(0, len(regions), _BATCH_REGIONS):
+                batch = regions[start : start + _BATCH_REGIONS]
+                self._copies |= dict.fromkeys(batch, create_task(self._copy(file, batch)))
 
     async def _copy(self, file: SideFile, regions: list[int]) -> None:
         """Copy regions to ``file``. This is a task of its own, because several writes may wait for it."""
@@ -270,7 +289,7 @@ class SnapshotChain:
     def _choose_receiver(self) -> None:
         receiver = next((file for file in reversed(self._files) if file.number not in self._merging), None)
         if receiver is not self._receiver:
-            self._receiver = receiver
+            self._receiver, self._expected = receiver, None
             self._preserved = bytearray() if receiver is None else self._unite_from(receiver)
             for region in self._copies:  # their bits may not be durable yet
                 self._set_preserved(region, 0)

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
+from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import Buffer, Extent, MediumFailure, Volume
 
@@ -75,6 +76,10 @@ class VolumeSnapshots(Protocol):
 
     async def preserve(self, offset_bytes: int, length_bytes: int) -> None:
         """Save the data of a range that the snapshots need, so that it may be overwritten."""
+        ...
+
+    def expect_writes(self, regions: DirtyBitmap) -> None:
+        """Note that a resync will overwrite some or all of ``regions`` in ascending order. This is only a hint."""
         ...
 
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:

@@ -131,8 +131,9 @@ class SideFile:
         for region, data in regions.items():
             is_zeros = _ZERO_REGION.startswith(data)
             entries[region] = (_ZEROS, 0) if is_zeros else (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF))
-            if not is_zeros:
-                await self.file.write(self._data_at + region * REGION_BYTES, data)
+        for run in list_runs(region for region, (kind, _) in entries.items() if kind == _DATA):
+            data = regions[run.start] if len(run) == 1 else b"".join(map(regions.__getitem__, run))
+            await self.file.write(self._data_at + run.start * REGION_BYTES, data)  # if it is long, in a worker thread
         async with self._lock:
             await self._write_entries(entries)
         await self.file.flush()
