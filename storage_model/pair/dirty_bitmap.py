@@ -54,6 +54,14 @@ class DirtyBitmap:
             return range(0)
         return range(offset_bytes // REGION_BYTES, (offset_bytes + length_bytes - 1) // REGION_BYTES + 1)
 
+    @classmethod
+    def from_ranges(cls, size_bytes: int, ranges: Iterable[tuple[int, int]]) -> "DirtyBitmap":
+        """Return the regions that byte ranges, given as (offset, length), touch within the first ``size_bytes``."""
+        bitmap = cls(size_bytes)
+        for offset_bytes, length_bytes in ranges:
+            bitmap.set_range(cls.regions(offset_bytes, min(length_bytes, size_bytes - offset_bytes)))
+        return bitmap
+
     @property
     def page_count(self) -> int:
         """The number of pages that cover the volume."""

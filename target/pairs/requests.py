@@ -300,7 +300,7 @@ class Requests:
         def value(name: str, record: PairRecord, asked: PairRequest) -> PairEpoch:
             replica = self._replicas[name]
             identity = replica.identity
-            if self._replicas.images is not None and self._replicas.images.restore.is_running(replica):
+            if self._replicas.images is not None and self._replicas.images.is_restore_running(replica):
                 raise PairRefused(Refusal.RESTORING)
             if asked.verb is PairVerb.CREATE:
                 asked = replace(asked, size_bytes=replica.volume.size_bytes)

@@ -100,10 +100,7 @@ class RestoredPairs:
             replica = control.replica
             if replica.role is PairRole.SMPL:
                 continue
-            changes = DirtyBitmap(replica.size_bytes)
-            for offset, length in await list_changes(replica.identity.volume_name):
-                if offset < replica.size_bytes:  # the volume may be larger than its pair
-                    changes.set_range(changes.regions(offset, min(length, replica.size_bytes - offset)))
+            changes = DirtyBitmap.from_ranges(replica.size_bytes, await list_changes(replica.identity.volume_name))
             await control.pair.p_vol.admit_unmirrored_write()
             await replica.dirty.merge(changes)
 

@@ -97,12 +97,9 @@ class ImageRestore:
         for chain in chains.values():
             await chain.check_restore(number)
         for replica, chain in chains.items():
-            changes, changed = await chain.list_changes(number), DirtyBitmap(replica.size_bytes)
-            for start, length in changes:
-                if start < replica.size_bytes:  # the volume may be larger than the pair
-                    changed.set_range(changed.regions(start, min(length, replica.size_bytes - start)))
+            changes = await chain.list_changes(number)
             replicas[replica].begin(sum(length for _, length in changes))
-            await replica.dirty.merge(changed)
+            await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, changes))
         for replica, chain in chains.items():
             await chain.restore(number, replicas[replica].advance)
 

@@ -8,7 +8,7 @@ import logging
 from asyncio import Lock
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import RecordsByPair
@@ -28,6 +28,7 @@ from storage_model.pair.record import (
 from storage_model.pair.replica_state import DataState, PairIdentity, ReadMode, WriteMode, compute_replica_state
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.protocol.pair_status import ImageStatus
 from storage_model.volume import Buffer, InTransition, Volume, VolumeError
 from target.link.interface import LinkDown, ReplicationLink
 from target.remote_copy.dirty_regions import DirtyRegions
@@ -40,9 +41,6 @@ from target.remote_copy.throttle import CopyControl, Throttle
 from target.remote_copy.unreadable import UnreadableBlocks
 from target.remote_copy.write_gate import WriteGate
 from target.scsi.unit.block_range_lock import BlockRangeLock
-
-if TYPE_CHECKING:
-    from target.remote_copy.resync_images import ResyncImages
 
 log = logging.getLogger("pairvol.pair")
 
@@ -90,10 +88,9 @@ class ConsistencyGroup(Protocol):
     async def wait_for_tiebreak(self, *, inside: bool = False) -> None: ...
     def send_status(self) -> None: ...
     def on_disk_recovered(self, replica: "Replica") -> None: ...
+    def describe_image(self, replica: "Replica") -> ImageStatus | None: ...
     @property
     def get_protection(self) -> Callable[[], Protection]: ...
-    @property
-    def images(self) -> "ResyncImages | None": ...
     @property
     def is_partitioned(self) -> bool: ...
     @property

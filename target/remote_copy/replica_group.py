@@ -8,19 +8,17 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-from storage_model.pair.agreement import RecordsByPair, lock_order
+from storage_model.pair.agreement import EpochsByPair, RecordsByPair, lock_order
 from storage_model.pair.protection import Protection
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record, suspend_record, with_swap_in_doubt
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import is_failover_ready, possible_arbiters
+from storage_model.protocol.pair_status import ImageStatus
 from storage_model.volume import MediumFailure, VolumeError
 from target.remote_copy.replica import Replica
 from target.remote_copy.write_gate import WriteGate
-
-if TYPE_CHECKING:
-    from target.remote_copy.resync_images import ResyncImages
 
 log = logging.getLogger("pairvol.pair")
 
@@ -67,6 +65,20 @@ class Tiebreaker(Protocol):
         ...
 
 
+class GroupImages(Protocol):
+    """The resync images of a group. ``target.remote_copy.resync_images.ResyncImages`` documents the methods."""
+
+    def start(self, replica: Replica) -> None: ...
+    def describe(self, replica: Replica) -> ImageStatus | None: ...
+    def list_holders(self, number: int) -> list[Replica]: ...
+    def is_restorable(self, number: int) -> bool: ...
+    def is_restore_running(self, replica: Replica) -> bool: ...
+    def on_saved(self) -> None: ...
+    async def commit(
+        self, epochs: EpochsByPair, change: Callable[[RecordsByPair], RecordsByPair], pairs: Collection[str]
+    ) -> None: ...
+
+
 def _not_stretched() -> Protection:
     return Protection.NONE
 
@@ -86,7 +98,7 @@ class ReplicaGroup(dict[str, Replica]):
         self._now = now
         self.tiebreak: Tiebreaker | None = None
         """The tiebreak of a stretched group; None for other groups."""
-        self.images: ResyncImages | None = None
+        self.images: GroupImages | None = None
         """The group's resync images; None in tests and models that have no snapshots."""
         self.get_protection: Callable[[], Protection] = _not_stretched
         """Returns whether a failover would succeed now (``target.failover.protection``)."""
@@ -113,6 +125,10 @@ class ReplicaGroup(dict[str, Replica]):
     def members(self) -> list[Replica]:
         """The replicas that fail over together: all except those that are unpaired (SMPL) or still joining."""
         return [replica for replica in self.values() if replica.is_member]
+
+    def describe_image(self, replica: Replica) -> ImageStatus | None:
+        """Return the status of the resync image of ``replica``, if it has one or has lost one."""
+        return None if self.images is None else self.images.describe(replica)
 
     def make_detached(self, replica: Replica) -> "ReplicaGroup":
         """Return a group without a tiebreak that has only ``replica``, which a successor is about to replace here."""

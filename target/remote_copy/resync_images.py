@@ -25,8 +25,8 @@ from storage_model.pair.resync_image import (
 )
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.timeouts import RESYNC_IMAGE_TIMEOUT_SECONDS
-from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.protocol.pair_status import ImageState, ImageStatus
+from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.remote_copy.image_restore import ImageRestore, RestoreProgress
 from target.remote_copy.replica import Replica
@@ -74,15 +74,15 @@ class ResyncImages:
         self._wait_for = wait_for
         self._lock = Lock()  # held from the choice of images until the records name them; taken after the write gates
         self._is_sweep_due = False
-        self.restore = ImageRestore(replicas, snapshots, tasks, on_restored)
-        self.restore.on_ended = self._start_sweep
+        self._restore = ImageRestore(replicas, snapshots, tasks, on_restored)
+        self._restore.on_ended = self._start_sweep
 
     def start(self, replica: Replica) -> None:
         """Resume the restore that a restart has interrupted, and delete the snapshots that no record names."""
         self._snapshots.on_invalidated[replica.identity.volume_name] = self._start_sweep
         if replica.record.image or self._list_snapshots(replica):
             self._start_sweep()
-        self.restore.start([replica])
+        self._restore.start([replica])
 
     def describe(self, replica: Replica) -> ImageStatus | None:
         """Return the status of the replica's image, or None if it neither has one nor has lost one."""
@@ -95,7 +95,7 @@ class ResyncImages:
         kept = int(snapshot.created_at), self._snapshots.get_used_bytes(snapshot)
         if not record.is_restoring:
             return ImageStatus(ImageState.RESTORABLE if self._is_needed(record.image) else ImageState.KEPT, *kept)
-        progress = self.restore.progress.get(replica, RestoreProgress())
+        progress = self._restore.progress.get(replica, RestoreProgress())
         state = ImageState.RESTORE_FAILED if progress.problem else ImageState.RESTORING
         return ImageStatus(state, *kept, progress.done_bytes, progress.total_bytes, progress.problem)
 
@@ -106,6 +106,10 @@ class ResyncImages:
     def is_restorable(self, number: int) -> bool:
         """Return True if a forced takeover would restore the image: it is intact, and a holder is inconsistent."""
         return self._is_needed(number) and not self._find_problem(number)
+
+    def is_restore_running(self, replica: Replica) -> bool:
+        """Return True while a restore may write to the volume of ``replica``, whose pair must then not be changed."""
+        return self._restore.is_running(replica)
 
     def _find_problem(self, number: int) -> str:
         """Return the reason why the image ``number`` cannot be restored as a whole, or ""."""
@@ -155,7 +159,7 @@ class ResyncImages:
         for replica in targets:
             if (volume := self._snapshots.volumes.get(replica.identity.volume_name)) is not None:
                 volume.chain.expect_writes(replica.dirty.bitmap.copy())
-        self.restore.start([self._replicas[name] for name in epochs if name in self._replicas])
+        self._restore.start([self._replicas[name] for name in epochs if name in self._replicas])
 
     def _apply(
         self,
@@ -168,7 +172,7 @@ class ResyncImages:
         after = dict(change(before))
         for name in epochs:
             old, replica = before[name], self._replicas[name]
-            if self.restore.is_running(replica):  # the epoch was adopted from the peer
+            if self._restore.is_running(replica):  # the epoch was adopted from the peer
                 after[name] = replace(after[name], image=old.image, is_restoring=True)
             else:
                 is_resumed = old.image in resumed
@@ -262,7 +266,7 @@ class ResyncImages:
     def _list_numbers(self) -> list[int]:
         """Return the images that records name, except for those that are being restored."""
         replicas = self._replicas.values()
-        running = {each.record.image for each in replicas if self.restore.is_running(each)}
+        running = {each.record.image for each in replicas if self._restore.is_running(each)}
         return sorted({each.record.image for each in replicas if each.record.image} - running)
 
     def _is_obsolete(self, number: int) -> bool:

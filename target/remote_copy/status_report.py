@@ -85,7 +85,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         is_progress_known=report is not None,
         unreadable=() if report is None else report.unreadable,
         mismatches=replica.record.mismatches,
-        image=None if replica.group.images is None else replica.group.images.describe(replica),
+        image=replica.group.describe_image(replica),
         **_progress_fields(replica),
     )
 

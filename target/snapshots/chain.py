@@ -111,7 +111,9 @@ class SnapshotChain:
             regions = choose_ahead(expected, region, is_copied)[:room]
             for start in range(0, len(regions), _BATCH_REGIONS):
                 batch = regions[start : start + _BATCH_REGIONS]
-                self._copies |= dict.fromkeys(batch, create_task(self._copy(file, batch)))
+                task = create_task(self._copy(file, batch))
+                task.add_done_callback(lambda done: done.cancelled() or done.exception())  # no write may be waiting
+                self._copies |= dict.fromkeys(batch, task)
 
     async def _copy(self, file: SideFile, regions: list[int]) -> None:
         """Copy regions to ``file``. This is a task of its own, because several writes may wait for it."""

@@ -126,7 +126,7 @@ class _Transactions:
 class Group:
     """Two arrays and their link, with operations on the group as a whole."""
 
-    kind_of_site = GroupSite
+    kind_of_site: type[GroupSite] = GroupSite
 
     def __init__(self, pairs: Mapping[str, bool] | None = None, fence: FenceLevel = FenceLevel.NEVER) -> None:
         pairs = pairs or {"data": False, "index": False, "log": False}

@@ -198,7 +198,7 @@ def test_pairctl_reference_lists_every_json_key_once() -> None:
 
 def test_invariants_of_the_model_checker_are_documented() -> None:
     numbers = [number for number, _ in ARCHITECTURE.table("number", "invariant")]
-    assert numbers == [f"I{number}" for number in range(1, 12)]
+    assert numbers == [f"I{number}" for number in range(1, 13)]
     assert {name for name in CHECKED if re.fullmatch(r"I\d+", name)} <= set(numbers)
 
 

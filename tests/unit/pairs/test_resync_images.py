@@ -69,7 +69,7 @@ class ImageSite(GroupSite):
     @property
     def images(self) -> dict[str, ImageState | None]:
         found = {pair: member.control.status().image for pair, member in self.members.items()}
-        return {pair: image and image.state for pair, image in found.items()}
+        return {pair: None if image is None else image.state for pair, image in found.items()}
 
     @property
     def numbers(self) -> set[int]:
