@@ -153,7 +153,7 @@ class ArraySnapshots:
         if kind is SnapshotKind.USER:  # or the first copies, for which hosts wait, would compete with a long flush
             for volume in volumes:
                 self._check_can_create(volume, name, kind)
-            await gather_all([self.volumes[each].flush() for each in volumes])
+            await _flush_in_turn([self.volumes[each] for each in volumes])
         try:
             async with self._creation_lock:
                 for volume in volumes:
@@ -164,7 +164,7 @@ class ArraySnapshots:
                 records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
                 pause_seconds = await self._take(records, check)
             if kind is SnapshotKind.USER:  # it shares unchanged regions with the volume, so they must be durable there
-                await gather_all(each.flush() for each in filters)
+                await _flush_in_turn(filters)
             await self._change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
         except BaseException:
             for record in records:
@@ -394,6 +394,12 @@ class ArraySnapshots:
         for record in removed:
             del self._records[record.number, record.volume]
         self.on_changed()
+
+
+async def _flush_in_turn(volumes: Iterable[Volume]) -> None:
+    """Flush one volume at a time, so that the copies for which hosts wait queue behind less data at the disk."""
+    for volume in volumes:
+        await volume.flush()
 
 
 async def _activate(number: int, pauses: Mapping[SnapshotVolume, ExitStack]) -> None:
