@@ -80,6 +80,7 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
         await (until_failover_ready(arrays) if is_stretched else arrays.mirroring())
         await write(a, 0, 7, RECORD)
         await register_and_reserve(a)
+        await manage(a.state, "snapshot create", name="db", snapshot="before")
         before = await equal_tables(arrays), await read_wwid(a)
         async with writing((a, 0), (a, 1), *[(b, 1)] * is_stretched):
             for site in (a, b):
@@ -89,6 +90,8 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
         new = [(array.state / "data.2.img").read_bytes() for array in (a, b)]
         assert new[0] == new[1] and RECORD in new[0] and RECORD in a.file("data") and arrays.equal(1)
         assert not (await replace(a, b))["is_changed"]
+        assert "snapshot before of volume data: valid -> invalid: the backing store of the volume was replaced" in a.log
+        assert [path.name for path in a.state.glob("data*.snapshots")] == []
         assert "Traceback" not in a.log + b.log
 
 
