@@ -179,8 +179,14 @@ class ActivePassiveCluster:
         return epoch if epoch == truth.epoch else None  # otherwise it may already belong to a pair
 
     def _writes_alone(self, pair: str, serial: str) -> bool:
-        """Return True if, by its durable record, the array has the P-VOL and is not mirroring."""
+        """Return True if, by its durable record, the array has the P-VOL and is not mirroring.
+
+        After a fault of the state directory, a suspension may be only in memory. A restart would repeat it.
+        """
         record = self.ledger.record(pair, serial)
+        array = next(array for array in self.arrays if array.serial == serial)
+        if (control := array.controls.get(pair)) is not None and array.state.device.fault_count:
+            record = replace(record, state=control.replica.state)
         return record.committed.p_serial == serial and record.state not in MIRRORED_STATES
 
     def _connected(self, pair: str, serial: str) -> bool:
