@@ -9,7 +9,7 @@ A replica is exempt, until it reaches PAIR or becomes the source, only if:
 - it is unpaired, or has not completed its initial copy;
 - its disk was replaced or restored from a backup, has lost writes, or is recorded as rolled back;
 - its array's storage has been full, failing or stalled, and the array has dropped the resync image and reports that;
-- an operator has accepted its inconsistent data.
+- an operator has accepted its inconsistent data, with `--incomplete`, a forced resync or a writable split.
 """
 
 from collections.abc import Callable, Sequence
@@ -126,6 +126,8 @@ class Images:
             return "writes lost"
         if replica.has_had_fault and record.image_problem:
             return "dropped after a fault"
+        if record.is_s_vol_writable and not replica.is_consistent:
+            return "accepted by the operator"
         if replica.is_consistent and not was_consistent and record.committed != before.committed:
             is_forced_resync = record.state is PairState.COPY and record.committed.is_forced
             return "accepted by the operator" if is_forced_resync or replica.is_incomplete_accepted else ""
