@@ -57,6 +57,10 @@ class PairInNetwork:
         """Kill the site's array with SIGKILL."""
         await self._arrays[site].kill()
 
+    async def restart(self, site: int) -> None:
+        """Start the site's array after :meth:`kill`."""
+        await self._arrays[site].start()
+
     async def pairctl(self, site: int, *arguments: str, status: int = 0) -> str:
         """Run pairctl against a site's array, assert its exit status, and return its output."""
         url = f"iscsi://{portal(site)}"
