@@ -151,6 +151,7 @@ class VolumeFilters:
         """
         records = self.snapshots.list_records()
         restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
+        restoring |= {name for name, volume in self.snapshots.volumes.copy().items() if volume.chain.is_pinned}
         for image in records:
             files = self._directories.get(image.volume)
             is_image = image.kind is SnapshotKind.RESYNC and image.state is SnapshotState.VALID

@@ -10,7 +10,7 @@ from storage_model.protocol.pair_status import ImageState, StatusFlag
 
 def check_resync_image(view: VolumeView) -> Iterator[Finding]:
     """Yield a finding that says what a forced takeover would do with a replica that a resync has partly overwritten."""
-    if view.status is None or (image := view.status.image) is None:
+    if view.status is None or (image := view.status.image) is None or view.is_armed:
         return
     site, name = view.site, view.status.group_name or view.status.pair_name
     if image.state is ImageState.RESTORABLE:

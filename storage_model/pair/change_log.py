@@ -28,6 +28,8 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
     elif before.state is not after.state:
         is_suspended = after.state is PairState.PSUE
         cause = f"{fault or 'unknown fault'}; mirroring is suspended" if is_suspended else "the copy is complete"
+    elif before.is_restoring and not after.is_restoring:
+        cause = "the resync image was restored"
     else:
         cause = _DATA_CAUSES.get(compute_replica_state(after, identity).data, "the lost blocks were rewritten")
     return f"{', '.join(changes)}: {cause}"

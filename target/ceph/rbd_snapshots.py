@@ -58,6 +58,7 @@ class RbdSnapshots:
     is_empty = True
 
     def __init__(self, volume: RbdVolume, store: SideFileStore, *, has_durable_catalog: bool) -> None:
+        self.is_pinned = False
         self.on_changed: Callable[[], None] = lambda: None
         self._volume = volume
         self._store = store
@@ -326,7 +327,7 @@ class RbdSnapshots:
 
     async def _reclaim_space(self) -> bool:
         """Drop the resync image for a write to a full cluster. Return True while its space may still become free."""
-        if self._is_restoring:
+        if self._is_restoring or self.is_pinned:
             return False
         for number in self._list_resync_images():
             self._reclaim_until = time.monotonic() + _RECLAIM_SECONDS

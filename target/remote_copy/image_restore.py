@@ -64,6 +64,7 @@ class ImageRestore:
     def start(self, replicas: Iterable[Replica]) -> None:
         """Start or resume the restores that the records of ``replicas`` call for, each with all of its holders."""
         self.progress = {each: value for each, value in self.progress.items() if each.record.is_restoring}
+        self._update_pins()
         for replica in replicas:
             number = replica.record.image
             if number and replica.record.is_restoring and not self.is_running(replica):
@@ -72,6 +73,12 @@ class ImageRestore:
                 started = {each: progress for each, progress in started.items() if not self.is_running(each)}
                 self.progress |= started
                 self._tasks.add(create_task(self._run(number, started)))
+
+    def _update_pins(self) -> None:
+        """Keep exactly those images on a full disk whose restore has begun and has not finished."""
+        for replica in self._replicas.values():
+            if (volume := self._snapshots.volumes.get(replica.identity.volume_name)) is not None:
+                volume.chain.is_pinned = replica.record.is_restoring
 
     async def _run(self, number: int, replicas: dict[Replica, RestoreProgress]) -> None:
         names = [each.identity.name for each in replicas]
@@ -88,6 +95,7 @@ class ImageRestore:
         else:
             for replica in replicas:
                 self.progress.pop(replica, None)
+            self._update_pins()
             log.warning("pair %s: resync image restored; hosts must rescan, because the WWID is new", ", ".join(names))
             self._on_restored()
         self.on_ended()

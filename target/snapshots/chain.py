@@ -61,6 +61,7 @@ class SnapshotChain:
         self._unrecorded_loss: Task[None] | None = None  # writes wait until the loss of the snapshots is durable
         self._lost: tuple[list[SideFile], str] = [], ""  # the arguments for another attempt to record it
         self._record_loss: Invalidate
+        self.is_pinned = False
         self.on_changed: Callable[[], None] = lambda: None
         """Called when :attr:`is_empty` may have changed."""
 

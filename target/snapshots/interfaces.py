@@ -62,6 +62,8 @@ class VolumeSnapshots(Protocol):
 
     on_changed: Callable[[], None]
     """Called when :attr:`is_empty` may have changed."""
+    is_pinned: bool
+    """True while a takeover needs the resync image, which is then not dropped to make space for other writes."""
     overlays: "Overlays"
     """The overlays of the writable exports. They are opened, closed and invalidated together with their snapshots."""
 

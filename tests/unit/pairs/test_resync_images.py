@@ -1,11 +1,16 @@
 """The resync image of a consistency group (I12), and the forced takeover that restores it."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from initiator_shim.pairctl import image_restore
+from initiator_shim.pairctl.display import PairUnit
+from initiator_shim.pairctl.exit_codes import EX_VOLCUR, OK
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import Frame, FrameType
@@ -16,6 +21,7 @@ from target.pairs.group import PairGroup
 from target.remote_copy.resync_images import describe_inconsistency
 from target.snapshots.array_snapshots import ArraySnapshots
 from tests.support.group_in_memory import GROUP, Group, GroupSite, _Transactions
+from tests.support.health import health_text, suggested_commands
 from tests.support.pair_in_memory import BLOCK, End, refusal
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
@@ -226,12 +232,16 @@ async def test_kept_image_is_replaced_if_its_replica_has_reached_pair_since(site
     assert await sites.b.members["data"].read(0) == "new"
 
 
-async def test_replica_that_is_swapped_to_serve_hosts_leaves_the_image(sites: Sites) -> None:
+async def test_replica_that_is_taken_over_to_serve_hosts_leaves_the_image(sites: Sites) -> None:
     await sites.a.members["data"].do(PairVerb.RESYNC)
     await sites.quiet()
-    await sites.b.members["log"].do(PairVerb.SWAP_RECOVER, good_side=Side.S_VOL)
-    await sites.until(PairState.PAIR)
-    assert (sites.b.images, sites.b.numbers) == (both(None), set())
+    sites.wire.cut()
+    await sites.quiet()
+    await sites.b.members["data"].do(PairVerb.TAKEOVER)
+    await sites.quiet()
+    assert await sites.b.members["data"].read(0) == "new"
+    assert sites.b.images == {"data": None, "log": ImageState.KEPT}
+    assert list(sites.b.catalog.records) == [(1, "log")]
 
 
 async def test_snapshot_from_a_crash_before_the_commit_is_deleted(sites: Sites) -> None:
@@ -295,6 +305,7 @@ async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(int
     await b.restart()
     await interrupted.connect()
     assert b.images == both(ImageState.RESTORING)
+    assert all(each.chain.is_pinned for each in b.snapshots.volumes.values())
     for member in b.members.values():
         assert not member.control.allows_all_access and describe_inconsistency(member.replica)
         with pytest.raises(NotReady):
@@ -304,6 +315,7 @@ async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(int
     await interrupted.quiet()
     assert await b.contents() == {"old"}
     assert await data.read(0) == "old"
+    assert not any(each.chain.is_pinned for each in b.snapshots.volumes.values())
 
 
 async def test_failed_restore_is_repeated_by_another_takeover(interrupted: Sites) -> None:
@@ -326,6 +338,40 @@ async def test_damaged_image_changes_no_volume_and_needs_incomplete(interrupted:
     assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await interrupted.take_over(b, force=True)
     assert await b.members["data"].read(0) == "new"
+
+
+async def test_health_suggests_incomplete_only_without_an_image(interrupted: Sites) -> None:
+    data = interrupted.b.members["data"]
+    assert f"pairctl takeover {GROUP} --force" in suggested_commands(data.control.status())
+    text = health_text(data.control.status())
+    assert "a forced takeover would restore it" in text and "--incomplete" not in text
+    await interrupted.b.snapshots.invalidate("log", "no space")
+    assert f"pairctl takeover {GROUP} --force --incomplete" in suggested_commands(data.control.status())
+    assert "was dropped; volume log: no space" in health_text(data.control.status())
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+async def test_pairctl_waits_for_the_restore_and_reports_its_result(
+    interrupted: Sites, monkeypatch: pytest.MonkeyPatch, is_broken: bool
+) -> None:
+    b, volume, lines = interrupted.b, interrupted.b.members["log"].disk.volume, list[str]()
+
+    async def find_pairs(*_: object) -> list[PairUnit]:
+        return [PairUnit(0, member.control.status()) for member in b.members.values()]
+
+    def report(line: str) -> None:
+        lines.append(line)
+        volume.hold.set()
+
+    monkeypatch.setattr(image_restore, "find_pairs", find_pairs)
+    monkeypatch.setattr(image_restore, "_POLL_SECONDS", 0)
+    before, volume.broken = await find_pairs(), is_broken
+    volume.hold.clear()
+    await interrupted.take_over(b)
+    exit_code = await image_restore.wait_for_restore(Mock(), before[:1], 1, report)
+    assert re.fullmatch(r"takeover: restoring the resync image: [1-9]\d %", lines[0])
+    assert exit_code == (EX_VOLCUR if is_broken else OK)
+    assert ("cannot restore the resync image: EIO" if is_broken else "rescan the hosts") in lines[-1]
 
 
 async def test_user_snapshot_is_refused_only_for_the_target_of_the_copy(interrupted: Sites) -> None:
