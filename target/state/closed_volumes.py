@@ -50,7 +50,7 @@ class ClosedVolumes:
 
     async def record(self, name: str, volume_id: str, path: Path | None) -> None:
         """Store the entry of a volume, after its last write."""
-        closed = ClosedVolume(name, path and await asyncio.to_thread(sync_and_stat, path))
+        closed = ClosedVolume(name, None if path is None else await asyncio.to_thread(sync_and_stat, path))
         self._closed[volume_id] = closed
         try:
             await self._store.save_closed_volume(volume_id, closed)

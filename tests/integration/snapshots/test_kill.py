@@ -16,14 +16,17 @@ from typing import Any
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.arrays import Array
+from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.management import manage
 
 HOST, BACKUP = "iqn.2026-11.org.example:host", "iqn.2026-11.org.example:backup"
 CHUNK_BYTES, CHUNKS, WRITERS = 12 << 10, 60, 3
 """The chunks straddle regions. Writer ``n`` has every third chunk, so the writers share all regions."""
+READ_WWID = bytes.fromhex("12018300ff00")
 
 Share = tuple[int, ...]
 """The stamps in the chunks of one writer."""
@@ -36,9 +39,15 @@ def make_chunk(stamp: int) -> bytes:
 
 
 async def execute(session: IscsiSession, lun: int, cdb: bytes, data: bytes = b"", length: int = 0) -> bytes:
-    while (outcome := await session.execute(lun, cdb, data, length)).status != ScsiStatus.GOOD:
+    async def attempt() -> ScsiOutcome | None:
+        outcome = await session.execute(lun, cdb, data, length)
+        if outcome.status == ScsiStatus.GOOD:
+            return outcome
         assert outcome.sense[2] & 0xF in (2, 6), outcome  # NOT READY while a restore resumes, or a unit attention
-        await asyncio.sleep(0.01)
+        return None
+
+    outcome = await wait_until(attempt, what="a good status")
+    assert outcome is not None
     return bytes(outcome.data_in)
 
 
@@ -85,6 +94,7 @@ class Campaign:
     async def read(self, host: str, lun: int) -> list[Share]:
         session, length = await self.array.connect(host), CHUNKS * CHUNK_BYTES
         try:
+            await execute(session, lun, READ_WWID, length=255)  # the LUN may have had another export before a kill
             data = await execute(session, lun, struct.pack(">BBIBHB", 0x28, 0, 0, 0, length // 512, 0), length=length)
         finally:
             with suppress(SessionError):
@@ -142,9 +152,8 @@ class Campaign:
         await asyncio.wait([operator], timeout=self.random.random() / 2)
         assert not operator.done(), operator.result()
         await self.array.kill()
-        for result in await asyncio.gather(operator, return_exceptions=True) + await asyncio.gather(
-            *self.writers, return_exceptions=True
-        ):
+        await asyncio.wait([operator])  # it may still start writers
+        for result in await asyncio.gather(operator, *self.writers, return_exceptions=True):
             assert result is None or isinstance(result, SessionError | OSError), result
         self.is_writing = False
 

@@ -249,7 +249,7 @@ async def test_sanitize_erases_snapshots_first(
 async def test_no_snapshot_is_created_or_restored_during_a_sanitize(tmp_path: Path) -> None:
     async with running(tmp_path) as array:
         number = await snapshot_and_overwrite(array)
-        array.units[0].erase_snapshots = asyncio.Event().wait
+        array.units[0].erase_snapshots = asyncio.Future  # never ends
         await start_sanitize(array)
         for attempt in (array.snapshots.create(["v"], "v", "another"), array.snapshots.restore(number)):
             with pytest.raises(UserError, match="volume v: a SANITIZE is in progress"):
@@ -264,7 +264,9 @@ async def test_sanitize_fails_if_a_side_file_cannot_be_deleted(tmp_path: Path, m
         await snapshot_and_overwrite(array)
         monkeypatch.setattr(SideFileDirectory, "delete_now", refuse)
         await start_sanitize(array)
-        await wait_until(lambda: array.units[0].operation.has_failed, what="the failure of the SANITIZE")
+        operation = array.units[0].operation
+        assert operation is not None
+        await wait_until(lambda: operation.has_failed, what="the failure of the SANITIZE")
 
 
 async def test_format_unit_keeps_snapshots(tmp_path: Path) -> None:

@@ -77,7 +77,7 @@ def full_file_system(directory: Path) -> Iterator[None]:
 def test_old_data_is_copied_first(tmp_path: Path, write: Write) -> None:
     async def main(_: object) -> None:
         async with running(tmp_path) as array:
-            volume = array.units[0].volume
+            volume: Any = array.units[0].volume
             await volume.write(0, OLD)
             number = await array.snapshots.create(["v"], "v", "s")
             await write(volume)

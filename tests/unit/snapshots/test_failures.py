@@ -1,7 +1,7 @@
 """Snapshots on storage that is full, broken or damaged. The live volume is unaffected, and no wrong data is served."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -65,11 +65,8 @@ async def bench() -> Bench:
     return bench
 
 
-def fail_with(error: Exception) -> Callable[..., Awaitable[None]]:
-    async def fail(*_: object, **__: object) -> None:
-        raise error
-
-    return fail
+def fail(file: CachingFile, method: str) -> None:
+    setattr(file, method, AsyncMock(side_effect=MediumFailure("bad disk")))
 
 
 async def flip_bit(file: CachingFile, offset_bytes: int) -> None:
@@ -97,16 +94,14 @@ async def test_full_store_loses_the_snapshots_and_not_the_write(bench: Bench) ->
 
 @pytest.mark.parametrize("method", ["write", "flush"])
 async def test_failed_side_file_loses_the_snapshots_and_not_the_write(bench: Bench, method: str) -> None:
-    setattr(bench.store.files[2], method, fail_with(MediumFailure("bad disk")))
+    fail(bench.store.files[2], method)
     await bench.check_volume_works()
     assert bench.states == ["invalid", "invalid"] and bench.problem == "a copy failed: bad disk"
 
 
 async def test_unavailable_volume_fails_the_write_and_keeps_the_snapshots(bench: Bench) -> None:
-    bench.disk.read = fail_with(InTransition("the server is down"))
-    with pytest.raises(InTransition):
+    with patch.object(bench.disk, "read", side_effect=InTransition("the server is down")), pytest.raises(InTransition):
         await bench.volume.write(REGION_BYTES, block(9))
-    del bench.disk.read
     await bench.check_volume_works()
     assert await bench.read(1, REGION_BYTES) == block(0)
 
@@ -169,7 +164,7 @@ async def test_unusable_side_file_invalidates_the_older_snapshots_at_startup(ben
     elif damage == "swapped":
         files[2] = files[1]
     else:
-        files[2].read = fail_with(MediumFailure("bad disk"))
+        fail(files[2], "read")
     await bench.start()
     await bench.check_volume_works()
     assert bench.states == ["invalid", "invalid", "valid"] and "side file of snapshot 2 is" in bench.problem
@@ -180,7 +175,7 @@ async def test_unusable_side_file_invalidates_the_older_snapshots_at_startup(ben
 async def test_catalog_that_lacks_a_newer_snapshot_invalidates_the_others(bench: Bench, is_readable: bool) -> None:
     del bench.catalog.records[2, "v"]
     if not is_readable:
-        bench.store.files[2].read = fail_with(MediumFailure("bad disk"))
+        fail(bench.store.files[2], "read")
     await bench.start()
     assert bench.states == ["invalid"] and "restored from a backup" in bench.problem and not bench.store.files
 
@@ -197,12 +192,11 @@ async def test_delete_that_lacks_space_keeps_the_older_snapshot_and_can_be_repea
 
 
 async def test_stalled_write_fails_the_snapshot_and_ends_the_pause(bench: Bench) -> None:
-    resumed, write = asyncio.Event(), bench.disk.write
-    bench.disk.write = lambda *_, **__: resumed.wait()
-    stalled = asyncio.create_task(bench.volume.write(0, block(3)))
-    with pytest.raises(UserError, match="writes in flight did not finish"):
-        await bench.create("3")
-    bench.disk.write = write
+    resumed = asyncio.Event()
+    with patch.object(bench.disk, "write", lambda *_, **__: resumed.wait()):
+        stalled = asyncio.create_task(bench.volume.write(0, block(3)))
+        with pytest.raises(UserError, match="writes in flight did not finish"):
+            await bench.create("3")
     await bench.check_volume_works()
     resumed.set()
     await stalled
