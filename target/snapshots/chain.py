@@ -340,6 +340,8 @@ class SnapshotChain:
                 return await file.read(region)
             except VolumeError as error:
                 if file in self._files:  # otherwise a merge has moved the region and closed the file
+                    if not isinstance(error, SideFileDamaged):
+                        raise  # an I/O error may be transient, and the snapshot may be the only consistent copy
                     await self.invalidate(file.number, f"a side file is damaged: {error}")
         return None
 

@@ -137,6 +137,12 @@ async def test_damaged_region_is_not_served_and_newer_snapshots_remain(bench: Be
     assert bench.states == ["invalid", "valid"] and await bench.read(2) == block(2)
 
 
+async def test_snapshot_survives_transient_read_error(bench: Bench) -> None:
+    with patch.object(bench.store.files[1], "read", side_effect=MediumFailure("timeout")), pytest.raises(MediumFailure):
+        await bench.snapshots.restore(1)
+    assert bench.states == ["valid", "valid"] and await bench.read(1) == block(1)
+
+
 async def test_damaged_snapshot_is_not_restored(bench: Bench) -> None:
     await flip_bit(bench.store.files[1], DATA_AT)
     with pytest.raises(UserError, match="snapshot 1 of volume v is invalid: a side file is damaged"):
