@@ -122,6 +122,8 @@ class ActivePassiveCluster:
             force=force,
             split_brain=self.features.split_brain,
         )
+        if self.features.schedule is Schedule.INTERRUPTED_RESYNC:
+            habits = replace(habits, think=0.05, split=0.02, delete=0.0, repair=1.0)
         if LOG in self.features.pairs:  # the group checks need a group that is often in PAIR
             habits = replace(habits, think=0.05, split=0.1, writable=0.0, delete=0.0, repair=1.0, group=0.9)
         if self.features.turned_back:  # a restore needs an array that has only S-VOLs
@@ -229,6 +231,8 @@ class ActivePassiveCluster:
         seconds, pause = random.choice((2.0, 4.0)), random.choice((0.2, 0.5, 1.0))
         if self.features.turned_back:  # time to take a backup and then diverge from it
             seconds, pause = 6.0, 0.3
+        if self.features.schedule is Schedule.INTERRUPTED_RESYNC:
+            seconds, pause = 4.0, 0.5
         persistent = PersistentFaults(self._sites, self.hosts)
         if self.features.schedule is Schedule.PERSISTENT:
             persistent.inject(persistent.draw((Part.VOLUME, Part.STATE_DIRECTORY, Part.DISK)))

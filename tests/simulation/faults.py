@@ -11,6 +11,7 @@ from storage_model.pair.states import PairState, Side
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.backups import Backups
 from tests.simulation.event_loop import Process
+from tests.simulation.features import Schedule
 from tests.simulation.host_machine import HostMachine
 from tests.simulation.sites import Sites
 from tests.simulation.witness import WITNESS
@@ -44,7 +45,11 @@ class Faults:
         self._soon = random.choice((0.002, 0.01, 0.1))
         self._over = False
         self._is_running = False
-        self._in_resync = random.choice((0.1, 0.4) if sites.features.force else (0.0, 0.03))
+        self._in_resync = random.choice((0.0, 0.03))
+        """The probability of a fault at each write of a resync."""
+        if sites.features.schedule is Schedule.INTERRUPTED_RESYNC:  # each suspension leads to a resync
+            self._kinds = {"link reset": self._link_reset, "side files fail": self._side_files_fail}
+            self._in_resync, self._at_decisions = 0.5, 0.0
         if not sites.features.is_stretched:  # those have a schedule of their own for this
             sites.images.overwriting, sites.images.restoring = self._on_overwriting, self._on_restoring
 
@@ -118,8 +123,12 @@ class Faults:
         """Possibly interrupt a resync: take the link down so that the operator takes over, or cut the power."""
         if self._is_running and self._random.random() < self._in_resync:
             takes_over = self._sites.features.force and self._random.random() < 0.8
-            strike = partial(self._strike, "link down") if takes_over else partial(self._cut_power, target)
+            strike = self._isolate_target if takes_over else partial(self._cut_power, target)
             self._loop.call_later(0.01 * self._random.random(), strike, context=Context())
+
+    def _isolate_target(self) -> None:
+        if not self._over:
+            self._link_down()
 
     def _on_restoring(self, array: SimulatedArray) -> None:
         if self._is_running and self._random.random() < 0.4:

@@ -21,7 +21,7 @@ class Schedule(Enum):
     FULL_LINK = auto()
     """The hosts write more than the link can carry."""
     INTERRUPTED_RESYNC = auto()
-    """The source's site is lost during a resync, and the operator forces a takeover at the target."""
+    """The source's site or the link is lost during a resync, and the operator forces a takeover at the target."""
 
 
 @dataclass(frozen=True)
@@ -115,7 +115,7 @@ def _draw_active_passive(random: Random) -> Features:
     power_loss_during_fetch = random.random() < 0.15
     copy_rate = 0 if LOG in pairs else random.choice((0, 0, 1 << 20, 1 << 18))
     exclusive = random.random()  # selects at most one of four features
-    return Features(
+    features = Features(
         pairs,
         group,
         fence=random.choice(tuple(FenceLevel)),
@@ -130,3 +130,6 @@ def _draw_active_passive(random: Random) -> Features:
         new_login=0.05 if 0.65 < exclusive < 0.85 else 0.0,
         lossy=exclusive > 0.9 and not force and not power_loss_during_fetch,
     )
+    if force and features.schedule is Schedule.TRANSIENT and random.random() < 0.3:
+        return replace(features, schedule=Schedule.INTERRUPTED_RESYNC, force=1.0)
+    return features

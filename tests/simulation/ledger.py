@@ -104,7 +104,7 @@ class Ledger:
         self._records[pair, serial] = record
         if record.committed.epoch > before.committed.epoch:
             if self._is_forced(serial, pair, record.committed):
-                self._force(serial, pair, before, record.committed)
+                self._force(serial, pair, before, record)
             elif self._is_deletion(serial, pair, record.committed):
                 self._go_alone(serial, pair, record.committed)
         self._join(pair)
@@ -118,12 +118,11 @@ class Ledger:
         alone = (pair, serial) in self._takeovers and value.p_serial == serial and value.superseded not in ("", serial)
         return alone and self._values.get((pair, value.epoch)) != value
 
-    def _force(self, serial: str, pair: str, before: PairRecord, value: PairEpoch) -> None:
+    def _force(self, serial: str, pair: str, before: PairRecord, record: PairRecord) -> None:
         """Check and register a forced takeover. It may promote a replica that does not know that it is superseded."""
-        incomplete = self._takeovers.pop((pair, serial))
+        incomplete, value, restores = self._takeovers.pop((pair, serial)), record.committed, record.is_restoring
         own_side = Side.P_VOL if before.committed.p_serial == serial else Side.S_VOL
         whole = before.was_in_sync or before.committed.source is own_side
-        restores = value.is_restored and bool(before.image)
         if (before.committed.superseded == serial or not whole) and not (incomplete or restores):
             what = "which is superseded" if whole else "whose replica is inconsistent"
             self._journal.violated(f"{pair}: epoch {value.epoch} promotes array {serial}, {what}")

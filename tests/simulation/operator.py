@@ -114,6 +114,9 @@ class Operator:
         if self._is_split_brain(status) and status.role is PairRole.P_VOL and not status.flags & StatusFlag.LINK_UP:
             await self._force_delete(array, pair)
             return
+        if status.image is not None and status.image.state.has_restore_failed:
+            await self._end_failed_restore(array, pair, status)
+            return
         if apart and not self.calm and force and self._random.random() < force:
             await self._force(array, pair)
             return
@@ -149,6 +152,7 @@ class Operator:
     async def _force(self, array: str, pair: str) -> None:
         """Run ``pairctl takeover --force`` on one pair or all, discarding writes that only the peer has."""
         units = await find_pairs(self._clients[array], _SECONDS)
+        imaged = [unit for unit in units if unit.status.image is not None]
         if self._random.random() < 0.5:
             units = [unit for unit in units if unit.status.pair_name == pair]
         if any(self._forced.get(name, array) != array for name in self._pairs) and not self._may_cause_split_brain():
@@ -156,7 +160,7 @@ class Operator:
         incomplete = self._may_cause_split_brain()
         if incomplete:
             self.accept_incomplete(array)
-        for unit in units:
+        for unit in units + imaged if any(unit in imaged for unit in units) else units:  # an image is restored whole
             self._forced[unit.status.pair_name] = array
             self._ledger.forced(unit.status.pair_name, SERIALS[array], incomplete=incomplete)
         report = partial(self._journal.note, "operator", "is told:")
@@ -164,6 +168,15 @@ class Operator:
         self._journal.note("operator", "has taken over at", array, results)
         for number in results.values():
             self._journal.outcomes[f"operator TAKEOVER {_RESULTS.get(number, 'refused')}"] += 1
+
+    async def _end_failed_restore(self, array: str, pair: str, status: PairStatus) -> None:
+        """Repeat the takeover while the peer is unreachable. Otherwise give it up, and resync from the peer."""
+        if not status.flags & StatusFlag.LINK_UP:
+            await self._force(array, pair)
+            return
+        self._registers.named(pair, status.peer_serial)
+        good = _GOOD[PairRole.S_VOL if status.role is PairRole.P_VOL else PairRole.P_VOL] | PairOption.FORCE
+        await self._do(array, pair, PairControlOut(PairOut.RESYNC, good, expected_epoch=status.epoch), alone=True)
 
     def _may_cause_split_brain(self) -> bool:
         return self._habits.split_brain > 0 and self._random.random() < self._habits.split_brain
