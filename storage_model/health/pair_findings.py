@@ -177,6 +177,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
         text = f"stale: the replica at {stale} lacks writes that {current} has acknowledged"
         if view.has(StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED):
             text = f"superseded: {current} took over without the replica at {stale}"
+            outlook = outlook and f"{outlook}, unless it has writes that {current} lacks"
         fixes = suggest_resync(view, _IF_SUSPENDED, current) if is_connected else ()
         yield view.report(Kind.STALE, text, outlook, *fixes, site=stale, since=since)
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):

@@ -181,6 +181,11 @@ class Health:
         return {"headline": self.format_headline(), **json.loads(encode_dataclass(self))}
 
 
+def site_argument(name: str) -> str:
+    """Return a site as a command line takes it: its name, or its serial number if it has no name."""
+    return name.removeprefix("array ")
+
+
 def list_names(names: Sequence[str]) -> str:
     """Join the first few names with commas, and count the others."""
     if len(names) <= MAX_LISTED_NAMES:

@@ -3,8 +3,7 @@
 from collections.abc import Iterator
 
 from storage_model.health.facts import GROUP_CAUSE, RESTORE_CAUSE, DiskState, Service, VolumeFacts
-from storage_model.health.report import Finding, Fix, Kind, Level
-from storage_model.health.site_findings import site_argument
+from storage_model.health.report import Finding, Fix, Kind, Level, site_argument
 from storage_model.health.volume_view import VolumeView
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import sides_needing_force

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from storage_model.health.facts import CertificateFacts, EndpointFacts, FileSystemFacts, Service, SiteFacts
-from storage_model.health.report import Finding, Fix, Kind, list_names
+from storage_model.health.report import Finding, Fix, Kind, list_names, site_argument
 from storage_model.health.snapshot_findings import suggest_freeing_space
 from storage_model.options.sizes import format_bytes
 from storage_model.snapshot import compute_reserve_bytes
@@ -16,11 +16,6 @@ _SECONDS_PER_DAY = 86400
 _SERVING = (Service.READ_WRITE, Service.READ_ONLY)
 _REKEY = Fix("If pairvol has generated the certificate", "pairctl link rekey")
 _RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairctl reload")
-
-
-def site_argument(name: str) -> str:
-    """Return a site as a command line takes it: its name, or its serial number if it has no name."""
-    return name.removeprefix("array ")
 
 
 def check_site(site: SiteFacts) -> Iterator[Finding]:

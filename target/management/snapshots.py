@@ -1,6 +1,7 @@
 """The commands ``snapshot create``, ``list`` and ``delete``. Each snapshot belongs to one array. [IO]"""
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import groupby
 from typing import TypeVar
@@ -9,7 +10,7 @@ from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
 from storage_model.snapshot import SnapshotRecord, SnapshotState
 from target.array import Array
-from target.management.context import Arguments, Command, Context, Handler
+from target.management.context import Arguments, Command, Context, Handler, PeerUnavailable
 from target.management.snapshot_exports import export_snapshot, unexport_snapshot
 from target.management.volume_steps import find_pair, is_this_site
 from target.pairs.snapshot_point import is_left_behind
@@ -20,6 +21,7 @@ PROGRESS_SECONDS = 2.0
 MAX_LISTED_VOLUMES = 2048
 """The limit for the volumes of all snapshots in one site's list, because a reply of the peer must be small."""
 _STATE_PRECEDENCE = (SnapshotState.INVALID, SnapshotState.RESTORING, SnapshotState.CREATING, SnapshotState.VALID)
+_SUGGESTED_COMMAND = re.compile(r"pairctl snapshot (delete|unexport) \S+ \S+$")
 
 T = TypeVar("T")
 
@@ -80,7 +82,12 @@ def _at_site(step: str, activity: str, **option_types: type) -> Handler:
             return await report_while(context, work, lambda: line)
         async with context.both_sites() as peer:
             call = peer.call(step, name=_name_for_peer(context.array, name), snapshot=snapshot, **options)
-            return await report_while(context, call, lambda: line)
+            try:
+                return await report_while(context, call, lambda: line)
+            except UserError as error:
+                if _SUGGESTED_COMMAND.search(str(error)):  # without --site, it would select a snapshot of this site
+                    raise UserError(f"{error} --site {site}") from None
+                raise
 
     return run
 
@@ -126,7 +133,9 @@ async def list_snapshots(context: Context, arguments: Arguments) -> JsonObject:
         try:
             peer = await context.query_peer("snapshot.list", name=name and _name_for_peer(array, name))
         except UserError as error:
-            peer = {"snapshots": [], "notes": [f"the snapshots of {array.config.peer_site_name} are missing: {error}"]}
+            cause = "it is not reachable; see pairctl health" if isinstance(error, PeerUnavailable) else error
+            note = f"the snapshots of {array.config.peer_site_name} are not listed: {cause}"
+            peer = {"snapshots": [], "notes": [note]}
         result = {key: result[key] + peer[key] for key in result}
     result["snapshots"].sort(key=lambda each: each["created_at"])
     return result

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.health.site_findings import site_argument
+from storage_model.health.report import site_argument
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.states import PairRole
 from storage_model.protocol.management import JsonObject
@@ -306,9 +306,10 @@ async def set_pending(context: Context, arguments: Arguments) -> JsonObject:
 def _check_has_no_snapshots(context: Context, name: str) -> None:
     for each in context.array.snapshots.list_records(volume=name):
         if each.kind is SnapshotKind.USER and each.state in (SnapshotState.VALID, SnapshotState.RESTORING):
+            site = context.array.config.site_name
             raise UserError(
-                f"volume {name} has snapshots at {context.array.config.site_name}; delete them there first, starting"
-                f" with: pairctl snapshot delete {each.scope} {each.name}"
+                f"volume {name} has snapshots at {site}; delete them first, starting with:"
+                f" pairctl snapshot delete {each.scope} {each.name} --site {site_argument(site)}"
             )
 
 

@@ -67,9 +67,8 @@ def find_snapshot(
     records = [each for each in records if not each.state.is_deleted] or (records if may_be_deleted else [])
     records = [each for each in records if each.scope == name] or records
     if not records:
-        hint = (
-            did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or f"; see pairctl snapshot list {name}"
-        )
+        listing = f"; see pairctl snapshot list {name}" + ("" if array.peer is None else ", and check --site")
+        hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
         raise UserError(f"{name} has no snapshot {snapshot[:40]} at {site}{hint}")
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))

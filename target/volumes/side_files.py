@@ -111,8 +111,9 @@ class SideFileDirectory:
             self._usable_bytes, self._measured_at = free_bytes - reserve_bytes, time.monotonic()
             if length_bytes > self._usable_bytes:
                 raise SpaceExhausted(
-                    f"the file system of {self.directory} has {format_bytes(free_bytes)} free, and snapshots leave"
-                    f" {format_bytes(reserve_bytes)} for other data; free some space, or delete a snapshot"
+                    f"{format_bytes(length_bytes)} is needed, but the file system of {self.directory} has"
+                    f" {format_bytes(free_bytes)} free, and snapshots leave {format_bytes(reserve_bytes)} for other"
+                    " data; free some space, or delete a snapshot"
                 )
         self._usable_bytes -= length_bytes
 

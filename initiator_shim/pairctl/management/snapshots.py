@@ -34,6 +34,11 @@ def add_names_and_site(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--site", help="name or serial number of the site of the snapshot (default: this one)")
 
 
+def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
+    add_names(parser)
+    parser.add_argument("--site", help="refuse the restore unless the array is at this site; select the array with -a")
+
+
 def build_request(args: argparse.Namespace) -> JsonObject:
     return {"name": args.name, "snapshot": args.snapshot, "site": args.site}
 
@@ -99,7 +104,7 @@ COMMANDS = [
         "snapshot restore",
         "return the volumes to a snapshot, and resync their pairs",
         _format_restored,
-        add_names_and_site,
+        _add_restore_arguments,
         build_request,
         epilog=_RESTORE_EPILOG,
     ),

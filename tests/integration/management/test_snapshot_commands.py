@@ -178,6 +178,16 @@ async def test_armed_quorum_disk_is_armed_again_after_a_restore(sites: ManagedSi
     assert (result["pairs"], result["notes"], (await berlin.status(0)).epoch) == ({"shop": "PSUS"}, [], epoch + 2)
 
 
+async def test_command_suggested_by_the_peer_names_its_site(sites: ManagedSites) -> None:
+    await add_group(sites, "replicated")
+    at_paris = {"name": "shop", "snapshot": "one", "site": "paris"}
+    await sites.berlin.manage("snapshot create", **at_paris)
+    await sites.berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
+    await sites.berlin.manage("snapshot export", host=HOST, **at_paris)
+    with pytest.raises(UserError, match=r"first run pairctl snapshot unexport shop one --site paris$"):
+        await sites.berlin.manage("snapshot delete", **at_paris)
+
+
 async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
     await add_group(sites, "replicated")
@@ -188,7 +198,7 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
         ("create", {"snapshot": "a/b"}, "is not a name"),
         ("create", {"snapshot": "resync-image"}, "is reserved"),
         ("create", {"site": "rome"}, "no such site; use berlin or paris"),
-        ("restore", {"snapshot": "other"}, "shop has no snapshot other at berlin; see pairctl snapshot list shop"),
+        ("restore", {"snapshot": "other"}, "shop has no snapshot other at berlin; see .* list shop, and check --site"),
         ("restore", {"name": "db"}, "covers all of shop; give shop instead of db"),
         ("restore", {"site": "paris"}, "run the command there"),
         ("delete", {"name": "db"}, "covers all of shop"),
@@ -216,4 +226,4 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
     await paris.kill()
     await berlin.manage("snapshot delete", name="shop", snapshot="one")
     result = await berlin.manage("snapshot list")
-    assert result["snapshots"] == [] and "the snapshots of paris are missing" in result["notes"][0]
+    assert result["snapshots"] == [] and "the snapshots of paris are not listed" in result["notes"][0]

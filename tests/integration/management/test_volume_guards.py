@@ -129,7 +129,9 @@ async def test_volume_that_grew_in_a_failed_reload_keeps_its_size(site: Site, mo
 
 async def test_volume_is_removed_only_after_its_snapshots_are_deleted(site: Site) -> None:
     await site.run("snapshot create", name="db", snapshot="monday")
-    with pytest.raises(UserError, match=r"volume db has snapshots at .*: pairctl snapshot delete db monday$"):
+    with pytest.raises(
+        UserError, match=r"volume db has snapshots at .*: pairctl snapshot delete db monday --site \w+$"
+    ):
         await site.run("volume remove", name="db", erase=True)
     await site.array.snapshots.invalidate("db", "a test")
     await site.run("volume remove", name="db", erase=True)

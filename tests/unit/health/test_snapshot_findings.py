@@ -31,7 +31,7 @@ def test_valid_snapshot_is_healthy_and_its_space_is_shown() -> None:
     ("changes", "finding", "command"),
     [
         ({"problem": "damaged"}, "snapshot nightly at paris is invalid", "snapshot delete shop nightly"),
-        ({"problem": "damaged", "exported_to": "a"}, "is invalid", "snapshot unexport shop nightly && pairctl snap"),
+        ({"problem": "damaged", "exported_to": "a"}, "is invalid", "snapshot unexport shop nightly --site paris &&"),
         ({"export_problem": "damaged"}, "is not served", "snapshot unexport shop nightly"),
     ],
 )
@@ -52,7 +52,7 @@ def test_dropped_resync_image_of_the_peer_is_reported_until_the_pair_is_in_sync(
 def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
     disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, has_snapshots=True)
     assert "snapshots will become invalid below 4.0 GiB" in describe(NIGHTLY, disk)
-    assert "At paris, to free up to 1.0 GiB: pairctl snapshot delete shop nightly" in describe(NIGHTLY, disk)
+    assert "To free up to 1.0 GiB: pairctl snapshot delete shop nightly --site paris" in describe(NIGHTLY, disk)
     for harmless in (replace(disk, free_bytes=9 * GIB), replace(disk, has_snapshots=False)):
         assert describe(NIGHTLY, harmless).startswith("HEALTHY")
 
