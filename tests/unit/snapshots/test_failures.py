@@ -1,78 +1,22 @@
 """Snapshots on storage that is full, broken or damaged. The live volume is unaffected, and no wrong data is served."""
 
 import asyncio
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import pytest
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted, VolumeError
-from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
-from tests.support.snapshot_storage import CachingFile, FakeCatalog, FakeSideFiles, Power
+from tests.support.snapshot_bench import Bench, block, fail, flip_bit, make_bench
 
-SIZE_BYTES = 4 * REGION_BYTES
 BITMAP_AT, ENTRIES_AT, DATA_AT = 0, REGION_BYTES, 2 * REGION_BYTES
-
-
-def block(value: int) -> bytes:
-    return bytes([value]) * 512
-
-
-class Bench:
-    """A volume whose first block is 1 in snapshot 1, 2 in snapshot 2, and 3 now."""
-
-    def __init__(self) -> None:
-        power = Power(0)
-        self.disk, self.store, self.catalog = CachingFile(power, SIZE_BYTES), FakeSideFiles(power), FakeCatalog(power)
-
-    async def start(self) -> None:
-        self.snapshots = ArraySnapshots(self.catalog, lambda: 0.0, lambda _: asyncio.sleep(0))
-        self.volume = await self.snapshots.attach("v", self.disk, self.store)
-
-    async def create(self, name: str) -> int:
-        return await self.snapshots.create(["v"], "v", name)
-
-    async def read(self, number: int, offset_bytes: int = 0) -> bytes:
-        return bytes(await self.volume.chain.read(number, offset_bytes, 512))
-
-    @property
-    def states(self) -> list[str]:
-        return [each.state.value for each in self.snapshots.list_records()]
-
-    @property
-    def problem(self) -> str:
-        return self.snapshots.list_records()[0].problem
-
-    async def settle(self) -> None:
-        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
-            await asyncio.wait(tasks)
-
-    async def check_volume_works(self) -> None:
-        await self.volume.write(REGION_BYTES, block(9))
-        assert (await self.volume.read(0, 512), await self.volume.read(REGION_BYTES, 512)) == (block(3), block(9))
 
 
 @pytest.fixture
 async def bench() -> Bench:
-    bench = Bench()
-    await bench.start()
-    for number in (1, 2):
-        await bench.volume.write(0, block(number))
-        await bench.create(str(number))
-    await bench.volume.write(0, block(3))
-    return bench
-
-
-def fail(file: CachingFile, method: str) -> None:
-    setattr(file, method, AsyncMock(side_effect=MediumFailure("bad disk")))
-
-
-async def flip_bit(file: CachingFile, offset_bytes: int) -> None:
-    sector = bytearray(await file.read(offset_bytes - offset_bytes % 512, 512))
-    sector[offset_bytes % 512] ^= 1
-    await file.write(offset_bytes - offset_bytes % 512, sector)
+    return await make_bench()
 
 
 async def test_full_store_refuses_a_snapshot_and_keeps_the_others(bench: Bench) -> None:
