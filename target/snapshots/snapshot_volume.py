@@ -151,9 +151,12 @@ class SnapshotVolume:
             self._in_flight -= 1
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        """Deallocate a range. If that needs copies, its holes are skipped, because they would not change."""
+        """Deallocate a range. If that needs copies, its holes are skipped, because they would not change.
+
+        Lost writes may be in holes too, and every flush fails until their ranges have been overwritten.
+        """
         end = offset_bytes + length_bytes
-        if self._may_write(offset_bytes, length_bytes):
+        if self._may_write(offset_bytes, length_bytes) or self.has_lost_writes:
             await self._unmap(offset_bytes, length_bytes)
             return
         while offset_bytes < end:
