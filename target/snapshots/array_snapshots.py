@@ -204,8 +204,9 @@ class ArraySnapshots:
             await self._wait_until_idle(volumes)
             check()
             self._check_not_sanitizing(each.volume for each in records)
-            if any(volume.size_bytes != each.size_bytes for volume, each in zip(volumes, records, strict=True)):
-                raise UserError("a volume has just grown; repeat the command")
+            for volume, each in zip(volumes, records, strict=True):
+                if self.volumes.get(each.volume) is not volume or volume.size_bytes != each.size_bytes:
+                    raise UserError(f"volume {each.volume} has just grown, or was replaced; repeat the command")
             await _activate(number, pauses)
         return self._clock() - paused_at
 
