@@ -5,8 +5,10 @@ time since the newest snapshot, its data is copied to that snapshot's side file.
 the first side file, from its own on, that has the region. If none has it, it is still in the volume.
 """
 
+import asyncio
+import re
 from asyncio import Lock, Semaphore, Task, create_task, gather, shield
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
@@ -32,6 +34,10 @@ from target.snapshots.write_back import write_back
 _BATCH_REGIONS = 32
 """The most regions that one copy holds in memory, and makes durable with one pair of flushes."""
 _MAX_COPIES = 32
+_MAX_WRITE_REGIONS = 4 * _BATCH_REGIONS
+"""The most regions that are copied at a time for one long write or unmap."""
+_SCAN_REGIONS = 1 << 15
+"""The part of the bitmaps that a scan examines before it yields to the event loop."""
 _MAX_STATUS_BYTES = 1 << 30
 """The longest range that one call of ``block_status`` examines."""
 
@@ -48,10 +54,11 @@ class SnapshotChain:
         self._store = store
         self.overlays = Overlays(self, store)
         self._files: list[SideFile] = []
-        self._prepared: dict[int, tuple[SideFile, bytearray]] = {}
+        self._prepared: dict[int, SideFile] = {}
         self._merging: set[int] = set()
         self._receiver: SideFile | None = None  # the newest file that is not being merged
-        self._preserved = bytearray()  # 1 for each region that is durably in the receiver or in a newer file
+        self._receiver_bits = bytearray()
+        self._newest: list[SideFile] = []  # the receiver and the files after it; their regions need no copy
         self._copies: dict[int, Task[None]] = {}  # by region
         self._expected: DirtyBitmap | None = None
         self._copy_slots = Semaphore(_MAX_COPIES)
@@ -73,10 +80,16 @@ class SnapshotChain:
     def is_preserved(self, offset_bytes: int, length_bytes: int) -> bool:
         """Return True if the range may be overwritten now."""
         first, last = offset_bytes // REGION_BYTES, (offset_bytes + length_bytes - 1) // REGION_BYTES
-        preserved = self._preserved
-        if first == last < len(preserved):  # the usual case, for which a search would take three times as long
-            return preserved[first] == 1 and self._unrecorded_loss is None
-        return preserved.find(0, first, last + 1) < 0 and self._unrecorded_loss is None
+        bits = self._receiver_bits
+        if first == last and first >> 3 < len(bits) and bits[first >> 3] >> (first & 7) & 1:  # the usual case
+            return self._unrecorded_loss is None
+        return not self._find_unpreserved(first, last + 1) and self._unrecorded_loss is None
+
+    def _find_unpreserved(self, first: int, end: int) -> int:
+        """Return the bitmap of the regions from ``first``, which is bit 0, to ``end`` that need a copy."""
+        if self._receiver is None or first >= (end := min(end, self._receiver.region_count)):
+            return 0
+        return _unite(self._newest, first, end) ^ ((1 << (end - first)) - 1)
 
     async def preserve(self, offset_bytes: int, length_bytes: int) -> None:
         """Copy the regions of a range that are not preserved yet, or wait for their copies.
@@ -92,12 +105,11 @@ class SnapshotChain:
             if self._is_closed:  # a copy would fail, and so invalidate the snapshots
                 raise MediumFailure(f"volume {self._name} is closed")
             assert self._receiver is not None
-            needed = list(islice(_find_all(self._preserved, 0, first, end), _BATCH_REGIONS))
-            if new := [region for region in needed if region not in self._copies]:
-                self._copies |= dict.fromkeys(new, create_task(self._copy(self._receiver, new)))
+            needed = list(islice(_find_regions(self._find_unpreserved(first, end), first), _MAX_WRITE_REGIONS))
+            self._start_copies(self._receiver, [region for region in needed if region not in self._copies])
             if self._expected is not None and self._restoring is None:
                 self._copy_ahead(self._receiver, self._expected, needed[-1])
-            await _wait_for_all([self._copies[region] for region in needed])
+            await gather(*map(shield, dict.fromkeys(self._copies[region] for region in needed)))
 
     def expect_writes(self, regions: DirtyBitmap) -> None:
         self._expected = None if self._receiver is None else regions
@@ -106,15 +118,17 @@ class SnapshotChain:
         """Start to copy the expected regions that follow ``region``, if a resync is working its way through them."""
 
         def is_copied(each: int) -> bool:
-            return each in self._copies or each >= len(self._preserved) or bool(self._preserved[each])
+            return each in self._copies or each in file or not self._find_unpreserved(each, each + 1)
 
         if (room := MAX_AHEAD_REGIONS - len(self._copies)) >= _BATCH_REGIONS:
-            regions = choose_ahead(expected, region, is_copied)[:room]
-            for start in range(0, len(regions), _BATCH_REGIONS):
-                batch = regions[start : start + _BATCH_REGIONS]
-                task = create_task(self._copy(file, batch))
-                task.add_done_callback(lambda done: done.cancelled() or done.exception())  # no write may be waiting
-                self._copies |= dict.fromkeys(batch, task)
+            self._start_copies(file, choose_ahead(expected, region, is_copied)[:room])
+
+    def _start_copies(self, file: SideFile, regions: list[int]) -> None:
+        for start in range(0, len(regions), _BATCH_REGIONS):
+            batch = regions[start : start + _BATCH_REGIONS]
+            task = create_task(self._copy(file, batch))
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # no write may be waiting
+            self._copies |= dict.fromkeys(batch, task)
 
     async def _copy(self, file: SideFile, regions: list[int]) -> None:
         """Copy regions to ``file``. This is a task of its own, because several writes may wait for it."""
@@ -130,10 +144,6 @@ class SnapshotChain:
             if file in self._files:
                 cause = "no space for its side file" if isinstance(error, SpaceExhausted) else "a copy failed"
                 self._drop(file, f"{cause}: {error}")
-        else:
-            if file in self._files and self._receiver in self._files[: self._files.index(file) + 1]:
-                for region in regions:
-                    self._set_preserved(region, 1)
         finally:
             for region in regions:
                 del self._copies[region]
@@ -149,19 +159,19 @@ class SnapshotChain:
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
         self._record_loss = invalidate
         numbers = await self._store.list_numbers()
-        present, problem = {number for number in numbers if number > 0}, ""
-        newest = max((record.number for record in records), default=0)
-        lost = []
-        for number in sorted(present.difference(record.number for record in records)):
-            if number > newest and await self._has_copies(number):
-                problem = "the state directory is older than the side files; was it restored from a backup?"
+        present, known = {number for number in numbers if number > 0}, {each.number: each for each in records}
+        lost, unusable, problem = [], [], ""
+        for number in sorted(present.union(known), reverse=True):  # a problem affects all older snapshots
+            if (record := known.get(number)) is None:
+                if not problem and await self._has_copies(number):
+                    problem = "the state directory is older than the side files; was it restored from a backup?"
+            elif record.state not in (SnapshotState.INVALID, SnapshotState.REMOVING):
+                if not (problem := problem or await self._load(record, is_present=number in present)):
+                    continue
+                unusable.append(number)
             lost.append(number)
-        for record in reversed(records):
-            if record.state in (SnapshotState.INVALID, SnapshotState.REMOVING):
-                lost.append(record.number)
-            elif problem := problem or await self._load(record, is_present=record.number in present):
-                await invalidate([record.number], problem)
-                lost.append(record.number)
+        if unusable:  # in one transaction, or a crash would leave an older snapshot valid without these files
+            await invalidate(unusable, problem)
         for number in lost:
             with suppress(VolumeError):  # the catalog does not list it as valid, so it only wastes space
                 await self._store.delete(number)
@@ -172,6 +182,8 @@ class SnapshotChain:
         """Add the side file of ``record`` as the oldest. Return the problem that makes it unusable, or ""."""
         if not is_present:
             return f"the side file of snapshot {record.name} is missing"
+        if record.size_bytes > self._base.size_bytes:
+            return f"the volume has shrunk since snapshot {record.name}"
         file = None
         try:
             file = SideFile(await self._store.open(record.number), record)
@@ -202,46 +214,51 @@ class SnapshotChain:
     async def prepare(self, record: SnapshotRecord) -> None:
         await self._store.check_space(REGION_BYTES)
         file = SideFile(await self._store.create(record.number, side_file_bytes(record.size_bytes)), record)
-        self._prepared[record.number] = file, bytearray(file.region_count)
+        self._prepared[record.number] = file
         await file.format()
 
     def activate(self, number: int) -> None:
-        self._receiver, self._preserved = self._prepared.pop(number)
-        self._files.append(self._receiver)
-        self.on_changed()
+        self._files.append(self._prepared.pop(number))
+        self._choose_receiver()
 
     async def merge(self, number: int) -> None:
-        if number in self._prepared or (file := self._find(number)) is None:
-            return
-        self._merging.add(number)
-        async with self._merge_lock:
+        if (file := self._find(number)) is not None:
+            self._merging.add(number)
+            async with self._merge_lock:
+                await self._merge(file)
+        await self._wait_loss_recorded()  # if the file was dropped instead, the older snapshots are lost with it
+
+    async def _merge(self, file: SideFile) -> None:
+        self._choose_receiver()
+        copies = dict.fromkeys(self._copies.values())  # some may still go to this file or the older one
+        await gather(*map(shield, copies), return_exceptions=True)
+        if file in self._files and (index := self._files.index(file)):
+            older = self._files[index - 1]
+            try:
+                await self._move_regions(file, older)
+            except VolumeError as error:
+                if older in self._files and not isinstance(error, SideFileDamaged):
+                    raise
+                await self.invalidate(older.number, f"the side file of a newer snapshot is damaged: {error}")
+        if file in self._files:
+            self._files.remove(file)
+            self._merging.discard(file.number)
             self._choose_receiver()
-            await _wait_for_all(list(self._copies.values()))  # some may still go to this file or the older one
-            if file in self._files and (index := self._files.index(file)):
-                await self._move_regions(file, self._files[index - 1])
-            if file in self._files:
-                self._files.remove(file)
-                self._merging.discard(number)
-                await _close(file)
+            await _close(file)
 
     async def _move_regions(self, source: SideFile, older: SideFile) -> None:
-        regions = (each for each in _find_all(source.expand_bitmap(), 1, 0, older.region_count) if each not in older)
-        while batch := list(islice(regions, _BATCH_REGIONS)):
-            try:
+        for first, end in _split_scan(older):
+            await _yield_unless_first(first)
+            missing = _unite([source], first, end) & ~older.get_bits(first, end)
+            for index, batch in enumerate(_find_batches(missing, first)):
+                await _yield_unless_first(index)
                 data = {each: memoryview(await source.read(each))[: older.region_bytes(each)] for each in batch}
                 await self._store.check_space(len(batch) * REGION_BYTES)
                 await older.store(data)
-            except VolumeError as error:
-                if older not in self._files:
-                    return
-                if not isinstance(error, SideFileDamaged):
-                    raise
-                await self.invalidate(older.number, f"the side file of a newer snapshot is damaged: {error}")
-                return
 
     async def remove(self, number: int) -> None:
         if number in self._prepared:
-            await _close(self._prepared.pop(number)[0])
+            await _close(self._prepared.pop(number))
         await self.overlays.delete(number)
         await self._store.delete(number)
 
@@ -293,21 +310,9 @@ class SnapshotChain:
         receiver = next((file for file in reversed(self._files) if file.number not in self._merging), None)
         if receiver is not self._receiver:
             self._receiver, self._expected = receiver, None
-            self._preserved = bytearray() if receiver is None else self._unite_from(receiver)
-            for region in self._copies:  # their bits may not be durable yet
-                self._set_preserved(region, 0)
+            self._receiver_bits = bytearray() if receiver is None else receiver.bits
+        self._newest = [] if receiver is None else self._files[self._files.index(receiver) :]
         self.on_changed()
-
-    def _set_preserved(self, region: int, value: int) -> None:
-        if region < len(self._preserved):  # the volume may have grown since the receiver's snapshot
-            self._preserved[region] = value
-
-    def _unite_from(self, oldest: SideFile) -> bytearray:
-        """Return one byte per region of ``oldest``, which is 1 if that file or a newer one has the region."""
-        united = 0
-        for file in self._files[self._files.index(oldest) :]:
-            united |= int.from_bytes(file.expand_bitmap()[: oldest.region_count], "little")
-        return bytearray(united.to_bytes(oldest.region_count, "little"))
 
     def _find(self, number: int) -> SideFile | None:
         return next((file for file in self._files if file.number == number), None)
@@ -317,10 +322,13 @@ class SnapshotChain:
             raise SnapshotLost(f"volume {self._name}: the snapshot is invalid or has been deleted")
         return file
 
+    def _list_files(self, number: int) -> list[SideFile]:
+        """Return the side file of a snapshot, and the newer ones."""
+        return self._files[self._files.index(self._require(number)) :]
+
     def _locate(self, number: int, region: int) -> SideFile | None:
         """Return the side file with a snapshot's data for a region, or None if the volume still has that data."""
-        newer = self._files[self._files.index(self._require(number)) :]
-        return next((file for file in newer if region in file), None)
+        return next((file for file in self._list_files(number) if region in file), None)
 
     async def read(self, number: int, offset_bytes: int, length_bytes: int) -> Buffer:
         end = offset_bytes + length_bytes
@@ -339,6 +347,8 @@ class SnapshotChain:
             try:
                 return await file.read(region)
             except VolumeError as error:
+                if self._is_closed:  # the file is not damaged
+                    raise
                 if file in self._files:  # otherwise a merge has moved the region and closed the file
                     if not isinstance(error, SideFileDamaged):
                         raise  # an I/O error may be transient, and the snapshot may be the only consistent copy
@@ -349,9 +359,7 @@ class SnapshotChain:
         """Return one extent. It is a hole if it is one in the volume, and has not changed since the snapshot."""
         first = (await self._base.block_status(offset_bytes, min(length_bytes, _MAX_STATUS_BYTES)))[0]
         end, region = offset_bytes + first.length_bytes, offset_bytes // REGION_BYTES
-        changed = 0
-        for file in self._files[self._files.index(self._require(number)) :]:
-            changed |= file.get_bits(region, count_regions(end))
+        changed = _unite(self._list_files(number), region, count_regions(end))
         is_changed = bool(changed & 1)
         if not first.is_mapped and (unlike := ~changed if is_changed else changed):
             end = min(end, (region + (unlike & -unlike).bit_length() - 1) * REGION_BYTES)  # at its lowest set bit
@@ -359,20 +367,27 @@ class SnapshotChain:
 
     async def list_changes(self, number: int) -> list[tuple[int, int]]:
         file = self._require(number)
-        changes = [
-            (run.start * REGION_BYTES, min(run.stop * REGION_BYTES, file.size_bytes) - run.start * REGION_BYTES)
-            for run in list_runs(_find_all(self._unite_from(file), 1, 0, file.region_count))
-        ]
+        changes = []
+        for first, end in _split_scan(file):
+            await _yield_unless_first(first)
+            for run in _find_runs(_unite(self._list_files(number), first, end), first):
+                start = run.start * REGION_BYTES
+                changes.append((start, min(run.stop * REGION_BYTES, file.size_bytes) - start))
         if file.size_bytes < self._base.size_bytes:
             changes.append((file.size_bytes, self._base.size_bytes - file.size_bytes))
         return changes
 
     async def check_restore(self, number: int) -> None:
-        file = self._require(number)
-        regions = list(_find_all(self._unite_from(file), 1, 0, file.region_count))
-        for region in regions:
-            await self._read_stored(number, region)
-        if to_copy := sum(not self.is_preserved(region * REGION_BYTES, 1) for region in regions):
+        file, to_copy = self._require(number), 0
+        for first, end in _split_scan(file):
+            await _yield_unless_first(first)
+            changed = _unite(self._list_files(number), first, end)
+            to_copy += (changed & self._find_unpreserved(first, end)).bit_count()
+            for index, batch in enumerate(_find_batches(changed, first)):
+                await _yield_unless_first(index)
+                for region in batch:
+                    await self._read_stored(number, region)
+        if to_copy:
             await self._store.check_space(to_copy * REGION_BYTES)
 
     async def restore(self, number: int, on_progress: Callable[[int], None]) -> None:
@@ -389,19 +404,43 @@ class SnapshotChain:
         self._is_closed = True
         await gather(*self._copies.values(), *filter(None, [self._unrecorded_loss]), return_exceptions=True)
         await self.overlays.close()
-        for file in (*self._files, *(file for file, _ in self._prepared.values())):
+        for file in (*self._files, *self._prepared.values()):
             await _close(file)
 
 
-def _find_all(flags: bytes | bytearray, value: int, start: int, end: int) -> Iterator[int]:
-    """Yield the indexes from ``start`` to ``end`` at which ``flags`` has ``value``."""
-    while (start := flags.find(value, start, end)) >= 0:
-        yield start
-        start += 1
+def _unite(files: Sequence[SideFile], first: int, end: int) -> int:
+    """Return the bitmap of the regions from ``first``, which is bit 0, to ``end`` that any of ``files`` has."""
+    bits = 0
+    for file in files:
+        bits |= file.get_bits(first, end)
+    return bits & ((1 << (end - first)) - 1)
 
 
-def _wait_for_all(copies: Sequence[Task[None]]) -> Awaitable[object]:
-    return gather(*map(shield, dict.fromkeys(copies)))
+def _find_runs(bits: int, first: int) -> Iterator[range]:
+    """Yield the runs of regions in a bitmap whose bit 0 is region ``first``."""
+    return (range(first + run.start(), first + run.end()) for run in re.finditer("1+", f"{bits:b}"[::-1]))
+
+
+def _find_regions(bits: int, first: int) -> Iterator[int]:
+    return (region for run in _find_runs(bits, first) for region in run)
+
+
+def _find_batches(bits: int, first: int) -> Iterator[list[int]]:
+    regions = _find_regions(bits, first)
+    while batch := list(islice(regions, _BATCH_REGIONS)):
+        yield batch
+
+
+def _split_scan(file: SideFile) -> Iterator[tuple[int, int]]:
+    """Yield the first and the end region of each step of a scan."""
+    for first in range(0, file.region_count, _SCAN_REGIONS):
+        yield first, min(first + _SCAN_REGIONS, file.region_count)
+
+
+async def _yield_unless_first(position: int) -> None:
+    """Let the event loop run between the steps of long work. I/O that hits the page cache never suspends."""
+    if position:
+        await asyncio.sleep(0)
 
 
 async def _close(file: SideFile) -> None:

@@ -30,7 +30,8 @@ _DATA, _ZEROS = 1, 2
 _IDENTITY = Struct("<8sQdQ")
 _MAGIC = b"PVSNAP01"
 _ZERO_REGION = bytes(REGION_BYTES)
-_BITS_AS_BYTES = [bytes(byte >> bit & 1 for bit in range(8)) for byte in range(256)]
+_SECTORS_PER_STEP = 1024
+"""The part of the bitmap that is formatted or loaded at a time. That much I/O runs in a thread, and frees the loop."""
 
 
 class SideFileDamaged(MediumFailure):
@@ -82,26 +83,24 @@ class SideFile:
         self.region_count = count_regions(record.size_bytes)
         self._sector_count, self._entries_at, self._data_at = _find_areas(record.size_bytes)
         self._seed = checksum.crc32c(_IDENTITY.pack(_MAGIC, record.number, record.created_at, record.size_bytes))
-        self._bits = bytearray(self._sector_count * _BITMAP_BYTES_PER_SECTOR)
+        self.bits = bytearray(self._sector_count * _BITMAP_BYTES_PER_SECTOR)
+        """The bitmap of the regions that are durably stored, with the lowest bit first."""
+        self._unflushed_bits: dict[int, int] = {}  # by sector; those of a failed store remain
         self._data_counts = [0] * self._sector_count
         self._lock = Lock()  # held while a sector of the bitmap or of the entries is updated
 
     def __contains__(self, region: int) -> bool:
-        """Return True if the region can be read from this file. Its bit may not be durable yet."""
-        return region < self.region_count and bool(self._bits[region >> 3] >> (region & 7) & 1)
+        """Return True if the region is durably stored."""
+        return region < self.region_count and bool(self.bits[region >> 3] >> (region & 7) & 1)
 
     @property
     def used_bytes(self) -> int:
         """The size of the stored data."""
         return sum(self._data_counts) * REGION_BYTES
 
-    def expand_bitmap(self) -> bytes:
-        """Return one byte per region, which is 1 if the region is stored."""
-        return b"".join(map(_BITS_AS_BYTES.__getitem__, self._bits))[: self.region_count]
-
     def get_bits(self, first: int, end: int) -> int:
         """Return the part of the bitmap from region ``first``, which is bit 0, to at least region ``end``."""
-        return int.from_bytes(self._bits[first >> 3 : (end + 7) >> 3], "little") >> (first & 7)
+        return int.from_bytes(self.bits[first >> 3 : (end + 7) >> 3], "little") >> (first & 7)
 
     def region_bytes(self, region: int) -> int:
         """Return the length of a region. Only the last one can be short."""
@@ -109,7 +108,8 @@ class SideFile:
 
     async def format(self) -> None:
         """Durably write an empty bitmap to a new file."""
-        await self.file.write(0, b"".join(map(self._encode_sector, range(self._sector_count))))
+        for step in self._list_steps():
+            await self.file.write(step.start * SECTOR_BYTES, b"".join(map(self._encode_sector, step)))
         await self.file.flush()
 
     async def load(self) -> None:
@@ -117,13 +117,19 @@ class SideFile:
         if self.file.size_bytes != side_file_bytes(self.size_bytes):
             raise SideFileDamaged(f"it has {self.file.size_bytes} bytes, not {side_file_bytes(self.size_bytes)}")
         await self.file.flush()  # a bit that a killed process has left in the cache must be durable before it is used
-        sectors = bytes(await self.file.read(0, self._sector_count * SECTOR_BYTES))
-        for index in range(self._sector_count):
-            sector, at = sectors[index * SECTOR_BYTES : (index + 1) * SECTOR_BYTES], index * _BITMAP_BYTES_PER_SECTOR
-            _, self._data_counts[index] = _SECTOR_HEADER.unpack_from(sector)
-            self._bits[at : at + _BITMAP_BYTES_PER_SECTOR] = sector[_SECTOR_HEADER.size :]
-            if self._encode_sector(index) != sector:
-                raise SideFileDamaged("its bitmap has a wrong checksum")
+        for step in self._list_steps():
+            sectors = bytes(await self.file.read(step.start * SECTOR_BYTES, len(step) * SECTOR_BYTES))
+            for index in step:
+                start, at = (index - step.start) * SECTOR_BYTES, index * _BITMAP_BYTES_PER_SECTOR
+                sector = sectors[start : start + SECTOR_BYTES]
+                _, self._data_counts[index] = _SECTOR_HEADER.unpack_from(sector)
+                self.bits[at : at + _BITMAP_BYTES_PER_SECTOR] = sector[_SECTOR_HEADER.size :]
+                if self._encode_sector(index) != sector:
+                    raise SideFileDamaged("its bitmap has a wrong checksum")
+
+    def _list_steps(self) -> list[range]:
+        sectors = range(self._sector_count)
+        return [sectors[first : first + _SECTORS_PER_STEP] for first in sectors[::_SECTORS_PER_STEP]]
 
     async def store(self, regions: Mapping[int, Buffer]) -> None:
         """Durably add regions, given in ascending order, that are not stored yet. Concurrent calls share flushes."""
@@ -139,11 +145,18 @@ class SideFile:
         await self.file.flush()
         async with self._lock:
             for region, (kind, _) in entries.items():
-                self._bits[region >> 3] |= 1 << (region & 7)
-                self._data_counts[region // _REGIONS_PER_SECTOR] += kind == _DATA
+                index, bit = divmod(region, _REGIONS_PER_SECTOR)
+                unflushed = self._unflushed_bits.get(index, 0)
+                self._data_counts[index] += kind == _DATA and not unflushed >> bit & 1
+                self._unflushed_bits[index] = unflushed | 1 << bit
             for index in dict.fromkeys(region // _REGIONS_PER_SECTOR for region in regions):
                 await self.file.write(index * SECTOR_BYTES, self._encode_sector(index))
         await self.file.flush()
+        for region in regions:
+            index, bit = divmod(region, _REGIONS_PER_SECTOR)
+            self.bits[region >> 3] |= 1 << (region & 7)
+            if unflushed := self._unflushed_bits.pop(index, 0) & ~(1 << bit):
+                self._unflushed_bits[index] = unflushed
 
     async def read(self, region: int) -> Buffer:
         """Read and check a stored region."""
@@ -165,7 +178,9 @@ class SideFile:
             await self.file.write(offset, sector)
 
     def _encode_sector(self, index: int) -> bytes:
-        bits = self._bits[index * _BITMAP_BYTES_PER_SECTOR : (index + 1) * _BITMAP_BYTES_PER_SECTOR]
+        bits = bytes(self.bits[index * _BITMAP_BYTES_PER_SECTOR : (index + 1) * _BITMAP_BYTES_PER_SECTOR])
+        if unflushed := self._unflushed_bits.get(index):
+            bits = (int.from_bytes(bits, "little") | unflushed).to_bytes(len(bits), "little")
         count = self._data_counts[index]
         crc = checksum.crc32c(bits, checksum.crc32c(_SECTOR_HEADER.pack(index, count), self._seed))
         return _SECTOR_HEADER.pack(crc, count) + bits

@@ -1,5 +1,6 @@
 """The copying of a snapshot's data back to its volume, for a restore. [C]"""
 
+import asyncio
 from collections.abc import Callable
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -14,6 +15,7 @@ async def write_back(
     snapshots: VolumeSnapshots, number: int, size_bytes: int, base: Volume, on_progress: Callable[[int], None]
 ) -> None:
     """Make ``base`` equal to a snapshot of ``size_bytes``, and flush it. If it has grown since, unmap the rest."""
+    unyielded_bytes = 0
     for offset_bytes, length_bytes in await snapshots.list_changes(number):
         for start in range(offset_bytes, offset_bytes + length_bytes, _STEP_BYTES):
             length = min(_STEP_BYTES, offset_bytes + length_bytes - start)
@@ -23,6 +25,9 @@ async def write_back(
             else:
                 await base.unmap(start, length)
             on_progress(length)
+            if (unyielded_bytes := unyielded_bytes + length) >= _STEP_BYTES:  # I/O in the page cache never suspends
+                unyielded_bytes = 0
+                await asyncio.sleep(0)
     await base.flush()
 
 

@@ -1,0 +1,174 @@
+"""Failures that coincide with a merge, a close or a start. Afterwards, a snapshot is either correct or invalid."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import SnapshotRecord
+from storage_model.volume import InTransition, MediumFailure
+from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.memory_store import MemorySideFiles
+from target.volumes.memory_volume import MemoryVolume
+from tests.support.snapshot_bench import Bench, block, flip_bit, make_bench
+from tests.support.snapshot_storage import FakeCatalog, Power
+
+
+@pytest.fixture
+async def bench() -> Bench:
+    return await make_bench()
+
+
+class Gate:
+    """A replacement for a method of ``owner``. It waits until the gate is opened, and then fails or continues."""
+
+    def __init__(self, owner: object, method: str, error: Exception | None = None) -> None:
+        self._then = getattr(owner, method) if error is None else AsyncMock(side_effect=error)
+        setattr(owner, method, self)
+        self.reached, self.opened = asyncio.Event(), asyncio.Event()
+
+    async def __call__(self, *arguments: object) -> object:
+        self.reached.set()
+        await self.opened.wait()
+        return await self._then(*arguments)
+
+
+async def run_loop() -> None:
+    for _ in range(200):
+        await asyncio.sleep(0)
+
+
+async def test_copy_that_fails_during_a_merge_does_not_overwrite_the_older_snapshot(bench: Bench) -> None:
+    await bench.create("3")
+    gate = Gate(bench.disk, "read", InTransition("the server is down"))
+    write = asyncio.create_task(bench.volume.write(0, block(4)))
+    await gate.reached.wait()
+    await bench.snapshots.delete(3, wait=False)
+    await run_loop()
+    gate.opened.set()
+    await asyncio.gather(write, return_exceptions=True)
+    del bench.disk.read
+    await bench.settle()
+    await bench.volume.write(0, block(4))
+    assert await bench.read(2) == block(2)
+
+
+async def test_merge_is_repeated_if_its_bits_were_not_flushed(bench: Bench) -> None:
+    await bench.check_volume_works()
+    await bench.disk.flush()
+    older = bench.store.files[1]
+    flushes: Iterator[Callable[[], Awaitable[None]]] = iter(
+        [older.flush, AsyncMock(side_effect=MediumFailure("bad disk"))]
+    )
+    with patch.object(older, "flush", lambda: next(flushes)()), pytest.raises(MediumFailure):
+        await bench.snapshots.delete(2)
+    await bench.snapshots.delete(2)
+    await MemoryVolume.write(older, 0, await older.durable.read(0, older.size_bytes))  # a power loss
+    await bench.start()
+    assert await bench.read(1, REGION_BYTES) == block(0)
+
+
+async def test_crash_while_a_merging_snapshot_is_dropped_invalidates_the_older_one(bench: Bench) -> None:
+    await bench.check_volume_works()
+    gate = Gate(bench.store, "delete")
+    tasks = [asyncio.create_task(bench.snapshots.invalidate("v", "bad disk"))]
+    await gate.reached.wait()
+    tasks.append(asyncio.create_task(bench.snapshots.delete(2)))
+    await run_loop()
+    for task in asyncio.all_tasks() - {asyncio.current_task()}:
+        task.cancel()
+    await bench.settle()
+    del bench.store.delete, bench.store.files[2]
+    await bench.start()
+    assert bench.states[0] == "invalid"
+    await bench.settle()
+
+
+async def test_crash_during_the_start_does_not_leave_a_dependent_snapshot_valid(bench: Bench) -> None:
+    async def save_and_crash(changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:
+        await FakeCatalog.save_snapshots(bench.catalog, changed, removed)
+        raise MediumFailure("the power is lost")
+
+    await flip_bit(bench.store.files[2], 8)
+    with patch.object(bench.catalog, "save_snapshots", save_and_crash), pytest.raises(MediumFailure):
+        await bench.start()
+    await bench.start()
+    assert bench.states == ["invalid", "invalid"]
+
+
+async def test_unknown_side_file_in_the_chain_invalidates_the_older_snapshots(bench: Bench) -> None:
+    await bench.create("3")
+    del bench.catalog.records[2, "v"]
+    await bench.start()
+    assert bench.states == ["invalid", "valid"]
+
+
+async def test_volume_that_has_shrunk_loses_its_snapshots(bench: Bench) -> None:
+    bench.disk._size_bytes -= REGION_BYTES
+    await bench.start()
+    assert bench.states == ["invalid", "invalid"] and "has shrunk" in bench.problem
+
+
+async def test_read_in_flight_at_the_close_does_not_invalidate_snapshots(bench: Bench) -> None:
+    gate = Gate(bench.store.files[2], "read", MediumFailure("the file is closed"))
+    read = asyncio.create_task(bench.read(2))
+    await gate.reached.wait()
+    await bench.snapshots.detach("v")
+    gate.opened.set()
+    with pytest.raises(MediumFailure):
+        await read
+    assert bench.states == ["valid", "valid"] and list(bench.store.files) == [1, 2]
+
+
+async def test_snapshot_fails_if_its_volume_is_replaced_meanwhile(bench: Bench) -> None:
+    gate = Gate(bench.store, "create")
+    creation = asyncio.create_task(bench.create("3"))
+    await gate.reached.wait()
+    await bench.snapshots.attach("v", MemoryVolume(bench.disk.size_bytes), MemorySideFiles(), problem="replaced")
+    gate.opened.set()
+    with pytest.raises(UserError, match="was replaced"):
+        await creation
+    await bench.settle()
+    assert bench.states == ["invalid", "invalid"]
+
+
+async def test_unmap_overwrites_lost_writes_in_a_hole(bench: Bench) -> None:
+    vars(bench.disk).update(has_lost_writes=True, clear_lost_writes=lambda: True, unmap=(unmap := AsyncMock()))
+    await bench.start()
+    await bench.volume.unmap(0, bench.disk.size_bytes)
+    unmap.assert_awaited_once_with(0, bench.disk.size_bytes)
+
+
+async def test_long_operations_on_cached_data_let_the_event_loop_run() -> None:
+    async def count_turns(operation: Awaitable[object]) -> int:
+        task, turns = asyncio.ensure_future(operation), 0
+        while not task.done():
+            turns += 1
+            await asyncio.sleep(0)
+        await task
+        return turns
+
+    async def write_all(data: bytes) -> None:
+        for offset_bytes in offsets:
+            await volume.write(offset_bytes, data)
+
+    async def read_all() -> set[bytes]:
+        return {bytes(await volume.read(offset_bytes, 512)) for offset_bytes in offsets}
+
+    size_bytes = 300 << 30  # more than one step of the bitmap's format and load
+    offsets = [*range(0, 1280 * REGION_BYTES, 2 * REGION_BYTES), size_bytes - 512]
+    snapshots = ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, lambda _: asyncio.sleep(0))
+    disk, store = MemoryVolume(size_bytes), MemorySideFiles()
+    volume = await snapshots.attach("v", disk, store)
+    older, newer = [await snapshots.create(["v"], "v", name) for name in "12"]
+    await write_all(block(1))
+    volume = await snapshots.attach("v", disk, store)
+    scan_turns = await count_turns(volume.chain.list_changes(older))
+    assert scan_turns > 100
+    assert await count_turns(volume.chain.merge(newer)) >= scan_turns + 10
+    assert await count_turns(volume.chain.check_restore(older)) >= scan_turns + 10
+    assert await count_turns(volume.chain.restore(older, lambda _: None)) >= scan_turns + 10
+    assert await read_all() == {block(0)}
