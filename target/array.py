@@ -362,7 +362,6 @@ class Array:
 
     def _attach_unit(self, unit: LogicalUnit, config: VolumeConfig, volume_id: str) -> None:
         """Connect the LU to its persisted SANITIZE state and its Ceph gateway. Hosts may use the LU after this call."""
-        unit.is_restoring = self.restores.find_unfinished(config.name) is not None
         self._sanitize_store.attach(unit, config.name, volume_id, config.file or config.remote_url)
         self.filters.connect(config.name, unit)
         self._backends.attach(unit, self._volumes[config.name], self._server)
@@ -372,7 +371,9 @@ class Array:
             config.name, self.snapshots.volumes[config.name], encrypted=config.encrypted
         )
         is_persistent = bool(persistent_volume_id(stored)) and self._state_dir is not None
-        return make_unit(config, volume, volume_id, self.metadata, is_persistent=is_persistent)
+        unit = make_unit(config, volume, volume_id, self.metadata, is_persistent=is_persistent)
+        unit.is_restoring = self.restores.find_unfinished(config.name) is not None  # before its pair can resync
+        return unit
 
     def _attach_pair(self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig) -> None:
         """Create the pair's local replica on the LU's volume, and route the LU's I/O and reservations through it."""
