@@ -31,6 +31,7 @@ from target.pairs.store_change import (
 )
 from target.remote_copy.data_scan import has_data
 from target.remote_copy.status_report import build_pair_status
+from target.snapshots.scope import find_unit
 from target.store_swap import hosts_held, mark_offline_replica, swap_store
 
 log = logging.getLogger("pairvol.management")
@@ -72,6 +73,8 @@ async def replace_for_peer(context: Context, arguments: Arguments) -> JsonObject
 async def check_source(context: Context, arguments: Arguments) -> JsonObject:
     """Raise UserError unless this site's replica of ``pair`` can be the source of a rebuild of the other."""
     control = _require_control(context, arguments.take("pair", str, required=True))
+    if find_unit(context.array, control.replica.identity.volume_name).is_restoring:
+        raise UserError("the only other replica is being restored; nothing was changed. See pairctl snapshot list")
     if problem := find_source_problem(control.replica, accepts_stale=arguments.take("force", bool, False)):
         raise UserError(f"the only other replica {problem}; nothing was changed. See pairctl health")
     return {}
