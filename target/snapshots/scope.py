@@ -54,11 +54,10 @@ def _list_names(config: ArrayConfig) -> set[str]:
 
 
 def find_snapshot(
-    array: ServedVolumes, name: str, snapshot: str, *, is_partial: bool = False, may_be_deleted: bool = False
+    array: ServedVolumes, name: str, snapshot: str, *, may_be_deleted: bool = False
 ) -> list[SnapshotRecord]:
     """Return the records, one per volume, of the snapshot ``snapshot`` of ``name``. Raises UserError.
 
-    With ``is_partial``, ``name`` may select some volumes of a larger snapshot, and only their records are returned.
     With ``may_be_deleted``, a deleted snapshot whose space is not free yet is found too.
     """
     volumes, site = find_volumes(array, name), array.config.site_name
@@ -73,7 +72,7 @@ def find_snapshot(
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))
         raise UserError(f"several snapshots are called {snapshot}; instead of {name}, give one of {scopes}")
-    if not is_partial and len(array.snapshots.list_records(number=records[0].number)) > len(records):
+    if len(array.snapshots.list_records(number=records[0].number)) > len(records):
         scope = records[0].scope
         raise UserError(f"snapshot {snapshot} covers all of {scope}; give {scope} instead of {name}")
     return records
