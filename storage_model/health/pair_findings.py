@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from storage_model.health.facts import Service
+from storage_model.health.facts import RESTORE_CAUSE, Service
 from storage_model.health.image_findings import check_resync_image
 from storage_model.health.report import Finding, Fix, Kind
 from storage_model.health.service_findings import suggest_replacement
@@ -30,7 +30,8 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
         return
     if not (view.link.rebuild_commands or view.link.retirement):  # otherwise the site's finding has the repair
         damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
-        yield from damage or _check_suspension(view, status)
+        is_restoring = RESTORE_CAUSE in (view.volume.cause, view.remote and view.remote.cause)  # the resync follows
+        yield from damage or (() if is_restoring else _check_suspension(view, status))
     yield from check_resync_image(view)
     yield from _check_blocks(view, status)
     yield from _check_only_replica(view, status)
