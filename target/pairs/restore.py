@@ -42,13 +42,14 @@ class RestoredPairs:
         others = [each for each in group if each.replica.is_member and each not in paired]
         self.controls = paired + others if is_stretched else paired
         self._is_whole_group = is_stretched or not others
-        self.has_split = False
-        """True if :meth:`suspend` has split a pair."""
+        self.to_resync: Sequence[PairControl] = ()
+        """The pairs that :meth:`resync` resumes. Until the data has changed, those that were split stay split."""
 
     async def suspend(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Move the P-VOLs to this array, and split the pairs that are mirroring. Raises UserError."""
         for each in self.controls:
             _check_usable(each.replica, can_swap=self._is_whole_group)
+        self.to_resync = [each for each in self.controls if each.replica.state is not PairState.PSUS]
         waited_seconds = 0.0
         while control := next((each for each in self.controls if not _is_suspended_p_vol(each.replica)), None):
             replica, problem = control.replica, ""
@@ -58,7 +59,6 @@ class RestoredPairs:
                 states = {each.replica.state for each in self.controls}
                 try:
                     await self._request(control, verb, as_group=PairState.PSUE not in states)
-                    self.has_split |= verb is PairVerb.SPLIT
                     continue
                 except PairRefused as refused:
                     problem = f"pair {replica.identity.name} cannot be suspended for the restore: {refused}"
@@ -94,20 +94,19 @@ class RestoredPairs:
     async def mark_changes(self, list_changes: Callable[[str], Awaitable[Iterable[tuple[int, int]]]]) -> None:
         """Durably record that the peer is stale, and mark the byte ranges that ``list_changes`` returns for a volume.
 
-        Raises VolumeError.
+        Raises VolumeError, or UserError if a pair has changed since it was suspended, such as by a takeover.
         """
-        for control in self._restored:
-            replica = control.replica
-            if replica.role is PairRole.SMPL:
-                continue
-            changes = DirtyBitmap.from_ranges(replica.size_bytes, await list_changes(replica.identity.volume_name))
-            await control.pair.p_vol.admit_unmirrored_write()
-            await replica.dirty.merge(changes)
+        async with self.locked():
+            for control in self._restored:
+                if (replica := control.replica).role is not PairRole.SMPL:
+                    ranges = await list_changes(replica.identity.volume_name)
+                    await control.pair.p_vol.admit_unmirrored_write()
+                    await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
 
     async def resync(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Start the resync as soon as the peer is connected, except for pairs that an operator changes until then."""
-        split = {each: each.replica.record.committed.epoch for each in self.controls if _is_split_p_vol(each.replica)}
-        if any(each.replica.state is PairState.PSUE for each in self.controls):
+        split = {each: each.replica.record.committed.epoch for each in self.to_resync if _is_split_p_vol(each.replica)}
+        if any(each.replica.state is PairState.PSUE for each in self.to_resync):
             self.controls[0].group.start_auto_resync()  # it was refused during the restore
         while due := [each for each, epoch in split.items() if each.replica.record.committed.epoch == epoch]:
             try:

@@ -373,6 +373,10 @@ class ArraySnapshots:
             records = [self._records[key] for key in keys if key in self._records]
             await self._save_locked([new for each in records if (new := change(each)) != each])
 
+    async def undo_failed_saves(self) -> None:
+        """Make sure that a restart finds the present records, even if a save has failed. Raises ``VolumeError``."""
+        await self._save(())
+
     async def _save(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord] = ()) -> None:
         async with self._save_lock:
             await self._save_locked(changed, removed)

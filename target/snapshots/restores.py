@@ -20,6 +20,7 @@ from target.snapshots.scope import ServedVolumes, check_no_operation, find_contr
 
 if TYPE_CHECKING:
     from target.pairs.restore import RestoredPairs
+    from target.scsi.unit.logical_unit import LogicalUnit
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -57,7 +58,7 @@ class Restores:
         self._array = array
         self.running: dict[int, Restore] = {}
         """The running restores, by snapshot number."""
-        self._resyncs: dict[frozenset[str], asyncio.Task[None]] = {}  # by volumes; they may wait for the peer
+        self._resyncs: dict[frozenset[object], asyncio.Task[None]] = {}  # by pairs; they may wait for the peer
 
     def find_unfinished(self, volume: str) -> SnapshotRecord | None:
         """Return the snapshot to which ``volume`` is partly restored, if any. Hosts must not use the volume then."""
@@ -144,24 +145,36 @@ class Restores:
                 raise UserError(f"volume {config.name} is write-protected; export the snapshot instead")
 
     async def _run(self, restore: Restore, check_hosts: Callable[[], Awaitable[None]]) -> None:
+        """Run a restore. If this is cancelled, the LUs stay not ready, because the state may be being saved."""
         first, pairs = restore.records[0], self.find_pairs(restore.volumes)
         units = [find_unit(self._array, volume) for volume in restore.volumes]
-        is_restored = False
         try:
             if first.state is SnapshotState.RESTORING:
                 log.info("%s: resuming its restore", restore.label)
             else:
                 await self._begin(restore, pairs, check_hosts)
             await self._write_back(restore)
-            is_restored = True
         except (UserError, VolumeError) as error:
-            raise self._describe_failure(restore, error) from None
-        finally:
-            if not any(map(self.find_unfinished, restore.volumes)):
-                for unit in units:
-                    unit.is_restoring = False
-                if is_restored or pairs.has_split:
-                    self._start_resync(frozenset(restore.volumes), pairs)
+            if any(unit.is_restoring for unit in units) and not await self._is_unchanged(restore):
+                message = (
+                    f"{restore.label}: the restore failed: {error}; the volumes stay not ready. Fix the cause, and run"
+                    f" pairctl snapshot restore {first.scope} {first.name}"
+                )
+                log.error("%s", message)
+                raise UserError(message) from None
+            self._release(units, pairs)
+            fix = "" if ";" in str(error) else "; see pairctl snapshot list and pairctl health"
+            raise UserError(f"{restore.label} was not restored: {error}{fix}") from None
+        pairs.to_resync = pairs.controls
+        self._release(units, pairs)
+
+    async def _is_unchanged(self, restore: Restore) -> bool:
+        """Return True if a failed restore has changed no volume, and a restart would not continue it."""
+        try:
+            await self._array.snapshots.undo_failed_saves()
+        except VolumeError:
+            return False
+        return not any(map(self.find_unfinished, restore.volumes))
 
     async def _begin(self, restore: Restore, pairs: RestoredPairs, check_hosts: Callable[[], Awaitable[None]]) -> None:
         array, number = self._array, restore.records[0].number
@@ -192,25 +205,17 @@ class Restores:
         await snapshots.restore(number, on_progress)
         log.info("%s: restoring -> valid; the volumes are restored", restore.label)
 
-    def _describe_failure(self, restore: Restore, error: Exception) -> UserError:
-        if not any(map(self.find_unfinished, restore.volumes)):
-            fix = "" if ";" in str(error) else "; see pairctl snapshot list and pairctl health"
-            return UserError(f"{restore.label} was not restored: {error}{fix}")
-        first = restore.records[0]
-        message = (
-            f"{restore.label}: the restore failed: {error}; the volumes stay not ready. Fix the cause, and run pairctl"
-            f" snapshot restore {first.scope} {first.name}"
-        )
-        log.error("%s", message)
-        return UserError(message)
-
     def _on_ended(self, number: int, task: asyncio.Task[None]) -> None:
         restore = self.running.pop(number)
         if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, UserError):
             log.error("%s: internal error in the restore: %r", restore.label, error)
 
-    def _start_resync(self, volumes: frozenset[str], pairs: RestoredPairs) -> None:
-        if (earlier := self._resyncs.pop(volumes, None)) is not None:
-            earlier.cancel()
-        self._resyncs = {key: task for key, task in self._resyncs.items() if not task.done()}
-        self._resyncs[volumes] = asyncio.create_task(pairs.resync(asyncio.sleep))
+    def _release(self, units: Sequence[LogicalUnit], pairs: RestoredPairs) -> None:
+        """Make the LUs ready, and start the resync of their pairs."""
+        for unit in units:
+            unit.is_restoring = False
+        if key := frozenset(pairs.to_resync):
+            if (earlier := self._resyncs.pop(key, None)) is not None:
+                earlier.cancel()
+            self._resyncs = {each: task for each, task in self._resyncs.items() if not task.done()}
+            self._resyncs[key] = asyncio.create_task(pairs.resync(asyncio.sleep))

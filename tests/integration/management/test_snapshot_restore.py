@@ -1,9 +1,11 @@
 """The restore of an operator's snapshot in each state of a pair, on arrays that run in the test's process."""
 
+import asyncio
 import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,16 +13,22 @@ from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairState, PairVerb, Refusal
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_status import StatusFlag
-from storage_model.volume import Buffer, SpaceExhausted, Volume
+from storage_model.snapshot import SnapshotRecord, SnapshotState
+from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
+from target.management.context import Arguments
+from target.management.volume_replace import check_source
+from target.pairs.restore import RestoredPairs
 from target.snapshots import write_back
+from target.snapshots.chain import SnapshotChain
 from target.snapshots.operations import create_snapshot, delete_snapshot
 from target.snapshots.restores import Restore
 from target.snapshots.scope import find_snapshot
 from target.testing import IscsiArray, start_array
 from target.testing.sites import ArrayPair, Site, StretchedPair
 from target.volumes.side_files import SideFileDirectory
+from tests.support.snapshot_array import FILE, OLD, OTHER, make_config, running, snapshot_and_overwrite
 
 LBAS = (0, 4096)
 REGION_BYTES = 65536
@@ -238,3 +246,113 @@ def test_damaged_snapshot_is_not_restored_and_the_volume_is_unaffected(array_pai
     array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
     assert (read_file(tmp_path, "a"), read_file(tmp_path, "b")) == (b"bb", b"bb")
     fill(a, b"c", lun=1)
+
+
+@pytest.fixture
+def check_pause(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pause]:
+    """Holds each restore while it checks its snapshot, which takes as long as reading the side files."""
+    pause, check = Pause(), SnapshotChain.check_restore
+
+    async def pause_and_check(chain: SnapshotChain, number: int) -> None:
+        pause.reached.set()
+        await wait_until(lambda: not pause.is_held, within=120, what="the end of the pause")
+        await check(chain, number)
+
+    monkeypatch.setattr(SnapshotChain, "check_restore", pause_and_check)
+    yield pause
+    pause.is_held = False
+
+
+def test_takeover_by_the_peer_during_the_check_cancels_the_restore(
+    stretched_pair: StretchedPair, check_pause: Pause, tmp_path: Path
+) -> None:
+    a, b = stretched_pair.a, stretched_pair.b
+    take_snapshot(a)
+    running = start(a)
+    assert check_pause.reached.wait(30)
+    stretched_pair.link.cut()
+    request(b, PairVerb.TAKEOVER, force=True)
+    stretched_pair.link.restore()
+    stretched_pair.wait_until(lambda: a.status().role is PairRole.S_VOL, what="the takeover to be adopted")
+    check_pause.is_held = False
+    with pytest.raises(UserError, match="was not restored: pair data is changing"):
+        a.thread.run(running.wait())
+    assert (read_file(tmp_path, "a"), read_file(tmp_path, "b")) == (b"bb", b"bb")
+
+
+def test_pair_grows_only_after_the_restore(array_pair: ArrayPair, pause: Pause) -> None:
+    a = array_pair.a
+    take_snapshot(a, lun=1)
+    running = start(a)
+    assert pause.reached.wait(30)
+    assert not a.thread.call(lambda: a.pairs[1].growth.is_possible)
+    pause.is_held = False
+    a.thread.run(running.wait())
+    array_pair.wait_until(lambda: a.thread.call(lambda: a.pairs[1].growth.is_possible), what="a pair that can grow")
+
+
+def test_replica_that_is_being_restored_is_no_source_for_a_new_store(array_pair: ArrayPair, pause: Pause) -> None:
+    a = array_pair.a
+    take_snapshot(a, lun=1)
+    start(a)
+    assert pause.reached.wait(30)
+    with pytest.raises(UserError, match="the only other replica is being restored"):
+        a.thread.run(check_source(Mock(array=a.array), Arguments("step", {"pair": "data", "force": True})))
+
+
+def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause: Pause) -> None:
+    a = array_pair.a
+    take_snapshot(a, lun=1)
+    start(a)
+    assert pause.reached.wait(30)
+    findings = a.thread.call(a.array.health).findings
+    assert [fix.command for each in findings for fix in each.fixes] == ["pairctl snapshot list"]
+
+
+def test_refused_restore_resyncs_only_the_pairs_that_it_has_split(array_pair: ArrayPair) -> None:
+    a = array_pair.a
+    pairs = RestoredPairs(a.pairs, [])
+    pairs._is_whole_group = False  # these two pairs are in no group
+    assert [a.status(lun).state for lun in (0, 1)] == [PairState.PSUS, PairState.PAIR]
+    a.thread.run(pairs.suspend(asyncio.sleep))
+    a.thread.run(pairs.resync(asyncio.sleep))
+    array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
+    assert a.status(0).state is PairState.PSUS
+
+
+async def test_lu_stays_not_ready_while_the_state_restoring_may_be_on_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path) as array:
+        number, save = await snapshot_and_overwrite(array), array.metadata.save_snapshots
+        errors = [MediumFailure("flush failed"), MediumFailure("write failed")]
+
+        async def save_badly(changed: list[SnapshotRecord], removed: list[SnapshotRecord]) -> None:
+            if len(errors) != 1:
+                await save(changed, removed)
+            if errors:
+                raise errors.pop(0)
+
+        monkeypatch.setattr(array.metadata, "save_snapshots", save_badly)
+        with pytest.raises(UserError, match="flush failed; the volumes stay not ready"):
+            await array.restores.start(array.snapshots.list_records(number=number)).wait()
+        assert array.metadata.load_snapshots()[0].state is SnapshotState.RESTORING and array.units[0].is_restoring
+        await array.restores.start(array.snapshots.list_records(number=number)).wait()
+        assert not array.units[0].is_restoring and await array.units[0].volume.read(0, len(OLD)) == OLD
+
+
+async def test_half_restored_volume_is_busy_before_a_reload_starts_its_pair(tmp_path: Path) -> None:
+    async with running(tmp_path, FILE + OTHER) as array:
+        await array.snapshots.begin_restore(await snapshot_and_overwrite(array))
+    async with running(tmp_path, OTHER) as array:
+        config = make_config(tmp_path, FILE + OTHER)
+        async with array.stage_volumes(config, config.volumes[:1], {}) as (staged,):
+            assert staged.unit.is_restoring
+
+
+async def test_encrypted_volume_is_restored_with_its_holes(tmp_path: Path) -> None:
+    async with running(tmp_path, f"{FILE}encrypted = true\n") as array:
+        number, volume = await snapshot_and_overwrite(array), array.units[0].volume
+        await volume.write(REGION_BYTES, OLD)
+        await array.restores.start(array.snapshots.list_records(number=number)).wait()
+        assert await volume.read(0, 2 * REGION_BYTES) == OLD.ljust(2 * REGION_BYTES, b"\0")
