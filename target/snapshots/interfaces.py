@@ -49,8 +49,11 @@ class SideFileStore(Protocol):
         """Durably delete a file, which may be open or absent."""
         ...
 
-    async def check_space(self, length_bytes: int) -> None:
-        """Raise ``SpaceExhausted`` if storing this much would use the space that is reserved for other data."""
+    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
+        """Raise ``SpaceExhausted`` if storing this much would use the space that is reserved for other data.
+
+        An overlay leaves twice that reserve, so that the host of an export cannot make the next copy fail.
+        """
         ...
 
 

@@ -30,5 +30,5 @@ class MemorySideFiles:
     async def delete(self, number: int) -> None:
         self._files.pop(number, None)
 
-    async def check_space(self, length_bytes: int) -> None:
+    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
         return

@@ -40,7 +40,7 @@ class Overlay:
         self._open_file: Volume | None = file
         self._read_snapshot = partial(snapshots.read, record.number)
         self._get_snapshot_status = partial(snapshots.block_status, record.number)
-        self._check_space = store.check_space
+        self._check_space = partial(store.check_space, is_overlay=True)
         self._size_bytes = record.size_bytes
         self._header = (_MAGIC + record.export.serial.encode()).ljust(SECTOR_BYTES, b"\0")
         self._data_at = _find_data(record.size_bytes)
@@ -187,7 +187,7 @@ class Overlays:
     async def create(self, record: SnapshotRecord) -> None:
         """Durably create an empty overlay for the export of ``record``."""
         await self.delete(record.number)
-        await self._store.check_space(REGION_BYTES)
+        await self._store.check_space(REGION_BYTES, is_overlay=True)
         self._stored.add(record.number)
         await self._add(
             record, await self._store.create(-record.number, _file_bytes(record.size_bytes)), Overlay.format

@@ -68,7 +68,7 @@ class SideFileDirectory:
         self._threads = WorkerThreads(_MAX_THREADS, "snapshots")
         self._directory_thread = WorkerThreads(1, "snapshots")  # serialises the changes of the directory
         self._deletion_lock = threading.Lock()
-        self._usable_bytes, self._measured_at = 0, 0.0
+        self._free_bytes, self._reserve_bytes, self._measured_at = 0, 0, 0.0
         self.device: int | None = None
         """The ID of the file system, once a file has been opened."""
 
@@ -105,17 +105,19 @@ class SideFileDirectory:
         with self._deletion_lock:
             self._delete(number)
 
-    async def check_space(self, length_bytes: int) -> None:
-        if length_bytes > self._usable_bytes or time.monotonic() > self._measured_at + _MEASUREMENT_SECONDS:
-            free_bytes, reserve_bytes = await self._run(self._measure)
-            self._usable_bytes, self._measured_at = free_bytes - reserve_bytes, time.monotonic()
-            if length_bytes > self._usable_bytes:
+    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
+        reserves, is_old = 2 if is_overlay else 1, time.monotonic() > self._measured_at + _MEASUREMENT_SECONDS
+        if is_old or length_bytes > self._free_bytes - reserves * self._reserve_bytes:
+            self._free_bytes, self._reserve_bytes = await self._run(self._measure)
+            self._measured_at = time.monotonic()
+            free_bytes, reserve_bytes = self._free_bytes, reserves * self._reserve_bytes
+            if length_bytes > free_bytes - reserve_bytes:
                 raise SpaceExhausted(
                     f"{format_bytes(length_bytes)} is needed, but the file system of {self.directory} has"
                     f" {format_bytes(free_bytes)} free, and snapshots leave {format_bytes(reserve_bytes)} for other"
                     " data; free some space, or delete a snapshot"
                 )
-        self._usable_bytes -= length_bytes
+        self._free_bytes -= length_bytes
 
     def close(self) -> None:
         """Let the threads end. The files must have been closed."""

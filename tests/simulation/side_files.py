@@ -67,7 +67,7 @@ class SimulatedSideFiles:
             self._storage.files.pop((self._volume, number), None)
             self._storage.disk.stepped()
 
-    async def check_space(self, length_bytes: int) -> None:
+    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
         self._storage.require_space()
 
 

@@ -93,7 +93,7 @@ class FakeSideFiles:
             raise MediumFailure("read-only file system")
         self.files.pop(number, None)
 
-    async def check_space(self, length_bytes: int) -> None:
+    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
         if self.is_full:
             raise SpaceExhausted("the disk is full")
 

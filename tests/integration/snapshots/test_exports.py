@@ -16,11 +16,15 @@ from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
+from storage_model.snapshot import SnapshotExport
+from storage_model.volume import SpaceExhausted
 from target.testing import Device
+from target.volumes import side_files
 from tests.support.client_tools import run_tool
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.fault_commands import TEST_UNIT_READY, read, read_letters, write
 from tests.support.management import local_pairctl, manage
+from tests.support.snapshot_array import NEW, list_states, running, snapshot_and_overwrite
 
 APP, BACKUP = "iqn.2026-11.org.example:app", "iqn.2026-11.org.example:backup"
 BLOCK_ERASE, CRYPTOGRAPHIC_ERASE = "48 02 0000000000 0000 00", "48 03 0000000000 0000 00"
@@ -162,6 +166,18 @@ async def test_bad_request_gets_one_line_with_the_fix(site: Site) -> None:
     ):
         with pytest.raises(UserError, match=message):
             await site.snapshot(verb, **arguments)
+
+
+async def test_full_overlay_leaves_space_for_the_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running(tmp_path) as array:
+        number = await snapshot_and_overwrite(array)
+        await array.snapshots.export(number, {"v": SnapshotExport(BACKUP, 255, "0" * 32, is_writable=True)})
+        monkeypatch.setattr(side_files, "_MEASUREMENT_SECONDS", -1.0)
+        monkeypatch.setattr(side_files.SideFileDirectory, "_measure", lambda self: (2 << 20, 1 << 20))
+        with pytest.raises(SpaceExhausted):
+            await array.server.logical_units[255].volume.write(0, NEW)
+        await array.units[0].volume.write(1 << 16, NEW)
+        assert list_states(array) == ["valid"]
 
 
 def count_up() -> Iterator[tuple[int, bytes]]:
