@@ -144,6 +144,8 @@ class SnapshotFacts:
     exported_to: str = ""
     export_problem: str = ""
     """The reason why its export is not served."""
+    is_restore_failed: bool = False
+    """True if it became invalid during its restore. Its volumes are not ready until it is deleted."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,8 @@ def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
     for each in site.snapshots:
         if each.problem and not each.is_resync_image:
             text = f"snapshot {each.name} at {site.name} is invalid"
-            fix = _suggest_deletion(site, each, "To clear this finding")
+            risk = "To abandon the restore (an unpaired volume is then served half restored)"
+            fix = _suggest_deletion(site, each, risk if each.is_restore_failed else "To clear this finding")
             yield Finding(Kind.SNAPSHOT_INVALID, each.scope, text, each.problem, site=site.name, fixes=(fix,))
         elif each.export_problem:
             text = f"the export of snapshot {each.name} at {site.name} is not served"

@@ -23,6 +23,7 @@ def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> 
             problem=next((each.problem for each in records if each.problem), ""),
             exported_to=next((each.export.host for each in records if each.export), ""),
             export_problem=_find_export_problem(snapshots, exports, records),
+            is_restore_failed=any(each.is_restore_failed for each in records),
         )
 
 

@@ -49,6 +49,10 @@ def test_dropped_resync_image_of_the_peer_is_reported_until_the_pair_is_in_sync(
     assert found == ([("paris", "no space")] if state is PairState.COPY else [])
 
 
+def test_deletion_that_would_serve_a_half_restored_volume_is_suggested_with_a_warning() -> None:
+    assert "served half restored): pairctl" in describe(replace(NIGHTLY, problem="damaged", is_restore_failed=True))
+
+
 def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
     disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, has_snapshots=True)
     assert "snapshots will become invalid below 4.0 GiB" in describe(NIGHTLY, disk)
