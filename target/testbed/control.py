@@ -27,6 +27,7 @@ from target.faults.write_cache import WriteCache, add_write_cache
 from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.snapshots.scope import check_no_operation
 
 log = logging.getLogger("pairvol.faults")
 
@@ -275,6 +276,7 @@ class Testbed:
             raise UserError(f"no snapshot {number}: it was deleted, or never taken")
         if problem := next((each.problem for each in records if each.problem), ""):
             raise UserError(f"snapshot {number} is invalid: {problem}")
+        check_no_operation(self.array, [each.volume for each in records])
 
     def _check_standalone(self, operation: str) -> None:
         for unit in self.array.units.values():

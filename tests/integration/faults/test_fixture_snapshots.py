@@ -1,6 +1,7 @@
 """The methods ``snapshot`` and ``restore`` of a test array."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -51,3 +52,11 @@ def test_unusable_snapshot_is_rejected_without_a_restart(iscsi_array_factory: Ar
         with pytest.raises(UserError, match=message):
             array.restore(snapshot)
     assert read(disk).is_good
+
+
+def test_restore_during_a_format_is_rejected(iscsi_array: IscsiArray, monkeypatch: pytest.MonkeyPatch) -> None:
+    snapshot = iscsi_array.snapshot()
+    with monkeypatch.context() as patch:
+        patch.setattr(iscsi_array.array.units[0], "operation", Mock(operation=Mock(is_sanitize=False)))
+        with pytest.raises(UserError, match="is being sanitized or formatted"):
+            iscsi_array.restore(snapshot)
