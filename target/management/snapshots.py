@@ -10,6 +10,7 @@ from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
 from storage_model.snapshot import SnapshotRecord, SnapshotState
 from target.array import Array
+from target.configuration.volumes import check_name
 from target.management.context import Arguments, Command, Context, Handler, PeerUnavailable
 from target.management.snapshot_exports import export_snapshot, unexport_snapshot
 from target.management.volume_steps import find_pair, is_this_site
@@ -27,8 +28,9 @@ T = TypeVar("T")
 
 
 def take_names(arguments: Arguments) -> tuple[str, str]:
-    """Return the arguments ``name``, which is a volume, pair or group, and ``snapshot``."""
-    return arguments.take("name", str, required=True), arguments.take("snapshot", str, required=True)
+    """Return the arguments ``name``, which is a volume, pair or group, and ``snapshot``. Raises UserError."""
+    name, snapshot = (arguments.take(key, str, required=True) for key in ("name", "snapshot"))
+    return check_name(name, "NAME"), check_name(snapshot, "snapshot name")
 
 
 def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> JsonObject:

@@ -162,6 +162,7 @@ async def test_bad_request_gets_one_line_with_the_fix(site: Site) -> None:
         ("export", {"host": "iqn.2026-11.org.example:other"}, "first run pairctl host add"),
         ("export", {"host": "backup", "writable": True}, "omit --writable"),
         ("export", {"host": APP}, "has a read-only export to .*:backup; first run pairctl snapshot unexport db one"),
+        ("delete", {"snapshot": "a\nb"}, r"^snapshot name: 'a\\nb' is not a name"),
         ("delete", {}, "first run pairctl snapshot unexport db one"),
     ):
         with pytest.raises(UserError, match=message):
