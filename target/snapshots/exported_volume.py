@@ -4,8 +4,7 @@ from collections.abc import Sequence
 
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import Buffer, Extent, MediumFailure, Volume
-from target.snapshots.interfaces import SnapshotLost, VolumeSnapshots
-from target.snapshots.overlay import Overlay
+from target.snapshots.interfaces import ExportOverlay, SnapshotLost, VolumeSnapshots
 
 
 class BasicVolume:
@@ -24,7 +23,7 @@ class ExportedVolume:
     """
 
     def __init__(
-        self, record: SnapshotRecord, block_length: int, snapshots: VolumeSnapshots, overlay: Overlay | None
+        self, record: SnapshotRecord, block_length: int, snapshots: VolumeSnapshots, overlay: ExportOverlay | None
     ) -> None:
         self.size_bytes, self.block_length = record.size_bytes, block_length
         self._number = record.number
@@ -39,7 +38,7 @@ class ExportedVolume:
         if self._has_ended:
             raise SnapshotLost("the export has ended")
 
-    def _require_overlay(self) -> Overlay:
+    def _require_overlay(self) -> ExportOverlay:
         self._check_exported()
         if self._overlay is None:
             raise MediumFailure("the export is read-only")

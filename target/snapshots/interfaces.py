@@ -1,14 +1,11 @@
 """The interfaces between ``ArraySnapshots``, the snapshots of one volume, and their storage. [C]"""
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import Protocol, TypeAlias
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import Buffer, Extent, MediumFailure, Volume
-
-if TYPE_CHECKING:
-    from target.snapshots.overlay import Overlays
 
 Invalidate: TypeAlias = Callable[[Collection[int], str], Awaitable[None]]
 """A function that records, with a reason, that a volume's snapshots with these numbers are lost.
@@ -57,6 +54,26 @@ class SideFileStore(Protocol):
         ...
 
 
+class ExportOverlay(Protocol):
+    """A snapshot with the writes to its export. The methods are those of ``Volume``."""
+
+    used_bytes: int
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer: ...
+    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]: ...
+    async def write(self, offset_bytes: int, data: Buffer) -> None: ...
+    async def unmap(self, offset_bytes: int, length_bytes: int) -> None: ...
+    async def flush(self) -> None: ...
+
+
+class ExportOverlays(Protocol):
+    """The overlays of one volume, by snapshot number. ``target.snapshots.overlay.Overlays`` implements this."""
+
+    def get(self, number: int) -> ExportOverlay | None: ...
+    async def create(self, record: SnapshotRecord) -> None: ...
+    async def delete(self, number: int) -> None: ...
+
+
 class VolumeSnapshots(Protocol):
     """The snapshots of one volume, as ``ArraySnapshots`` controls them. The coroutines raise ``VolumeError``.
 
@@ -67,8 +84,11 @@ class VolumeSnapshots(Protocol):
     """Called when :attr:`is_empty` may have changed."""
     is_pinned: bool
     """True while a takeover needs the resync image, which is then not dropped to make space for other writes."""
-    overlays: "Overlays"
-    """The overlays of the writable exports. They are opened, closed and invalidated together with their snapshots."""
+
+    @property
+    def overlays(self) -> ExportOverlays:
+        """The overlays of the writable exports. They are opened, closed and invalidated with their snapshots."""
+        ...
 
     @property
     def is_empty(self) -> bool:
