@@ -6,8 +6,9 @@ crash; the array must call :meth:`ArraySnapshots.restore` again for each snapsho
 
 import logging
 from asyncio import Lock, Task, create_task, gather, shield
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -44,8 +45,8 @@ class ArraySnapshots:
         self._last_number = max((number for number, _ in self._records), default=0)
         self.volumes: dict[str, SnapshotVolume] = {}
         """The attached volumes, by name."""
-        self._creation_lock = Lock()
-        self._preparing = 0  # the number of the snapshot that is not active yet, or 0
+        self._creation_locks: defaultdict[str, Lock] = defaultdict(Lock)  # by volume name
+        self._preparing: set[int] = set()  # the snapshots that are not active yet
         self._save_lock = Lock()
         self._in_doubt: dict[tuple[int, str], SnapshotRecord] = {}  # the catalog may differ from _records here
         self._deletions: dict[tuple[int, str], Task[None]] = {}
@@ -155,7 +156,7 @@ class ArraySnapshots:
                 self._check_can_create(volume, name, kind)
             await _flush_in_turn([self.volumes[each] for each in volumes])
         try:
-            async with self._creation_lock:
+            async with self._exclude_creation(volumes):
                 for volume in volumes:
                     self._check_can_create(volume, name, kind)
                 self._last_number = number = self._last_number + 1
@@ -172,6 +173,14 @@ class ArraySnapshots:
             raise
         log.info("snapshot %s of %s: created; writes were paused for %.1f ms", name, scope, pause_seconds * 1000)
         return number
+
+    @asynccontextmanager
+    async def _exclude_creation(self, volumes: Iterable[str]) -> AsyncIterator[None]:
+        """Keep new snapshots of ``volumes`` waiting. Other volumes are unaffected, because this disk may be stalled."""
+        async with AsyncExitStack() as stack:
+            for volume in sorted(volumes):
+                await stack.enter_async_context(self._creation_locks[volume])
+            yield
 
     def _check_can_create(self, volume: str, name: str, kind: SnapshotKind) -> None:
         self.get_snapshots(volume)
@@ -193,8 +202,8 @@ class ArraySnapshots:
         """Prepare and activate a snapshot. Return the seconds for which writes were paused."""
         number, volumes = records[0].number, [self.volumes[each.volume] for each in records]
         with ExitStack() as stack:
-            self._preparing = number
-            stack.callback(setattr, self, "_preparing", 0)
+            self._preparing.add(number)
+            stack.callback(self._preparing.remove, number)
             await gather_all(self.get_snapshots(each.volume).prepare(each) for each in records)
             await self._save(records)
             paused_at = self._clock()
@@ -241,7 +250,7 @@ class ArraySnapshots:
         self._require_state(number, SnapshotState.VALID)
         if prepare is not None:
             await prepare()
-        async with self._creation_lock:  # not during the check, for which a resync cannot wait
+        async with self._exclude_creation(each.volume for each in records):  # only now, as a resync may be waiting
             self._check_not_sanitizing(each.volume for each in records)
             await self._change_state(number, SnapshotState.VALID, SnapshotState.RESTORING)
 
@@ -277,7 +286,7 @@ class ArraySnapshots:
         """Durably delete a snapshot, or only that of ``volumes``. With ``wait``, return after its space is freed."""
         async with self._save_lock:
             records = [each for each in self.list_records(number=number) if volumes is None or each.volume in volumes]
-            if records and number == self._preparing:
+            if records and number in self._preparing:
                 raise UserError(f"snapshot {records[0].name} is being created; wait until that has finished")
             states = {each.state for each in records}
             if SnapshotState.RESTORING in states and SnapshotState.INVALID not in states:
@@ -302,7 +311,7 @@ class ArraySnapshots:
     async def erase(self, volume: str, reason: str) -> None:
         """Invalidate all snapshots of an attached volume, and raise ``VolumeError`` unless their data is deleted."""
         if self.list_records(volume=volume):
-            async with self._creation_lock:
+            async with self._exclude_creation([volume]):
                 await self.invalidate(volume, reason)
                 for record in self.list_records(volume=volume):
                     await self.get_snapshots(volume).remove(record.number)

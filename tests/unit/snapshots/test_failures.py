@@ -10,6 +10,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted, VolumeError
 from target.snapshots.interfaces import SnapshotLost
 from tests.support.snapshot_bench import Bench, block, fail, flip_bit, make_bench
+from tests.support.snapshot_storage import CachingFile, FakeSideFiles, Power
 
 BITMAP_AT, ENTRIES_AT, DATA_AT = 0, REGION_BYTES, 2 * REGION_BYTES
 
@@ -193,3 +194,22 @@ async def test_snapshot_cannot_be_deleted_while_it_waits_for_writes_in_flight(be
         await bench.snapshots.delete(3)
     is_writing = False
     assert await bench.read(await creation) == block(3)
+
+
+async def test_stalled_side_file_does_not_delay_the_snapshot_of_another_volume(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    power, stalled, resumed = Power(0), asyncio.Event(), asyncio.Event()
+
+    async def stall(length_bytes: int) -> None:
+        stalled.set()
+        await resumed.wait()
+
+    await bench.snapshots.attach("other", CachingFile(power, bench.disk.size_bytes), FakeSideFiles(power))
+    monkeypatch.setattr(bench.store, "check_space", stall)
+    waiting = asyncio.create_task(bench.create("late"))
+    await stalled.wait()
+    async with asyncio.timeout(5):
+        assert await bench.snapshots.create(["other"], "other", "now") == 4
+    resumed.set()
+    assert await waiting == 3
