@@ -23,15 +23,20 @@ from target.link.interface import LinkDown
 from target.link.scheduler import Traffic
 from target.pairs.pair import Pair
 from target.pairs.requests import Requests
-from target.remote_copy.holes import PeerDiskError, find_holes, find_peer_holes, request_done, send_sparse
+from target.remote_copy.holes import (
+    MAX_UNMAP_BYTES,
+    PeerDiskError,
+    find_holes,
+    find_peer_holes,
+    request_done,
+    send_sparse,
+)
 
 log = logging.getLogger("pairvol.pair")
 
 POLL_SECONDS = 0.2
 """The interval at which a pending growth checks whether the state of the pair allows it."""
 RETRY_SECONDS = 2.0
-MAX_UNMAP_BYTES = 16 << 20
-"""The maximum length that one frame deallocates, so that the peer's disk completes it well within the timeout."""
 FLUSH_BYTES = 64 << 20
 """The amount of copied data after which the S-VOL is flushed, so that the flushes of hosts stay short."""
 

@@ -8,10 +8,11 @@ from functools import partial
 from typing import TypeVar, cast
 
 from storage_model.errors import CheckCondition
-from storage_model.pair.states import PairRole
+from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import AtomicVolume, Buffer, DirectVolume, Extent, FileRange, InTransition, VectoredVolume
 from target.remote_copy.confirmed_reads import ConfirmedReads
+from target.remote_copy.holes import MAX_UNMAP_BYTES
 from target.remote_copy.host_access import check_read, check_write
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.read_batch import ReadBatches
@@ -191,7 +192,15 @@ class PairedVolume:
         await self._write_or_unmap(offset_bytes, len(data), data, True, atomic=True)
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        """Deallocate a byte range. The operation is mirrored like a write."""
+        """Deallocate a byte range. The operation is mirrored like a write.
+
+        During a resync it is split, because the target first copies the old data to its resync image. For a long range,
+        that would count as a stalled disk and suspend the pair.
+        """
+        while length_bytes > MAX_UNMAP_BYTES and self._replica.state is PairState.COPY:
+            piece_bytes = MAX_UNMAP_BYTES - offset_bytes % MAX_UNMAP_BYTES
+            await self._write_or_unmap(offset_bytes, piece_bytes, None, False)
+            offset_bytes, length_bytes = offset_bytes + piece_bytes, length_bytes - piece_bytes
         await self._write_or_unmap(offset_bytes, length_bytes, None, False)
 
     async def _write_or_unmap(
