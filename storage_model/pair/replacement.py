@@ -40,6 +40,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, is_quorum: 
         superseded=peer_serial if committed.superseded == peer_serial and not is_fenced else "",
         group="",
         is_forced=False,
+        is_restored=False,  # an empty P-VOL would wait for the restore of an image
         arbiter="",
         empty_at=peer_serial,
         should_rebuild=rebuild,
