@@ -62,6 +62,8 @@ FORWARD_MARGIN_SECONDS: Final = 0.3
 """Additional time that a pair operation waits if it was forwarded to the peer, so that the peer times out first."""
 RESYNC_IMAGE_TIMEOUT_SECONDS: Final = 4.0
 """Time that the commit of a resync waits for the creation of the resync image. The resync then runs without one."""
+QUORUM_IMAGE_TIMEOUT_SECONDS: Final = 0.5
+"""The same time for the resync that a RESERVE of a quorum disk starts, because a late commit fails that RESERVE."""
 QUORUM_DEFENCE_SECONDS: Final = 4.0
 """Time after a reset in which the owner of a stretched quorum disk must repeat its RESERVE to keep the disk. Microsoft
 Cluster Server repeats it every 3 s, and its challenger waits at least 7 s after the reset."""

@@ -9,6 +9,7 @@ unflushed writes from the image, exactly as it would from the suspended replica.
 import logging
 from asyncio import Lock, create_task
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -24,7 +25,7 @@ from storage_model.pair.resync_image import (
     was_suspended_with,
 )
 from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.timeouts import RESYNC_IMAGE_TIMEOUT_SECONDS
+from storage_model.pair.timeouts import QUORUM_IMAGE_TIMEOUT_SECONDS, RESYNC_IMAGE_TIMEOUT_SECONDS
 from storage_model.protocol.pair_status import ImageState, ImageStatus
 from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
@@ -223,28 +224,43 @@ class ResyncImages:
         if members:
             others = filter(lacks_image, self._replicas.members)
             images.insert(0, [each for each in others if any(belongs_with(each, target) for target in members)])
-        for replicas in images:
-            number, problem = await self._take(replicas)
+        is_claim = any(
+            value.owner not in (None, self._replicas[name].record.committed.owner) for name, value in epochs.items()
+        )
+        seconds = QUORUM_IMAGE_TIMEOUT_SECONDS if is_claim else RESYNC_IMAGE_TIMEOUT_SECONDS
+        for replicas, (number, problem) in zip(images, await self._take_all(images, seconds), strict=True):
             assigned |= {each.identity.name: (number, problem) for each in replicas if number or each in fresh}
+            if problem:
+                _log_dropped(", ".join(each.identity.name for each in replicas), problem)
+
+    async def _take_all(self, images: Sequence[Sequence[Replica]], seconds: float) -> list[tuple[int, str]]:
+        """Take one image of each list of replicas, all within ``seconds``. Return the results of :meth:`_take`."""
+        results = [(0, f"its creation took more than {seconds:g} s")] * len(images)
+
+        async def take_in_turn() -> None:
+            for index, replicas in enumerate(images):
+                results[index] = await self._take(replicas)
+
+        if images:
+            task = create_task(take_in_turn())
+            try:
+                with suppress(TimeoutError):
+                    await self._wait_for(task, seconds)
+            finally:
+                if not task.done():  # no record will name the remaining images
+                    self._tasks.add(task)
+                    task.add_done_callback(lambda _: None if task.cancelled() else self._start_sweep())
+        return results.copy()
 
     async def _take(self, replicas: Sequence[Replica]) -> tuple[int, str]:
         """Take one image of ``replicas``. Return its number and "", or 0 and the reason for the failure."""
-        identity, names = replicas[0].identity, ", ".join(each.identity.name for each in replicas)
+        identity = replicas[0].identity
         scope = identity.group if len(replicas) > 1 else identity.name
         volumes = [each.identity.volume_name for each in replicas]
-        task = create_task(self._snapshots.create(volumes, scope, RESYNC_IMAGE_NAME, SnapshotKind.RESYNC))
         try:
-            return await self._wait_for(task, RESYNC_IMAGE_TIMEOUT_SECONDS), ""
-        except TimeoutError:
-            problem = f"its creation took more than {RESYNC_IMAGE_TIMEOUT_SECONDS:g} s"
+            return await self._snapshots.create(volumes, scope, RESYNC_IMAGE_NAME, SnapshotKind.RESYNC), ""
         except (UserError, VolumeError) as error:
-            problem = f"its creation failed: {error}"
-        finally:
-            if not task.done():  # no record will name the result
-                self._tasks.add(task)
-                task.add_done_callback(lambda _: None if task.cancelled() else self._start_sweep())
-        _log_dropped(names, problem)
-        return 0, problem
+            return 0, f"its creation failed: {error}"
 
     def _drop(self, number: int, problem: str) -> _Assignments:
         holders = self.list_holders(number)

@@ -12,13 +12,20 @@ from initiator_shim.pairctl import image_restore
 from initiator_shim.pairctl.display import PairUnit
 from initiator_shim.pairctl.exit_codes import EX_VOLCUR, OK
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import PairRecord, commit_epoch
+from storage_model.pair.replacement import with_empty_peer
+from storage_model.pair.resync_image import carry_image
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
-from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, RESYNC_IMAGE_TIMEOUT_SECONDS
+from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
 from storage_model.protocol.pair_status import ImageState, ImageStatus, PairStatus, StatusFlag
 from storage_model.snapshot import SnapshotKind
 from storage_model.volume import NotReady
 from target.pairs.group import PairGroup
+from target.remote_copy import paired_volume
+from target.remote_copy.replica import Replica
 from target.remote_copy.resync_images import describe_inconsistency
+from target.remote_copy.throttle import CopyControl
 from target.snapshots.array_snapshots import ArraySnapshots
 from tests.support.group_in_memory import GROUP, Group, GroupSite, _Transactions
 from tests.support.health import health_text, suggested_commands
@@ -385,3 +392,61 @@ async def test_image_survives_the_encoding_of_the_status(interrupted: Sites) -> 
     assert PairStatus.decode(status.encode()) == status
     failed = replace(status, site="paris", image=ImageStatus(ImageState.RESTORE_FAILED, 1, 2, 3, 4, "EIO"))
     assert PairStatus.decode(failed.encode()) == failed
+
+
+def time_out_images(site: ImageSite, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Stall the side files of ``site``. Return the list that receives the seconds for which a commit waits for them."""
+    waits: list[float] = []
+
+    async def time_out(task: object, seconds: float) -> None:
+        waits.append(seconds)
+        raise TimeoutError
+
+    for files in site.side_files.values():
+        monkeypatch.setattr(files, "check_space", lambda _: asyncio.Event().wait())
+    monkeypatch.setattr(site.group.replicas.images, "_wait_for", time_out)
+    return waits
+
+
+async def test_images_of_joining_pairs_share_one_timeout(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    waits = time_out_images(sites.b, monkeypatch)
+    monkeypatch.setattr(Replica, "is_member", property(lambda replica: replica.identity.serial == sites.a.serial))
+    await sites.a.do(PairVerb.RESYNC)
+    assert (waits, sites.b.images) == ([RESYNC_IMAGE_TIMEOUT_SECONDS], both(ImageState.DROPPED))
+
+
+async def test_slow_image_leaves_time_for_the_reserve_of_a_quorum_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    sites = Sites({"quorum": True})
+    await sites.start()
+    await sites.suspend()
+    waits = time_out_images(sites.b, monkeypatch)
+    await sites.a.members["quorum"].claim()
+    await sites.stop()
+    assert 0 < sum(waits) < COMMIT_TIMEOUT_SECONDS / 2
+
+
+async def test_large_unmap_during_a_resync_is_mirrored_in_pieces(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paired_volume, "MAX_UNMAP_BYTES", 5 * REGION_BYTES)
+    data, resumed = sites.a.members["data"], asyncio.Event()
+
+    async def unmap_all() -> list[int]:
+        sites.wire.carried.clear()
+        await data.volume.unmap(0, 12 * REGION_BYTES)
+        unmaps = [each for each in sites.wire.carried if each.type is FrameType.WRITE and each.flags & WriteFlag.ZEROS]
+        return [each.length_bytes // REGION_BYTES for each in unmaps if each.length_bytes > REGION_BYTES]
+
+    monkeypatch.setattr(CopyControl, "wait_for_throttle", lambda *_: resumed.wait())
+    await sites.a.do(PairVerb.RESYNC)
+    assert await unmap_all() == [5, 5, 2]
+    resumed.set()
+    await sites.until(PairState.PAIR)
+    assert await unmap_all() == [12]
+
+
+async def test_empty_replacement_of_the_array_that_restored_is_rebuilt(interrupted: Sites) -> None:
+    await interrupted.take_over(interrupted.b)
+    await interrupted.connect()
+    serials = interrupted.a.serial, interrupted.b.serial
+    survivor = with_empty_peer(interrupted.a.members["data"].replica.record, serials, is_quorum=False, rebuild=False)
+    adopted = commit_epoch(PairRecord(), survivor.committed)
+    assert not carry_image(PairRecord(), adopted, serials[1], is_resynced_with_holder=False).is_restoring
