@@ -271,9 +271,8 @@ class PairStatus:
 
 
 def _decode_image(fields: Mapping[str, Any]) -> ImageStatus:
-    return ImageStatus(
-        **{name: fields[name] for name in ImageStatus.__slots__} | {"state": ImageState(fields["state"])}
-    )
+    others = {name: fields[name] for name in ImageStatus.__slots__ if name != "state"}
+    return ImageStatus(ImageState(fields["state"]), **others)
 
 
 _CONVERTED_FIELDS = frozenset(
