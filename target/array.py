@@ -24,7 +24,7 @@ from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.volume import VolumeError
 from target.array_report import build_array_report
-from target.backends import Backends, BackingStore, get_volume_id, is_stalled, persistent_volume_id, set_paired
+from target.backends import Backends, BackingStore, get_volume_id, persistent_volume_id, set_paired
 from target.command_log import CommandLog
 from target.configuration.array_identity import choose_serial, default_iqn
 from target.configuration.config import ArrayConfig
@@ -647,7 +647,7 @@ class Array:
         if self.peer is not None:
             # Flush while the link is still up, so that the peer learns of any disk failure.
             await flush_all([replica.flush for replica in self._replicas()], STOP_FLUSH_TIMEOUT_SECONDS)
-            await run_unless_stalled(self.peer.stop(), lambda: any(map(is_stalled, self._volumes.values())))
+            await run_unless_stalled(self.peer.stop(), lambda: any(map(self.filters.is_stalled, self._volumes)))
         await self.witness.close()
         if self.events is not None:
             await self.events.stop()

@@ -22,7 +22,7 @@ from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array import Array
-from target.backends import backing_size_bytes, is_stalled
+from target.backends import backing_size_bytes
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_access_rules
 from target.configuration.document import describe_changes
@@ -310,7 +310,7 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
                 f"{source}: pair {pair.name} cannot change while hosts have reserved volume {pair.volume} or are"
                 " registered with it"
             )
-    if stalled := [pair.volume for pair in pairs.removed if is_stalled(array.volumes[pair.volume])]:
+    if stalled := [pair.volume for pair in pairs.removed if array.filters.is_stalled(pair.volume)]:
         raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled; reload again when it has recovered")
 
 

@@ -13,7 +13,6 @@ from storage_model.errors import UserError
 from storage_model.pair.record import with_rolled_back
 from storage_model.volume import Volume, VolumeError
 from target.array import Array
-from target.backends import is_stalled
 from target.configuration.config import ArrayConfig
 from target.configuration.volumes import VolumeConfig
 from target.pairs.control import PairControl
@@ -27,13 +26,14 @@ _closing: set[asyncio.Task[None]] = set()
 @asynccontextmanager
 async def hosts_held(array: Array, volume: VolumeConfig) -> AsyncIterator[None]:
     """Make the hosts of a served volume retry during the block. Raises UserError if their commands do not end."""
-    unit, store = array.units[volume.lun], array.volumes.get(volume.name)
-    if store is None:
+    unit = array.units[volume.lun]
+    if volume.name not in array.volumes:
         yield
         return
     unit.tasks.close()
     try:
-        if not (is_stalled(store) or await array.try_drain(unit) or is_stalled(store)):
+        is_stalled = array.filters.is_stalled
+        if not (is_stalled(volume.name) or await array.try_drain(unit) or is_stalled(volume.name)):
             raise UserError(f"volume {volume.name}: timed out waiting for commands in flight; repeat the command")
         yield
     finally:

@@ -12,7 +12,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
-from target.backends import BackingStore, has_atomic_writes, persistent_volume_id
+from target.backends import BackingStore, has_atomic_writes, is_stalled, persistent_volume_id
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
@@ -118,6 +118,11 @@ class VolumeFilters:
         """Return the directories with the side files of the snapshots that are not lost."""
         names = dict.fromkeys(record.volume for record in self.snapshots.list_records() if not record.problem)
         return [self._directories[name].directory for name in names if name in self._directories]
+
+    def is_stalled(self, name: str) -> bool:
+        """Return True while I/O to a volume's backing store is stalled, or to a side file, for which writes wait."""
+        volume, files = self.snapshots.volumes.get(name), self._directories.get(name)
+        return (volume is not None and is_stalled(volume.backing)) or (files is not None and files.is_stalled)
 
     def connect(self, name: str, unit: LogicalUnit) -> None:
         """Make a SANITIZE of ``unit`` erase the snapshots of its volume."""

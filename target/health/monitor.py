@@ -35,7 +35,7 @@ from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_cdb import is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.protocol.typed_json import decode_dataclass, encode_dataclass
-from target.backends import BackingStore, is_stalled
+from target.backends import BackingStore
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
@@ -152,7 +152,7 @@ class HealthMonitor:
         sent: tuple[Peer, SiteFacts] | None = None
         while True:
             array = self._array
-            blocked = {name for name, store in array.volumes.items() if is_stalled(store)}
+            blocked = set(filter(array.filters.is_stalled, array.volumes))
             replicas = [] if array.peer is None else array.peer.replicas
             blocked.update(replica.identity.volume_name for replica in replicas if replica.watched_disk.is_slow)
             self._history.add_disk_sample(blocked)

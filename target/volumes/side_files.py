@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
+from weakref import WeakSet
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
@@ -67,10 +68,16 @@ class SideFileDirectory:
         self._found: list[int] = []
         self._threads = WorkerThreads(_MAX_THREADS, "snapshots")
         self._directory_thread = WorkerThreads(1, "snapshots")  # serialises the changes of the directory
+        self._files: WeakSet[FileVolume] = WeakSet()
         self._deletion_lock = threading.Lock()
         self._free_bytes, self._reserve_bytes, self._measured_at = 0, 0, 0.0
         self.device: int | None = None
         """The ID of the file system, once a file has been opened."""
+
+    @property
+    def is_stalled(self) -> bool:
+        """True while the disk blocks a write to a side file."""
+        return any(file.is_stalled for file in self._files)
 
     def scan(self, *, is_writable: bool) -> None:
         """Find the existing side files. Blocks.
@@ -91,10 +98,13 @@ class SideFileDirectory:
         return self._found
 
     async def create(self, number: int, size_bytes: int) -> Volume:
-        return await self._run(partial(self._create, number, size_bytes))
+        self._files.add(file := await self._run(partial(self._create, number, size_bytes)))
+        return file
 
     async def open(self, number: int) -> Volume:
-        return await self._run(lambda: self._make_volume(os.open(self._path(number), _OPEN_FLAGS), number))
+        file = await self._run(lambda: self._make_volume(os.open(self._path(number), _OPEN_FLAGS), number))
+        self._files.add(file)
+        return file
 
     async def delete(self, number: int) -> None:
         await self._run(partial(self.delete_now, number))
@@ -143,7 +153,7 @@ class SideFileDirectory:
             return 1 << 62, 0
         return space.f_bavail * space.f_frsize, compute_reserve_bytes(space.f_blocks * space.f_frsize)
 
-    def _create(self, number: int, size_bytes: int) -> Volume:
+    def _create(self, number: int, size_bytes: int) -> FileVolume:
         for directory in (self.directory.parent, self.directory):
             if not directory.is_dir():
                 directory.mkdir(0o700, exist_ok=True)
@@ -157,7 +167,7 @@ class SideFileDirectory:
             raise
         return self._make_volume(descriptor, number)
 
-    def _make_volume(self, descriptor: int, number: int) -> Volume:
+    def _make_volume(self, descriptor: int, number: int) -> FileVolume:
         status, threads = os.fstat(descriptor), SharedWorkerThreads(self._threads)
         self.device = status.st_dev
         return FileVolume(descriptor, self._path(number), status.st_size, _BLOCK_LENGTH, False, True, "", threads)
@@ -192,7 +202,7 @@ class TemporarySideFiles(SideFileDirectory):
             finally:
                 os.close(descriptor)
 
-    def _create(self, number: int, size_bytes: int) -> Volume:
+    def _create(self, number: int, size_bytes: int) -> FileVolume:
         with tempfile.TemporaryFile(dir=self.directory) as file:
             file.truncate(size_bytes)
             self._descriptors[number] = os.dup(file.fileno())

@@ -6,6 +6,7 @@ import shutil
 import stat
 import threading
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,10 +17,12 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.standards.scsi_sanitize import SANITIZE_IMMED, Overwrite, Sanitize
 from storage_model.standards.scsi_task import ScsiStatus
 from target.array import Array
+from target.backends import is_stalled
 from target.check import check_start
 from target.reload import reload_array
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
+from target.volumes.file_volume import FileVolume
 from target.volumes.side_files import SideFileDirectory
 from tests.support.loop_device import AttachLoop
 from tests.support.snapshot_array import (
@@ -276,3 +279,30 @@ async def test_format_unit_keeps_snapshots(tmp_path: Path) -> None:
         await array.server.execute(ScsiTask(NEXUS, 0, 1, bytes(16), b""))  # clears the unit attention
         await execute(array, b"\x04")
         assert await array.units[0].volume.read(0, 512) == bytes(512) and await read_snapshot(array, number) == OLD
+
+
+async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Health, a reload and the shutdown must notice it, although no write reaches the volume's own file."""
+
+    def hang(file: FileVolume, *arguments: Any) -> None:
+        resumed.wait()
+        write_all(file, *arguments)
+
+    resumed, write_all = threading.Event(), FileVolume._write_all
+    monkeypatch.setattr("target.volumes.file_volume._HUNG_SECONDS", 0.0)
+    monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda _: False)
+    async with running(tmp_path) as array:
+        volume, data = array.units[0].volume, OLD * (SIZE_BYTES // len(OLD))
+        await volume.write(0, data)
+        await array.snapshots.create(["v"], "v", "s")
+        monkeypatch.setattr(FileVolume, "_write_all", hang)
+        write = asyncio.create_task(volume.write(0, data))
+        try:
+            await wait_until(lambda: array.filters.is_stalled("v"), what="the stall")
+            assert not is_stalled(array.volumes["v"])
+        finally:
+            resumed.set()
+        await write
+        assert not array.filters.is_stalled("v")
