@@ -241,7 +241,7 @@ class PairStatus:
     def decode(cls, data: Buffer) -> "PairStatus":
         """Parse the parameter data. Raises ValueError if it is truncated or has an unsupported version."""
         try:
-            fields = _STATUS.parse(bytes(data))
+            fields = _STATUS.parse(bytes(data[: 4 + int.from_bytes(data[:4])]))  # a caller's buffer may be padded
             owner = (
                 ITNexus(fields.owner_name, bytes(fields.owner_isid), fields.owner_target_port)
                 if fields.owner_name
