@@ -263,9 +263,13 @@ async def test_overlay_of_an_export_survives_a_restart_and_ends_with_the_snapsho
     await site.disk.write(0, X + X)
     number = await site.create()
     await site.snapshots.export(number, {"disk": SnapshotExport("iqn.2026-11.org.example:a", 255, "5" * 32, True)})
-    await site.rbd.overlays.get(number).write(512, Y)
+    overlay = site.rbd.overlays.get(number)
+    assert overlay is not None
+    await overlay.write(512, Y)
     await site.stop()
     await site.start()
-    assert (await site.rbd.overlays.get(number).read(0, 1024), await site.disk.read(512, 512)) == (X + Y, X)
+    overlay = site.rbd.overlays.get(number)
+    assert overlay is not None
+    assert (await overlay.read(0, 1024), await site.disk.read(512, 512)) == (X + Y, X)
     site.image.snapshots.clear()
     await until(lambda: not site.side_files.files)

@@ -181,6 +181,7 @@ def test_a_record_is_written_with_all_of_its_fields() -> None:
     known = PairRecord(EPOCH, PairState.PSUS, PairEpoch(8), True, (OWNER.nexus,), True, ("1",), ("2",), ("3",), 4)
     known = replace(known, is_clean=True, needs_rewrite=True)
     known = replace(known, is_peer_ahead_assumed=True, mismatches=((0, 512),))
+    known = replace(known, image=3, image_problem="no space", is_restoring=True)
     stored_keys = [field.name for field in fields(PairRecord)]
     assert list(json.loads(known.encode())) == stored_keys
     assert PairRecord.decode(known.encode()) == known
