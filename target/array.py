@@ -52,8 +52,8 @@ from target.remote_copy.throttle import Throttle
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskResult
+from target.snapshot_operations.restores import Restores
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.restores import Restores
 from target.state.lun_identity_store import LunIdentityStore
 from target.state.metadata_store import MetadataStore, ServedFile, VolumeReservationStore
 from target.state.offline_changes import OfflineChangeDetector

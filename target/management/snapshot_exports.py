@@ -16,7 +16,7 @@ from target.management import host_rules
 from target.management.context import Arguments, Context
 from target.management.portals import list_portals
 from target.scsi.unit.lun_mask import NO_RULES
-from target.snapshots.scope import find_snapshot
+from target.snapshot_operations.scope import find_snapshot
 from target.volumes.volume_identity import generate_volume_id
 
 

@@ -17,8 +17,8 @@ from target.management.volume_steps import is_this_site
 from target.pairs.control import PairControl
 from target.pairs.restore import POLL_SECONDS, SETTLE_SECONDS
 from target.remote_copy.status_report import build_pair_status
-from target.snapshots.restores import Restore
-from target.snapshots.scope import find_controls, find_snapshot, find_unit, find_volumes
+from target.snapshot_operations.restores import Restore
+from target.snapshot_operations.scope import find_controls, find_snapshot, find_unit, find_volumes
 
 MAX_NAMED_HOSTS = 8
 

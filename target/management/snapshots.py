@@ -15,8 +15,8 @@ from target.management.context import Arguments, Command, Context, Handler, Peer
 from target.management.snapshot_exports import export_snapshot, unexport_snapshot
 from target.management.volume_steps import find_pair, is_this_site
 from target.pairs.snapshot_point import is_left_behind
-from target.snapshots.operations import create_snapshot, delete_snapshot
-from target.snapshots.scope import find_controls, find_volumes
+from target.snapshot_operations.lifecycle import create_snapshot, delete_snapshot
+from target.snapshot_operations.scope import find_controls, find_volumes
 
 PROGRESS_SECONDS = 2.0
 MAX_LISTED_VOLUMES = 2048

@@ -31,7 +31,7 @@ from target.pairs.store_change import (
 )
 from target.remote_copy.data_scan import has_data
 from target.remote_copy.status_report import build_pair_status
-from target.snapshots.scope import find_unit
+from target.snapshot_operations.scope import find_unit
 from target.store_swap import hosts_held, mark_offline_replica, swap_store
 
 log = logging.getLogger("pairvol.management")

@@ -1,19 +1,27 @@
-"""The creation and deletion of an operator's snapshots, for management commands and the test fixtures. [IO]"""
+"""The creation and deletion of an operator's snapshots. [IO]"""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from storage_model.errors import UserError
 from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord
 from target.configuration.volumes import check_name
-from target.snapshots.scope import check_no_operation, find_controls, find_snapshot, find_unit, find_volumes
+from target.snapshot_operations.restores import Restores
+from target.snapshot_operations.scope import (
+    ServedVolumes,
+    check_no_operation,
+    find_controls,
+    find_snapshot,
+    find_unit,
+    find_volumes,
+)
 
-if TYPE_CHECKING:
-    from target.array import Array
+
+class RestoringArray(ServedVolumes, Protocol):
+    @property
+    def restores(self) -> Restores: ...
 
 
-async def create_snapshot(array: Array, name: str, snapshot: str) -> list[SnapshotRecord]:
+async def create_snapshot(array: ServedVolumes, name: str, snapshot: str) -> list[SnapshotRecord]:
     """Take a snapshot of the volume, pair or group ``name``, and return its records.
 
     Raises UserError or VolumeError.
@@ -36,7 +44,7 @@ async def create_snapshot(array: Array, name: str, snapshot: str) -> list[Snapsh
     return array.snapshots.list_records(number=await array.snapshots.create(volumes, name, snapshot, check=check))
 
 
-async def delete_snapshot(array: Array, name: str, snapshot: str) -> list[SnapshotRecord]:
+async def delete_snapshot(array: RestoringArray, name: str, snapshot: str) -> list[SnapshotRecord]:
     """Delete a snapshot of ``name``, wait until its space is free, and return its former records.
 
     Raises UserError or VolumeError.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
-from target.snapshots.scope import ServedVolumes, check_no_operation, find_controls, find_unit
+from target.snapshot_operations.scope import ServedVolumes, check_no_operation, find_controls, find_unit
 
 if TYPE_CHECKING:
     from target.pairs.restore import RestoredPairs

@@ -27,7 +27,7 @@ from target.faults.write_cache import WriteCache, add_write_cache
 from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.snapshots.scope import check_no_operation
+from target.snapshot_operations.scope import check_no_operation
 
 log = logging.getLogger("pairvol.faults")
 

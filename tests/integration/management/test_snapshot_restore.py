@@ -20,11 +20,11 @@ from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
 from target.management.context import Arguments
 from target.management.volume_replace import check_source
 from target.pairs.restore import RestoredPairs
+from target.snapshot_operations.lifecycle import create_snapshot, delete_snapshot
+from target.snapshot_operations.restores import Restore
+from target.snapshot_operations.scope import find_snapshot
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
-from target.snapshots.operations import create_snapshot, delete_snapshot
-from target.snapshots.restores import Restore
-from target.snapshots.scope import find_snapshot
 from target.testing import IscsiArray, start_array
 from target.testing.sites import ArrayPair, Site, StretchedPair
 from target.volumes.side_files import SideFileDirectory
