@@ -2,6 +2,7 @@
 
 from copy import copy
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import storage_model.pair.request
@@ -69,7 +70,7 @@ def _released_in_pair(original: Method) -> Method:
 
 
 def _always_empty(original: Any) -> Any:
-    return type("EmptyBitmap", (original,), {"set_range": lambda self, regions: None})
+    return SimpleNamespace(from_ranges=lambda size_bytes, ranges: original(size_bytes))
 
 
 def _wwid_kept(original: Method) -> Method:

@@ -18,7 +18,6 @@ from target.link.scheduler import LinkScheduler
 from target.link.transport import LinkTransport
 from target.pairs.control import PairControl
 from target.pairs.group import PairGroup
-from target.pairs.resync_backoff import ResyncBackoff
 from target.pairs.scsi2_reserve import ReserveHolder
 from target.remote_copy.forwarded_writes import ForwardedWrites
 from target.remote_copy.replica import Replica
@@ -115,7 +114,6 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "stale-replica-keeps-wwid": ((target.pairs.requests, "_forced_epoch", _deleting_array_keeps_wwid),),
     "conflict-from-stale-replica": ((PairControl, "confirm_rejection", _returns_at_once),),
     "link-not-scheduled": ((LinkScheduler, "set_window", _does_nothing),),
-    "resync-without-backoff": ((ResyncBackoff, "wait", _returns_at_once),),
     "tiebreak-per-pair": ((PartitionClaims, "set_if_absent", _one_request_per_register),),
     "no-handover-at-stop": ((PairGroup, "hand_over", _returns_at_once),),
     "quorum-owner-survives-reset": ((ReserveHolder, "on_reset", _returns_at_once),),

@@ -4,12 +4,14 @@ import asyncio
 
 import pytest
 
+from target.pairs.resync_backoff import ResyncBackoff
 from target.remote_copy.read_batch import ReadBatches
 from tests.chaos.stretched.history import Kind
 from tests.simulation.features import DATA, Features
 from tests.simulation.multipath import BLOCKS
 from tests.simulation.persistent_faults import Fault, Mode, Part
 from tests.simulation.stretched import StretchedCluster
+from tests.simulation.stretched_mutants import _returns_at_once
 from tests.simulation.witness import WITNESS
 from tests.simulation.world import Script, run_seed
 
@@ -171,3 +173,21 @@ def test_mutant_whose_batched_reads_overlap_writes_is_caught(monkeypatch: pytest
     monkeypatch.setattr(ReadBatches, "_needs_range_lock", lambda self: False)
     found = (each for seed in range(8) for each in violations(_read_ahead_of_a_slow_s_vol, seed))
     assert any(" reads " in violation for violation in found)
+
+
+def test_resyncs_to_slow_disk_block_hosts_only_without_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The volumes must be very slow while the state directory is not, which few seeds produce."""
+
+    async def script(cluster: StretchedCluster) -> None:
+        fault = Fault(Part.VOLUME, Mode.SLOW, cluster.sites.arrays[1])
+        await cluster._register_nodes()
+        cluster.set_think_time(0.1)
+        fault.array.disk.device.write_seconds = 7.0
+        await cluster._write_all(fault.array.peer, [DATA])
+        await asyncio.sleep(8.0)
+        await cluster._check_availability(fault, fault.array.peer)
+        fault.array.disk.device.write_seconds = 0.0
+
+    assert violations(script, 0) == []
+    monkeypatch.setattr(ResyncBackoff, "wait", _returns_at_once(ResyncBackoff.wait))
+    assert any("were blocked" in text for seed in range(12) for text in violations(script, seed))
