@@ -451,6 +451,9 @@ def _parse_owner(text: str | None) -> ITNexus | None:
     return ITNexus(match[1], bytes.fromhex(match[2] or "00" * 6), tag)
 
 
+_RESTORE_NOTICE = "If a resync was interrupted, the older data from before it are restored, under new WWIDs.\n"
+
+
 def _confirm_forced_takeover(args: argparse.Namespace) -> None:
     """Require the operator to confirm a forced takeover by repeating the pair or group name.
 
@@ -461,7 +464,8 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
     if confirmation is None:
         print(
             f"Forced takeover of {name}: the peer's replica will be superseded, and writes to it will not be merged.\n"
-            f"Make sure that no host is using it. Type {name} to continue: ",
+            f"{'' if args.incomplete else _RESTORE_NOTICE}"
+            f"Make sure that no host is using the peer's replica. Type {name} to continue: ",
             end="",
             file=sys.stderr,
             flush=True,
