@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from storage_model.health.facts import Service, SiteFacts
+from storage_model.health.image_findings import check_dropped_image
 from storage_model.health.pair_findings import check_pair, check_protection
 from storage_model.health.report import Finding, Health, Kind, Level, SiteSummary, VolumeSummary, list_names
 from storage_model.health.service_findings import check_disks, check_service
@@ -14,7 +15,7 @@ from storage_model.health.site_findings import (
     check_site,
     check_witness,
 )
-from storage_model.health.snapshot_findings import check_resync_image, check_snapshots
+from storage_model.health.snapshot_findings import check_snapshots
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.protection import Protection
@@ -81,7 +82,7 @@ def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
 
 
 def _check_volume(view: VolumeView) -> Iterator[Finding]:
-    for check in (check_service, check_disks, check_pair, check_protection, check_resync_image):
+    for check in (check_service, check_disks, check_pair, check_protection, check_dropped_image):
         yield from check(view)
 
 

@@ -1,10 +1,11 @@
-"""The findings on the resync image of the local replica."""
+"""The findings on resync images."""
 
 from collections.abc import Iterator
 
 from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ImageState, StatusFlag
 
 
@@ -17,9 +18,6 @@ def check_resync_image(view: VolumeView) -> Iterator[Finding]:
         detail = f"it uses {format_bytes(image.used_bytes)}; a forced takeover would restore it, under a new WWID"
         text = f"{site} keeps a resync image of its earlier data"
         yield view.report(Kind.RESYNC_IMAGE, text, detail, site=site, since=image.created_at)
-    elif image.state is ImageState.DROPPED:
-        detail = f"{image.problem}; {site} has no consistent copy until a resync reaches PAIR"
-        yield view.report(Kind.IMAGE_DROPPED, f"the resync image at {site} was dropped", detail, site=site)
     elif image.state is ImageState.RESTORING:
         done = f"{format_bytes(image.restored_bytes)} of {format_bytes(image.restore_bytes)} done"
         detail = done if image.restore_bytes else "its checksums are being checked"
@@ -32,4 +30,18 @@ def check_resync_image(view: VolumeView) -> Iterator[Finding]:
         elif image.state is ImageState.RESTORE_FAILED:
             fixes.append(Fix("After fixing the cause", f"pairctl takeover {name} --force"))
         text = f"{site} cannot restore its resync image"
-        yield view.report(Kind.IMAGE_DROPPED, text, image.problem, *fixes, site=site, level=Level.NO_SERVICE)
+        yield view.report(Kind.IMAGE_RESTORE_FAILED, text, image.problem, *fixes, site=site, level=Level.NO_SERVICE)
+
+
+def check_dropped_image(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding for each replica of a pair that is being resynced without a resync image."""
+    if view.status is None or view.status.state is PairState.PAIR:  # the peer's report can be a second old
+        return
+    image = view.status.image  # it shows a loss before the pair record does
+    local = image.problem if image is not None and image.state is ImageState.DROPPED else view.volume.image_problem
+    fixes = [Fix("To follow the resync", "pairctl watch")] if view.is_replicating else []
+    for site, problem in ((view.site, local), (view.peer, "" if view.remote is None else view.remote.image_problem)):
+        if problem:
+            detail = f"{problem}; {site} has no consistent copy until the resync has finished"
+            text = f"the resync image at {site} was dropped"
+            yield view.report(Kind.RESYNC_IMAGE_DROPPED, text, detail, *fixes, site=site)

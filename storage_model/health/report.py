@@ -52,7 +52,7 @@ class Kind(StrEnum):
     UNREADABLE = "unreadable"
     MISMATCH = "mismatch"
     INCONSISTENT = "inconsistent"
-    IMAGE_DROPPED = "image_dropped"
+    IMAGE_RESTORE_FAILED = "image_restore_failed"
     RESYNC_IMAGE = "resync_image"
     STALE = "stale"
     ONE_SITE_ONLY = "one_site_only"

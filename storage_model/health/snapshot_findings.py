@@ -1,23 +1,10 @@
-"""The findings that concern snapshots and resync images."""
+"""The findings on an operator's snapshots and their exports."""
 
 from collections.abc import Iterator
 
 from storage_model.health.facts import SiteFacts, SnapshotFacts
 from storage_model.health.report import Finding, Fix, Kind, site_argument
-from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
-from storage_model.pair.states import PairState
-
-
-def check_resync_image(view: VolumeView) -> Iterator[Finding]:
-    """Yield a finding if either replica of a pair is being resynced without a resync image."""
-    if view.status is None or view.status.state is PairState.PAIR:  # the peer's report can be a second old
-        return
-    fixes = [Fix("To follow the resync", "pairctl watch")] if view.is_replicating else []
-    for site, volume in ((view.site, view.volume), (view.peer, view.remote)):
-        if volume is not None and volume.image_problem:
-            detail = f"{volume.image_problem}; {site} has no consistent copy until the resync has finished"
-            yield view.report(Kind.RESYNC_IMAGE_DROPPED, f"no resync image at {site}", detail, *fixes, site=site)
 
 
 def check_snapshots(site: SiteFacts) -> Iterator[Finding]:

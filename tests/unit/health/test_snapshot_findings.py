@@ -10,6 +10,7 @@ from storage_model.health.evaluate import evaluate_health
 from storage_model.health.facts import FileSystemFacts, LinkFacts, SiteFacts, SnapshotFacts, VolumeFacts
 from storage_model.health.report import Kind
 from storage_model.pair.states import PairState
+from storage_model.protocol.pair_status import ImageState, ImageStatus
 from target.health.file_systems import measure_file_systems
 from tests.support.pair_statuses import P_VOL
 
@@ -47,6 +48,14 @@ def test_dropped_resync_image_of_the_peer_is_reported_until_the_pair_is_in_sync(
     health = evaluate_health(replace(BERLIN, volumes=(volume,)), paris, {"db": replace(P_VOL, state=state)}, 0.0)
     found = [(each.site, each.detail[:8]) for each in health.findings if each.kind is Kind.RESYNC_IMAGE_DROPPED]
     assert found == ([("paris", "no space")] if state is PairState.COPY else [])
+
+
+@pytest.mark.parametrize("recorded", ["", "no space"])
+def test_dropped_local_resync_image_is_one_finding(recorded: str) -> None:
+    site = replace(BERLIN, volumes=(VolumeFacts("db", 0, GIB, "db", image_problem=recorded),))
+    status = replace(P_VOL, state=PairState.COPY, image=ImageStatus(ImageState.DROPPED, problem="no space"))
+    findings = evaluate_health(site, None, {"db": status}, 0.0).findings
+    assert [each.kind for each in findings if "no space" in each.detail] == [Kind.RESYNC_IMAGE_DROPPED]
 
 
 def test_deletion_that_would_serve_a_half_restored_volume_is_suggested_with_a_warning() -> None:
