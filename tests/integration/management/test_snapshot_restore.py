@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -46,18 +45,6 @@ class Pause:
 def iscsi_array() -> Iterator[IscsiArray]:
     with start_array() as array:
         yield array
-
-
-@pytest.fixture
-def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
-    with closing(ArrayPair(tmp_path)) as pair:
-        yield pair
-
-
-@pytest.fixture
-def stretched_pair(tmp_path: Path) -> Iterator[StretchedPair]:
-    with closing(StretchedPair(tmp_path)) as pair:
-        yield pair
 
 
 @pytest.fixture
