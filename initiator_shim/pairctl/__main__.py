@@ -451,7 +451,7 @@ def _parse_owner(text: str | None) -> ITNexus | None:
     return ITNexus(match[1], bytes.fromhex(match[2] or "00" * 6), tag)
 
 
-_RESTORE_NOTICE = "If a resync was interrupted, the older data from before it are restored, under new WWIDs.\n"
+_RESTORE_NOTICE = "After an interrupted resync, the takeover restores the older resync image, with new WWIDs.\n"
 
 
 def _confirm_forced_takeover(args: argparse.Namespace) -> None:

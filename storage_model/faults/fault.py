@@ -53,7 +53,7 @@ def shorten_host(initiator_name: str) -> str:
     return initiator_name.rpartition(":")[2]
 
 
-def is_host(host: str, initiator_name: str) -> bool:
+def matches_host(host: str, initiator_name: str) -> bool:
     """Return True if ``host`` is this normalised iSCSI name, or the end of it after a colon."""
     return f":{initiator_name}".endswith(f":{normalise_name(host)}")
 
@@ -84,7 +84,7 @@ class Match:
             request.type in self.types
             and (self.lun in (None, request.lun) or request.type in WITHOUT_LUN)
             and self.port in (None, request.port)
-            and (self.host is None or is_host(self.host, request.initiator_name))
+            and (self.host is None or matches_host(self.host, request.initiator_name))
             and (self.blocks is None or self.first_block(request.ranges) is not None)
         )
 

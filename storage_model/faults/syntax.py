@@ -10,7 +10,7 @@ from enum import IntEnum
 
 from storage_model.errors import UserError
 from storage_model.faults import requests
-from storage_model.faults.fault import MAX_FAULTS, MAX_SECONDS, Effect, Fault, Match, Schedule, is_host
+from storage_model.faults.fault import MAX_FAULTS, MAX_SECONDS, Effect, Fault, Match, Schedule, matches_host
 from storage_model.faults.requests import RequestKind, RequestType, normalise_words, select_requests
 from storage_model.options.address import format_address, split_address
 from storage_model.options.suggestion import did_you_mean
@@ -171,7 +171,7 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
 def _parse_host(text: str) -> str:
     if re.search(r"[*?+#\s]", text):
         raise UserError(f"host={text} is not one iSCSI name or its end after a colon; set one fault for each host")
-    if is_host(text, PAIRCTL_INITIATOR_NAME):
+    if matches_host(text, PAIRCTL_INITIATOR_NAME):
         raise UserError(f"host={text} would never fire, because no fault matches pairctl")
     return text
 

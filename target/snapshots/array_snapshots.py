@@ -301,7 +301,7 @@ class ArraySnapshots:
         for record in attached:
             self._start_deletion(record)
         if wait:
-            await gather_all([_wait_shielded(self._deletions[number, each.volume]) for each in attached])
+            await gather_all([_wait_without_cancelling(self._deletions[number, each.volume]) for each in attached])
 
     async def invalidate(self, volume: str, reason: str) -> None:
         """Discard the data of all snapshots of an attached volume at once. Their records remain, as INVALID."""
@@ -440,5 +440,5 @@ def _as_deleted(record: SnapshotRecord) -> SnapshotRecord:
     return replace(record, state=SnapshotState.MERGING if has_data else SnapshotState.REMOVING, export=None)
 
 
-async def _wait_shielded(task: Task[None]) -> None:
+async def _wait_without_cancelling(task: Task[None]) -> None:
     await shield(task)

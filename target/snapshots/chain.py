@@ -120,8 +120,8 @@ class SnapshotChain:
         def is_copied(each: int) -> bool:
             return each in self._copies or each in file or not self._find_unpreserved(each, each + 1)
 
-        if (room := MAX_AHEAD_REGIONS - len(self._copies)) >= _BATCH_REGIONS:
-            self._start_copies(file, choose_ahead(expected, region, is_copied)[:room])
+        if (limit := MAX_AHEAD_REGIONS - len(self._copies)) >= _BATCH_REGIONS:
+            self._start_copies(file, choose_ahead(expected, region, is_copied)[:limit])
 
     def _start_copies(self, file: SideFile, regions: list[int]) -> None:
         for start in range(0, len(regions), _BATCH_REGIONS):

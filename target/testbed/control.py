@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import cast
 
 from storage_model.errors import UserError
-from storage_model.faults.fault import Effect, Fault, is_host
+from storage_model.faults.fault import Effect, Fault, matches_host
 from storage_model.faults.syntax import parse_portal, parse_unit_attention
 from storage_model.nexus import ITNexus
 from storage_model.options.sizes import parse_size
@@ -139,7 +139,7 @@ class Testbed:
             (unit, nexus)
             for unit in self._select_units(lun)
             for nexus in unit.unit_attentions.nexuses
-            if host is None or is_host(host, nexus.initiator_name)
+            if host is None or matches_host(host, nexus.initiator_name)
         ]
         if not receivers:
             raise UserError(
@@ -221,7 +221,7 @@ class Testbed:
         Return True if all have replied.
         """
         nexuses = {session: session.nexus for session in self._portal.logged_in if session.nexus is not None}
-        sessions = [each for each, nexus in nexuses.items() if host is None or is_host(host, nexus.initiator_name)]
+        sessions = [each for each, nexus in nexuses.items() if host is None or matches_host(host, nexus.initiator_name)]
         if not sessions:
             raise UserError(f"ping: {_describe_no_host(host)}")
         return all(await asyncio.gather(*(_ping_session(each, seconds) for each in sessions)))

@@ -1,6 +1,7 @@
 """Two replicating arrays in threads of the test process. [IO]"""
 
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -141,7 +142,7 @@ class Site(IscsiArray):
         return self.peer.link.listen_address
 
 
-class _TwoSites:
+class _TwoSites(ABC):
     """The sites ``a`` and ``b`` (each a :class:`Site`), and the :class:`Link` between them.
 
     Methods that wait raise TimeoutError with the states of both sites after ``timeout`` seconds.
@@ -180,9 +181,9 @@ class _TwoSites:
         """Wait until all pairs are in state PAIR at both sites. A quorum pair gets there once a host has won it."""
         self.wait_until(lambda: self._holds_at_both(_is_mirrored), timeout, what="state PAIR at both sites")
 
+    @abstractmethod
     def _prepare(self, directory: Path) -> str:
         """Start anything that the arrays depend on, and return the configuration sections that both have."""
-        raise NotImplementedError
 
     def _create_pairs(self) -> None:
         for pair in self.a.pairs:
