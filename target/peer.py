@@ -20,6 +20,7 @@ from target.configuration.remote_copy import RemoteCopyConfig
 from target.failover.enrolment import EnrolmentCheck
 from target.failover.monitor import FailoverMonitor
 from target.failover.self_fencing import SelfFencing
+from target.link.event_barrier import EventBarrier
 from target.link.generation_exchange import GenerationExchange
 from target.link.heartbeat import Heartbeat
 from target.link.rpc import RpcConnection, RpcHandler, reject_call
@@ -71,7 +72,7 @@ class Peer:
         self._peer_identity = store.load_peer_identity(config.peer_serial)
         self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
         """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
-        self._handshake_task: asyncio.Task[None] | None = None
+        self._barrier = EventBarrier()
         self.link = self._create_link(Hello(serial, config.peer_serial, (), identity=store.identity), security)
         self.replacement = Replacement(self, store, (serial, config.peer_serial), time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
@@ -317,7 +318,9 @@ class Peer:
             await group.stop()
         for control in self.controls.values():
             await control.stop()
-        await asyncio.gather(*filter(None, (self._handshake_task, self._refusal_task)), return_exceptions=True)
+        await self._barrier.reset()
+        if self._refusal_task is not None:
+            await asyncio.gather(self._refusal_task, return_exceptions=True)
 
     async def accept_replacement(self) -> None:
         """Durably retire the lost peer, and accept the next array that has its serial number and no pair records.
@@ -377,9 +380,9 @@ class Peer:
 
     def _on_link_up(self, hello: Hello) -> None:
         if hello.identity != self._peer_identity:
-            self._handshake_task = asyncio.create_task(self._connect_new_peer(hello))
+            self._barrier.run_first(self._connect_new_peer(hello))
         elif rolled_back := self._generations.detect_rollback(hello):
-            self._handshake_task = asyncio.create_task(self._connect_after_rollback(hello, rolled_back))
+            self._barrier.run_first(self._connect_after_rollback(hello, rolled_back))
         else:
             self._start_handshakes(hello)
 
@@ -391,7 +394,6 @@ class Peer:
         """
         await self._detect_lost_records(hello)
         await self.set_identity(hello.identity)
-        self._handshake_task = None
         self._start_handshakes(hello)
 
     async def _connect_after_rollback(self, hello: Hello, serials: frozenset[str]) -> None:
@@ -416,7 +418,6 @@ class Peer:
             await self._store.save_pairs(
                 {name: with_rolled_back(record, hello.peer_serial) for name, record in records.items()}
             )
-        self._handshake_task = None
         self._start_handshakes(hello)
 
     def _start_handshakes(self, hello: Hello) -> None:
@@ -432,7 +433,7 @@ class Peer:
     def _on_pairs_advertised(self, pairs: Mapping[str, AdvertisedPair], changed: Collection[str]) -> None:
         """Handle a PAIRS frame. A pair that is not among the ``changed`` ones stays connected, but may have grown."""
         before, self._peer_pairs = self._peer_pairs or {}, pairs
-        self._handshake_task = asyncio.create_task(self._restart_handshakes(changed))
+        self._barrier.run_first(self._restart_handshakes(changed))
         for name, control in self.controls.items():
             if name in changed or name not in pairs or pairs[name] == before.get(name):
                 continue
@@ -447,15 +448,12 @@ class Peer:
         """
         controls = [control for name, control in self.controls.items() if name in changed]
         await asyncio.gather(*(control.on_link_down("pair reconfigured on the peer") for control in controls))
-        self._handshake_task = None
         if self._peer_pairs is not None:
             for group in self._groups_containing(changed):
                 group.on_link_up(self._peer_pairs, changed)
 
     async def _on_link_down(self, reason: str) -> None:
-        if self._handshake_task is not None:  # deliver link-up to the pairs before link-down
-            await asyncio.wait([self._handshake_task])
-            self._handshake_task = None
+        await self._barrier.reset()  # deliver link-up and the received frames to the pairs before link-down
         if self.rpc is not None:
             self.rpc.close()
         self.rpc = self._peer_pairs = None
@@ -478,8 +476,7 @@ class Peer:
             control.pair.s_vol.on_write_stalled()
 
     async def _on_frame(self, frame: Frame) -> None:
-        while self._handshake_task is not None:
-            await asyncio.shield(self._handshake_task)
+        await self._barrier.admit()
         if frame.type is FrameType.PORT_GROUPS:
             self._alua_sync.receive(frame)
         elif frame.type is FrameType.HEARTBEAT:
