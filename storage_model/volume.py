@@ -11,6 +11,9 @@ from typing import Protocol, TypeAlias, runtime_checkable
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
+UNMAP_PIECE_BYTES = 16 << 20
+"""The length that a disk unmaps well within a pair's timeouts, even if it first copies the data to a snapshot."""
+
 
 @dataclass(frozen=True, slots=True)
 class FileRange:
@@ -232,6 +235,15 @@ class AtomicVolume(Protocol):
 
     async def erase_atomic_journal(self) -> None:
         """Overwrite the copies of data that atomic writes have left in the journal, for SANITIZE (SBC-3 4.11)."""
+        ...
+
+
+@runtime_checkable
+class SlowUnmapVolume(Protocol):
+    """A volume on which a long unmap can take many seconds, because it first copies the old data to a snapshot."""
+
+    def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
+        """Return True if the next piece of a range should be at most ``UNMAP_PIECE_BYTES`` long."""
         ...
 
 

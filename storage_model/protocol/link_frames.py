@@ -295,6 +295,11 @@ class Frame:
         return self.offset_bytes == 1
 
     @property
+    def has_snapshots(self) -> bool:
+        """In the reply to a WRITE that unmaps: True if the sender copies old data to a snapshot before it changes."""
+        return self.offset_bytes == 1
+
+    @property
     def regions_left(self) -> int:
         """STATE: the number of regions that are out of sync."""
         return self.offset_bytes

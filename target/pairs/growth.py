@@ -18,13 +18,12 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, FrameType, WriteFlag
-from storage_model.volume import VolumeError
+from storage_model.volume import UNMAP_PIECE_BYTES, VolumeError
 from target.link.interface import LinkDown
 from target.link.scheduler import Traffic
 from target.pairs.pair import Pair
 from target.pairs.requests import Requests
 from target.remote_copy.holes import (
-    MAX_UNMAP_BYTES,
     PeerDiskError,
     find_holes,
     find_peer_holes,
@@ -177,9 +176,9 @@ class Growth:
             self._check_unchanged()
             peer_holes, reached = await find_peer_holes(replica, self.copied_to, end, WriteFlag.GROWTH)
             for low, high in find_gaps(peer_holes, self.copied_to, reached):
-                for start in range(low, high, MAX_UNMAP_BYTES):
+                for start in range(low, high, UNMAP_PIECE_BYTES):
                     self._check_unchanged()
-                    length = min(MAX_UNMAP_BYTES, high - start)
+                    length = min(UNMAP_PIECE_BYTES, high - start)
                     await request_done(replica, replica.make_frame(FrameType.WRITE, start, length, flags))
                     self.copied_to = start + length
             self.copied_to = reached

@@ -13,8 +13,6 @@ from target.runtime.background_tasks import gather_all
 
 MAX_SCANNED_EXTENTS = 32
 """The number of extents after which a search for holes starts no further query. Host writes may be waiting for it."""
-MAX_UNMAP_BYTES = 16 << 20
-"""The maximum length that one frame deallocates, so that the peer's disk completes it well within the timeout."""
 
 
 class PeerDiskError(LinkDown):

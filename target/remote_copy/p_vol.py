@@ -337,9 +337,10 @@ class PrimaryVolume:
             frame.flags |= WriteFlag.FORWARDED if once.is_forwarded else 0
         if kept is not None and (reference := kept()):
             frame = replica.make_frame(FrameType.FORWARDED, flags=peer_flags, payload=reference)
-        await self._wait_for_ack(replica.link.request(frame) if pending_reply is None else pending_reply, regions)
+        pending_reply = replica.link.request(frame) if pending_reply is None else pending_reply
+        await self._wait_for_ack(pending_reply, regions, is_unmap=data is None)
 
-    async def _wait_for_ack(self, pending_reply: Awaitable[Frame], regions: range) -> None:
+    async def _wait_for_ack(self, pending_reply: Awaitable[Frame], regions: range, *, is_unmap: bool) -> None:
         """Wait for the peer to acknowledge a mirrored write that the P-VOL has already applied.
 
         If the peer fails the write or the link is lost, mark ``regions`` out of sync and suspend the pair. The write
@@ -351,6 +352,8 @@ class PrimaryVolume:
             reply = await pending_reply
             if fault := describe_mirror_failure(reply):
                 replica.peer.note_rejection(reply)
+            elif is_unmap:
+                replica.peer.note_unmapped(reply)
         except LinkDown as error:
             fault = describe_mirror_failure(error)
         finally:

@@ -12,12 +12,12 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import AtomicVolume, Buffer, DirectVolume, Extent, FileRange, InTransition, VectoredVolume
 from target.remote_copy.confirmed_reads import ConfirmedReads
-from target.remote_copy.holes import MAX_UNMAP_BYTES
 from target.remote_copy.host_access import check_read, check_write
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.read_batch import ReadBatches
 from target.remote_copy.replica import Replica
 from target.remote_copy.s_vol import SecondaryVolume
+from target.snapshots.snapshot_volume import has_snapshots
 
 T = TypeVar("T")
 
@@ -25,8 +25,8 @@ T = TypeVar("T")
 class PairedVolume:
     """The volume that hosts read and write. It routes each operation by the replica's role: SMPL, P-VOL or S-VOL.
 
-    It implements ``Volume`` and ``BatchVolume``. It also supports the non-blocking I/O of ``DirectVolume`` and
-    ``VectoredVolume``, and the atomic writes of ``AtomicVolume``, if the local volume does.
+    It implements ``Volume``, ``BatchVolume`` and ``SlowUnmapVolume``. It also supports the non-blocking I/O of
+    ``DirectVolume`` and ``VectoredVolume``, and the atomic writes of ``AtomicVolume``, if the local volume does.
     """
 
     def __init__(self, replica: Replica, primary: PrimaryVolume, secondary: SecondaryVolume) -> None:
@@ -192,16 +192,20 @@ class PairedVolume:
         await self._write_or_unmap(offset_bytes, len(data), data, True, atomic=True)
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        """Deallocate a byte range. The operation is mirrored like a write.
-
-        During a resync it is split, because the target first copies the old data to its resync image. For a long range,
-        that would count as a stalled disk and suspend the pair.
-        """
-        while length_bytes > MAX_UNMAP_BYTES and self._replica.state is PairState.COPY:
-            piece_bytes = MAX_UNMAP_BYTES - offset_bytes % MAX_UNMAP_BYTES
-            await self._write_or_unmap(offset_bytes, piece_bytes, None, False)
-            offset_bytes, length_bytes = offset_bytes + piece_bytes, length_bytes - piece_bytes
+        """Deallocate a byte range. The operation is mirrored like a write."""
         await self._write_or_unmap(offset_bytes, length_bytes, None, False)
+
+    def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
+        """Return True if either replica has, or may have, a snapshot. A long unmap would then count as a stalled disk.
+
+        The peer's reply to the first piece shows whether it has one. A resync, which a pending pair change may start,
+        takes one at its target.
+        """
+        replica = self._replica
+        if has_snapshots(replica.volume):
+            return True
+        may_resync = replica.state is PairState.COPY or replica.host_gate.close_count > 0
+        return replica.role is PairRole.P_VOL and (is_first_piece or replica.peer.has_snapshots or may_resync)
 
     async def _write_or_unmap(
         self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool, *, atomic: bool = False

@@ -30,6 +30,8 @@ class PeerState:
 
         At fence level *status*, the P-VOL accepts unmirrored writes only while this is True.
         """
+        self.has_snapshots = False
+        """True if the peer's replica had a snapshot when it last acknowledged an unmap."""
         self.saw_split_brain = False
         """True if the peer's last status showed a split brain: both arrays changed or wrote the pair independently."""
         self.diverged_epoch = 0
@@ -74,6 +76,10 @@ class PeerState:
     def find_report(self, epoch: int) -> CopyReport | None:
         """Return the peer's latest report if it belongs to ``epoch``; otherwise None."""
         return self._report[1] if self._report is not None and self._report[0] == epoch else None
+
+    def note_unmapped(self, reply: Frame) -> None:
+        """Record the peer's reply to a mirrored unmap."""
+        self.has_snapshots = reply.has_snapshots
 
     def note_superseded_writes(self, *, has_any: bool) -> None:
         """Record whether the peer accepted writes of its own although this array took over. That is a split brain."""

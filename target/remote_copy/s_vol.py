@@ -34,6 +34,7 @@ from target.remote_copy.read_repair import ReadRepair
 from target.remote_copy.replica import Replica
 from target.runtime.background_tasks import gather_all
 from target.runtime.batching import Batcher
+from target.snapshots.snapshot_volume import has_snapshots
 
 log = logging.getLogger("pairvol.pair")
 
@@ -241,7 +242,7 @@ class SecondaryVolume:
                 await self._apply_write(frame)
         finally:
             replica.saving.clean.end_write()
-        return Frame(FrameType.ANSWER)
+        return Frame(FrameType.ANSWER, offset_bytes=int(frame.flags & _ZEROS and has_snapshots(replica.volume)))
 
     async def _apply_write(self, frame: Frame) -> None:
         volume, fua = self._replica.volume, frame.flags & _FUA != 0

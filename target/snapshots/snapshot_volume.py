@@ -165,6 +165,9 @@ class SnapshotVolume:
                     await self._unmap(extent.offset_bytes, extent.length_bytes)
                 offset_bytes = extent.offset_bytes + extent.length_bytes
 
+    def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
+        return has_snapshots(self)
+
     async def _unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self._wait_until_writable([(offset_bytes, length_bytes)])
         self._in_flight += 1
@@ -175,3 +178,8 @@ class SnapshotVolume:
 
     async def close(self) -> None:
         await self.backing.close()
+
+
+def has_snapshots(volume: Volume) -> bool:
+    """Return True if ``volume`` copies old data before it changes, so that a long unmap can take many seconds."""
+    return isinstance(volume, SnapshotVolume) and not volume.chain.is_empty

@@ -11,6 +11,7 @@ from storage_model.errors import CheckCondition
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import ANCHOR, NDOB, UNMAP_ANCHOR, UNMAP_BIT, OperationCode, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.volume import UNMAP_PIECE_BYTES, SlowUnmapVolume, Volume
 from target.scsi.commands.block import CHUNK_BYTES, check_range, check_same_epoch, write_blocks
 from target.scsi.commands.supported import check_supported
 from target.scsi.unit.command_context import CommandContext, invalid_field, invalid_parameter
@@ -32,12 +33,25 @@ async def _unmap_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int) -
     held = await ranges.acquire_shared(lba, lba + count)
     try:
         check_same_epoch(lu, epoch)
-        if not task.is_aborted:
-            await lu.volume.unmap(lba * lu.block_length, count * lu.block_length)
-            if lu.is_write_through:
-                await lu.volume.flush()
+        for piece in _split_unmap(lu.volume, lba * lu.block_length, (lba + count) * lu.block_length):
+            if task.is_aborted:  # a later write may have been acknowledged, and an abort or a reset may be waiting
+                return
+            await lu.volume.unmap(piece.start, len(piece))
+        if lu.is_write_through:
+            await lu.volume.flush()
     finally:
         ranges.release(held)
+
+
+def _split_unmap(volume: Volume, start: int, end: int) -> Iterator[range]:
+    """Yield short pieces of a byte range while the volume unmaps slowly, and then the rest."""
+    offset = start
+    if end - start > UNMAP_PIECE_BYTES and isinstance(volume, SlowUnmapVolume):
+        while end - offset > UNMAP_PIECE_BYTES and volume.is_unmap_slow(is_first_piece=offset == start):
+            boundary = offset - offset % UNMAP_PIECE_BYTES + UNMAP_PIECE_BYTES
+            yield range(offset, boundary)
+            offset = boundary
+    yield range(offset, end)
 
 
 async def _anchor_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import struct
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from unittest.mock import Mock
@@ -20,16 +21,19 @@ from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, RESYNC_IMAGE_TIM
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
 from storage_model.protocol.pair_status import ImageState, ImageStatus, PairStatus, StatusFlag
 from storage_model.snapshot import SnapshotKind
+from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
 from target.pairs.group import PairGroup
-from target.remote_copy import paired_volume
 from target.remote_copy.replica import Replica
 from target.remote_copy.resync_images import describe_inconsistency
 from target.remote_copy.throttle import CopyControl
+from target.scsi.commands import provisioning
+from target.scsi.unit.task import ScsiTask
 from target.snapshots.array_snapshots import ArraySnapshots
 from tests.support.group_in_memory import GROUP, Group, GroupSite, _Transactions
 from tests.support.health import health_text, suggested_commands
 from tests.support.pair_in_memory import BLOCK, End, refusal
+from tests.support.reserving_hosts import host
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
 PAIRS = ("data", "log")
@@ -425,22 +429,75 @@ async def test_slow_image_leaves_time_for_the_reserve_of_a_quorum_disk(monkeypat
     assert 0 < sum(waits) < COMMIT_TIMEOUT_SECONDS / 2
 
 
-async def test_large_unmap_during_a_resync_is_mirrored_in_pieces(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paired_volume, "MAX_UNMAP_BYTES", 5 * REGION_BYTES)
-    data, resumed = sites.a.members["data"], asyncio.Event()
+def list_unmaps(sites: Sites) -> list[int]:
+    """Return the lengths in regions of the unmaps that have crossed the link, except for those of one region."""
+    unmaps = [each for each in sites.wire.carried if each.type is FrameType.WRITE and each.flags & WriteFlag.ZEROS]
+    return [each.length_bytes // REGION_BYTES for each in unmaps if each.length_bytes > REGION_BYTES]
 
-    async def unmap_all() -> list[int]:
-        sites.wire.carried.clear()
-        await data.volume.unmap(0, 12 * REGION_BYTES)
-        unmaps = [each for each in sites.wire.carried if each.type is FrameType.WRITE and each.flags & WriteFlag.ZEROS]
-        return [each.length_bytes // REGION_BYTES for each in unmaps if each.length_bytes > REGION_BYTES]
 
+def make_unmap(sites: Sites) -> ScsiTask:
+    """Return a host's UNMAP of the first 12 regions of the P-VOL "data"."""
+    parameters = struct.pack(">HH4xQI4x", 22, 16, 0, 12 * REGION_BYTES // BLOCK)
+    return host(sites.a.members["data"], "trim", 0).task(bytes.fromhex("42000000000000001800"), parameters)
+
+
+async def unmap_all(sites: Sites) -> list[int]:
+    sites.wire.carried.clear()
+    outcome = await sites.a.members["data"].server.execute(make_unmap(sites))
+    assert outcome.status == ScsiStatus.GOOD
+    return list_unmaps(sites)
+
+
+@pytest.fixture
+def short_unmaps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(provisioning, "UNMAP_PIECE_BYTES", 5 * REGION_BYTES)
+
+
+async def test_large_unmap_during_a_resync_is_mirrored_in_pieces(
+    short_unmaps: None, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resumed = asyncio.Event()
     monkeypatch.setattr(CopyControl, "wait_for_throttle", lambda *_: resumed.wait())
     await sites.a.do(PairVerb.RESYNC)
-    assert await unmap_all() == [5, 5, 2]
+    assert await unmap_all(sites) == [5, 5, 2]
     resumed.set()
     await sites.until(PairState.PAIR)
-    assert await unmap_all() == [12]
+    await sites.quiet()
+    assert await unmap_all(sites) == [5, 7]
+
+
+@pytest.mark.parametrize("site", ["a", "b"])
+async def test_large_unmap_is_mirrored_in_pieces_while_either_replica_has_a_snapshot(
+    short_unmaps: None, sites: Sites, site: str
+) -> None:
+    await sites.a.do(PairVerb.RESYNC)
+    await sites.until(PairState.PAIR)
+    snapshots = {"a": sites.a, "b": sites.b}[site].snapshots
+    number = await snapshots.create(["data"], "data", "nightly")
+    assert await unmap_all(sites) == [5, 5, 2]
+    await snapshots.delete(number)
+    assert await unmap_all(sites) == [5, 7]
+
+
+async def test_aborted_unmap_does_not_erase_a_later_write(short_unmaps: None, sites: Sites) -> None:
+    await sites.a.do(PairVerb.RESYNC)
+    await sites.until(PairState.PAIR)
+    data, task = sites.a.members["data"], make_unmap(sites)
+    with sites.wire.slow_from(sites.b):
+        unmapping = asyncio.create_task(data.server.execute(task))
+        await sites.quiet()
+        task.is_aborted = True
+        writing = asyncio.create_task(data.write(LBAS[-1], "later"))
+        await sites.quiet()
+    await asyncio.gather(unmapping, writing)
+    assert [await site.members["data"].medium(LBAS[-1]) for site in (sites.a, sites.b)] == ["later", "later"]
+
+
+async def test_unmap_that_a_resync_interrupts_continues_in_pieces(short_unmaps: None, sites: Sites) -> None:
+    data = sites.a.members["data"]
+    assert not data.volume.is_unmap_slow(is_first_piece=False)
+    async with sites.a.group.replicas.quiesce(["data"]):  # as the commit of a resync does
+        assert data.volume.is_unmap_slow(is_first_piece=False)
 
 
 async def test_empty_replacement_of_the_array_that_restored_is_rebuilt(interrupted: Sites) -> None:
