@@ -74,6 +74,19 @@ async def test_later_frame_does_not_overtake_waiting_ones(
     assert await delivery == list(range(FRAMES))
 
 
+async def test_waiting_frames_are_admitted_together(peer: Peer, store: HeldStore) -> None:
+    """If one frame were admitted per iteration, a busy link would stay at that rate."""
+    handlers = []
+    for iteration in range(FRAMES):
+        if iteration == 5:
+            store.saved.set_result(None)
+        handlers += [asyncio.ensure_future(peer.link.on_frame(Frame(FrameType.HEALTH))) for _ in range(8)]
+        await asyncio.sleep(0)
+    backlog = sum(not handler.done() for handler in handlers)
+    await asyncio.gather(*handlers)
+    assert backlog <= 2 * 8, "only the frames of the last two iterations"
+
+
 async def test_link_loss_does_not_overtake_waiting_frames(peer: Peer, store: HeldStore) -> None:
     frames = [pairs_frame((), ()), Frame(FrameType.HEALTH, payload=b"facts")]
     events = asyncio.gather(*map(peer.link.on_frame, frames), peer.link.on_disconnected("cable cut"))
