@@ -549,8 +549,10 @@ class LinkTransport:
         self._rejections.reasons.clear()
         self.probe.on_link_changed(is_up=True)
         log.info("link to array %s is up", hello.serial)
-        if changed := {*connection.hello.pairs} ^ {*self._get_pairs()}:  # pairs changed during the handshake
-            self.advertise_pairs({pair.name for pair in changed})
+        pairs = self._get_pairs()
+        if changed := {*connection.hello.pairs} ^ {*pairs}:  # pairs changed during the handshake
+            groups = {pair.group for pair in changed}  # the peer blocks a whole group if the HELLO lacks a member
+            self.advertise_pairs({pair.name for pair in (*changed, *pairs) if pair.group in groups})
         self.on_connected(hello)
 
     def on_closed(self, connection: LinkConnection, reason: str) -> None:

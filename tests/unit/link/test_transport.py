@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import pytest
 
@@ -15,7 +16,7 @@ from storage_model.pair.timeouts import (
     STRETCHED_PEER_REQUEST_STALL_SECONDS,
     STRETCHED_PEER_TIMEOUT_SECONDS,
 )
-from storage_model.protocol.hello_frames import AdvertisedPair, Hello
+from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameStream, FrameType
 from storage_model.volume import MediumFailure
 from target.link import protocol
@@ -290,6 +291,21 @@ async def test_answers_are_matched_to_their_requests() -> None:
         replies = await asyncio.gather(*(a.transport.request(frame) for frame in requests))
         assert [bytes(reply.payload) for reply in replies] == [b"re: %d" % number for number in range(20)]
         assert bytes((await b.transport.request(Frame(FrameType.FLUSH))).payload) == b"re: "
+
+
+async def test_pair_added_during_the_handshake_restarts_the_handshake_of_its_whole_group() -> None:
+    """The peer has blocked all pairs of the group, because the HELLO lacked one of them."""
+    old = replace(ADVERTISED, name="db", group="shop"), replace(ADVERTISED, name="mail", group="office")
+    versions = iter([old])
+    a, b = End(HELLO_A), End(HELLO_B)
+    a.transport._get_pairs = lambda: next(versions, (*old, replace(ADVERTISED, name="logs", group="shop")))
+    await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
+    await a.transport.start(("127.0.0.1", 0), b.transport.listen_address)
+    try:
+        frame = await asyncio.wait_for(b.handling.get(), 20)
+    finally:
+        await asyncio.gather(a.transport.stop(), b.transport.stop())
+    assert set(decode_pairs(frame.payload)[1]) == {"db", "logs"}
 
 
 async def test_pending_request_fails_with_link_down_on_disconnect() -> None:
