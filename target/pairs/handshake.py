@@ -75,6 +75,7 @@ class Handshake:
         """Mark the pair as disconnected."""
         self.peer_pair = None
         self._replica.peer.on_disconnected()
+        self._lu_sync.on_disconnected()
 
     def continue_from(self, before: "Handshake") -> None:
         """Move the connection from the predecessor ``before`` to this replica, without a new handshake."""

@@ -108,6 +108,7 @@ class LuSync:
         change = UnitChange.decode(frame.payload)
         async with self._receive_lock:
             if self._unit is not None and self._replica.role is not PairRole.SMPL:
+                self._reconcile()  # a held state is older, and would undo the change after the local handshake
                 if change.reset is not None:
                     await self._unit.reset(change.reset)
                 self._apply(self._unit, change.parameters)
@@ -124,6 +125,10 @@ class LuSync:
         """
         self._send_state()
         self._reconcile()
+
+    def on_disconnected(self) -> None:
+        """Discard the values received from the peer, which sends them again after the next handshake."""
+        self._peer_state = None
 
     def on_epoch_applied(self) -> None:
         """After a pair change, exchange the LU's mode pages and started state with the peer if the pair is new.

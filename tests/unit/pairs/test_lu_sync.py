@@ -107,6 +107,29 @@ async def test_mode_pages_of_p_vol_prevail_on_reconnect(pair: Pair) -> None:
     assert protected(pair) == (True, True)
 
 
+async def test_change_during_a_slow_handshake_is_not_undone_by_the_older_state(pair: Pair) -> None:
+    await pair.a.do(PairVerb.SPLIT)
+    pair.wire.cut()
+    await pair.quiet()
+    async with pair.b.replica.change_lock:  # as during a slow save
+        await pair.connect()
+        await protect(host(pair.a, "setter", 0))
+    await pair.quiet()
+    assert protected(pair) == (True, True)
+
+
+async def test_change_during_a_slow_handshake_keeps_the_state_that_preceded_it(pair: Pair) -> None:
+    await pair.a.do(PairVerb.SPLIT)
+    await protect(host(pair.a, "setter", 0))
+    await pair.a.crash()
+    await pair.a.start()
+    async with pair.a.replica.change_lock:
+        await pair.connect()
+        assert await host(pair.b, "stopper", 0).answer(STOP) is GOOD
+    await pair.quiet()
+    assert protected(pair) == (True, True)
+
+
 async def test_mode_pages_of_new_p_vol_prevail_after_forced_takeover(pair: Pair) -> None:
     pair.wire.cut()
     await pair.quiet()
