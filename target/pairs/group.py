@@ -128,6 +128,8 @@ class PairGroup:
         After a reload at either array, ``names`` limits the handshake to the pairs that have changed.
         """
         restarted = [name for name in self.pairs if names is None or name in names]
+        if names is None:
+            self._reconnection.discard_statuses()
         if names is None or any(self.replicas[name].is_member for name in restarted):
             self.replicas.wake_waiters()  # the handshake must drain the write gates
             if self.auto_resync is not None:

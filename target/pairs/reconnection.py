@@ -32,6 +32,10 @@ class Reconnection:
         It runs after the attempt to resolve in-doubt pair changes.
         """
 
+    def discard_statuses(self) -> None:
+        """Discard the unfinished batch of statuses from an earlier connection."""
+        self._peer_statuses.clear()
+
     def on_link_up(self, advertised: Mapping[str, AdvertisedPair], names: Collection[str]) -> None:
         """Start the handshakes of the pairs ``names``, given all pairs that the peer advertises.
 
@@ -39,7 +43,9 @@ class Reconnection:
         one, may be configured at one array only.
         """
         for name in names:
-            self._peer_statuses.pop(name, None)
+            # Keep a member's status, because a reload may interrupt a batch and members must reconcile together.
+            if not self._replicas[name].is_member:
+                self._peer_statuses.pop(name, None)
             peer_pair = advertised.get(name)
             is_in_group = peer_pair is not None and peer_pair.group == self._group_name
             self._pairs[name].handshake.on_link_up(peer_pair if is_in_group else None)

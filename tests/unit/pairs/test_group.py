@@ -274,6 +274,20 @@ async def test_request_that_times_out_while_queued_changes_nothing(group: Group)
     assert group.a.epochs == before and not group.a.in_doubt
 
 
+@pytest.mark.parametrize("is_reload", [True, False])
+async def test_partial_status_batch_survives_a_reload_but_not_a_reconnection(group: Group, is_reload: bool) -> None:
+    await group.suspend()
+    group.wire.cut()
+    await group.quiet()
+    frames_before = iter(range(len(PAIRS) - 1))
+    with group.wire.slow_from(group.a, once=lambda: next(frames_before, None) is None):
+        await group.connect()
+        group.b.group.on_link_up(group.a.offers(), PAIRS if is_reload else None)
+        await group.quiet()
+    await group.quiet()
+    assert [member.replica.is_connected for member in group.b.members.values()] == [is_reload, is_reload, True]
+
+
 # Forced takeover
 
 
