@@ -12,7 +12,7 @@ from typing import Protocol, TypeAlias, runtime_checkable
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 UNMAP_PIECE_BYTES = 16 << 20
-"""The length that a disk unmaps well within a pair's timeouts, even if it first copies the data to a snapshot."""
+"""Maximum length of one piece of a split unmap. A disk must copy this much to a snapshot within a pair's timeouts."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,10 @@ from collections.abc import Coroutine
 
 
 class EventBarrier:
-    """A barrier that delays link events while a preparatory step runs, and then admits them in arrival order."""
+    """A barrier that delays link events while a step runs, and then admits them in arrival order.
+
+    A step is work that must precede all further events, such as saving the identity of a new peer.
+    """
 
     def __init__(self) -> None:
         self._step: Task[None] | None = None

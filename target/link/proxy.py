@@ -16,15 +16,15 @@ Address = tuple[str, int]
 class CutMode(Enum):
     """The way in which a simulated network partition appears to the endpoints."""
 
-    SILENT = "bytes vanish, as on a cut fibre: only a timeout tells"
-    RESET = "connections are reset and new ones refused, as when a router says so"
+    SILENT = "data is dropped, so only a timeout detects the partition"
+    RESET = "existing and new connections are reset"
 
 
 class Direction(Enum):
     """A direction of traffic through the proxy."""
 
-    TO_TARGET = "from who dials to the target"
-    FROM_TARGET = "from the target to who dialled"
+    TO_TARGET = "from the client to the target"
+    FROM_TARGET = "from the target to the client"
 
 
 class LinkProxy:

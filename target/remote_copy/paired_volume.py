@@ -198,8 +198,8 @@ class PairedVolume:
     def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
         """Return True if either replica has, or may have, a snapshot. A long unmap would then count as a stalled disk.
 
-        The peer's reply to the first piece shows whether it has one. A resync, which a pending pair change may start,
-        takes one at its target.
+        The first piece is always short, because only the reply to it shows whether the peer has a snapshot. The target
+        of a resync has a resync image, and a closed write gate may be the start of a resync.
         """
         replica = self._replica
         if has_snapshots(replica.volume):
