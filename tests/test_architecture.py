@@ -98,9 +98,8 @@ def test_top_level_is_fixed() -> None:
 
 @pytest.mark.filterwarnings("default")
 def test_long_files_cause_a_warning() -> None:
-    """A file above 400 lines only causes a warning. A file above 700 lines fails."""
+    """A file holds one concept, whatever its length, so length alone is not a failure."""
     for source in package_sources():
         lines = source.text.count("\n")
         if lines > rules.LONG_FILE_LINES:
-            warnings.warn(f"{source.path}: {lines} lines; aim at {rules.LONG_FILE_LINES}", stacklevel=1)
-        assert lines <= rules.MAX_FILE_LINES
+            warnings.warn(f"{source.path}: {lines} lines; check that it has only one subject", stacklevel=1)

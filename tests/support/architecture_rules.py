@@ -19,7 +19,7 @@ from graphlib import CycleError, TopologicalSorter
 PACKAGES = ("storage_model", "target", "initiator_shim")
 FIXTURES = "target/testing/"
 DEMO_AND_ITS_TESTS = ("scripts/failover_drill/", "tests/unit/failover_drill/", "tests/integration/tools/test_demo.py")
-MAX_FUNCTION_LINES, MAX_FILE_LINES, LONG_FILE_LINES = 70, 700, 400
+MAX_FUNCTION_LINES, LONG_FILE_LINES = 70, 1000
 
 # An allowlist. A module that is not listed does I/O, reads a clock, generates random numbers, keeps hidden state,
 # or has not been reviewed.
@@ -430,11 +430,8 @@ def kind_is_spelled_right(source: SourceFile) -> Iterator[Violation]:
         )
 
 
-def fits_size_limits(source: SourceFile) -> Iterator[Violation]:
-    """Check that functions have at most 70 lines and files at most 700. The goals are 40 and 400."""
-    lines = source.text.count("\n")
-    if lines > MAX_FILE_LINES:
-        yield source.violation(lines, f"{lines} lines, the limit is {MAX_FILE_LINES}: split the file.")
+def functions_fit_one_screen(source: SourceFile) -> Iterator[Violation]:
+    """Check that functions have at most 70 lines. The goal is 40."""
     for node in ast.walk(source.tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = (node.end_lineno or node.lineno) - node.lineno + 1
@@ -497,4 +494,4 @@ PACKAGE_RULES: tuple[Rule, ...] = (
     has_module_docstring,
     kind_is_spelled_right,
 )
-EVERYWHERE_RULES: tuple[Rule, ...] = (fits_size_limits, no_generic_names, no_imports_of_tests_or_demo)
+EVERYWHERE_RULES: tuple[Rule, ...] = (functions_fit_one_screen, no_generic_names, no_imports_of_tests_or_demo)

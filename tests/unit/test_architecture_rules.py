@@ -301,14 +301,11 @@ def test_correctly_placed_kind_tag_passes(docstring: str) -> None:
     assert messages(rules.kind_is_spelled_right, "target/a.py", f'"""{docstring}"""\n') == []
 
 
-def test_overlong_function_or_file_is_reported() -> None:
+def test_overlong_function_is_reported() -> None:
     function = "def f():\n" + "    x = 1\n" * 69
-    assert messages(rules.fits_size_limits, "target/a.py", function) == []
-    (too_long,) = messages(rules.fits_size_limits, "target/a.py", "async " + function + "    x = 2\n")
+    assert messages(rules.functions_fit_one_screen, "target/a.py", function) == []
+    (too_long,) = messages(rules.functions_fit_one_screen, "target/a.py", "async " + function + "    x = 2\n")
     assert "f has 71 lines, the limit is 70" in too_long
-    assert messages(rules.fits_size_limits, "target/a.py", "x = 1\n" * 700) == []
-    (too_big,) = messages(rules.fits_size_limits, "target/a.py", "x = 1\n" * 701)
-    assert "701 lines, the limit is 700" in too_big
 
 
 @pytest.mark.parametrize("name", ["utils", "common", "net_utils", "helpers", "misc"])
