@@ -19,6 +19,7 @@ from initiator_shim.pair_client import PairRefused, report_array, report_pair_st
 from initiator_shim.pairctl.arguments import PAIR_LIST_VERBS, build_pair_command, parse_arguments, selected_name
 from initiator_shim.pairctl.array_view import format_array_report
 from initiator_shim.pairctl.cci import check_currency, format_cli_table
+from initiator_shim.pairctl.commands.registry import CliCommand
 from initiator_shim.pairctl.connection import open_session
 from initiator_shim.pairctl.display import (
     PairUnit,
@@ -47,7 +48,6 @@ from initiator_shim.pairctl.exit_codes import (
 from initiator_shim.pairctl.health_view import format_findings, format_health, format_status
 from initiator_shim.pairctl.hints import general_hint
 from initiator_shim.pairctl.image_restore import wait_for_restore
-from initiator_shim.pairctl.management.registry import CliCommand
 from initiator_shim.pairctl.operations import (
     change_pairs,
     check_copy_finished,

@@ -8,10 +8,10 @@ from typing import NoReturn, TypeAlias
 
 from initiator_shim.chap_arguments import add_chap_arguments
 from initiator_shim.pairctl.cci import parse_instance, translate_cci_options
+from initiator_shim.pairctl.commands.registry import NOUNS, add_commands
+from initiator_shim.pairctl.commands.table import COMMANDS
 from initiator_shim.pairctl.display import STATES
 from initiator_shim.pairctl.exit_codes import EX_ENORMT, STATUS_CODE_VERBS, USER_ERROR
-from initiator_shim.pairctl.management.registry import NOUNS, add_commands
-from initiator_shim.pairctl.management.table import COMMANDS
 from initiator_shim.pairctl.profile import find_profile
 from storage_model import __version__
 from storage_model.errors import UserError

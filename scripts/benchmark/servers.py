@@ -11,7 +11,7 @@ from scripts.benchmark.rows import CACHED_BYTES, ROUND_TRIP_SECONDS, VOLUME_BYTE
 from scripts.harness.arrays import Array, Shim
 from scripts.harness.managed_sites import ManagedSites
 from scripts.harness.processes import running
-from target.setup.site_directory import SiteDirectory
+from target.management.setup.site_directory import SiteDirectory
 
 
 class Result(NamedTuple):

@@ -25,7 +25,7 @@ from scripts.harness.witness import WitnessKind
 from storage_model.errors import PairvolError
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from target.link.proxy import CutMode
+from target.faults.proxy import CutMode
 
 _START_LEAD = 0.1
 _DECIDED = {Event.RESERVE, Event.OWNERSHIP_LOST, Event.QUORUM_LOST, Event.BROKEN}

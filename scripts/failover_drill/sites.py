@@ -19,7 +19,7 @@ from scripts.harness.waiting import WaitTimeout, wait_until
 from storage_model.errors import PairvolError
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
-from target.link.proxy import Address
+from target.faults.proxy import Address
 
 EXAMPLES = ROOT / "scripts" / "examples"
 _EVENTS_MAX = 20000

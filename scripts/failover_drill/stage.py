@@ -24,7 +24,7 @@ from scripts.harness.arrays import Array, Shim
 from scripts.harness.broker import BrokerKind, start_broker
 from scripts.harness.processes import ChildProcess, end_all, free_port
 from storage_model.protocol.pair_status import PairStatus
-from target.link.proxy import CutMode, LinkProxy
+from target.faults.proxy import CutMode, LinkProxy
 
 
 @dataclass(frozen=True, slots=True)

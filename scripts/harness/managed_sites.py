@@ -18,9 +18,9 @@ from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.protocol.pair_status import PairStatus
-from target.setup import commands
-from target.setup.bundle import Bundle
-from target.setup.token import JoinToken
+from target.management.setup import commands
+from target.management.setup.bundle import Bundle
+from target.management.setup.token import JoinToken
 
 TIMEOUT_SECONDS = 120.0
 
@@ -59,7 +59,7 @@ class ManagedSite(Array):
         """Run ``pairvol init`` or ``pairvol join`` with this site's name, address, ports and directory."""
         ports = f"--iscsi-port={self.options.iscsi_port}", f"--link-port={self.options.link_port}"
         own = self.site, f"--address={self.options.host}", *ports, f"--state-dir={self.state}"
-        return await run_module("target.cli", verb, *own, *arguments)
+        return await run_module("target.cli.pairvol", verb, *own, *arguments)
 
     async def pairctl(self, *arguments: str) -> Completed:
         """Run the ``pairctl`` program on this site's admin socket."""

@@ -12,7 +12,7 @@ from scripts.harness.configuration import PairSpec, section
 from scripts.harness.processes import ROOT, free_port
 from scripts.harness.waiting import wait_until
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.link.proxy import LinkProxy
+from target.faults.proxy import LinkProxy
 
 SERIALS = {"a": "30095", "b": "30096"}
 """Array serial numbers by site. The array with the lower one, A, opens the replication link."""

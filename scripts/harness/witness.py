@@ -8,10 +8,10 @@ from typing import Self
 
 from scripts.harness.processes import ChildProcess, free_port
 from scripts.harness.waiting import wait_until
-from target.link.proxy import LinkProxy
-from target.witness.endpoint import Endpoint
-from target.witness.etcd import Etcd
-from target.witness.registers import StoreUnreachable
+from target.faults.proxy import LinkProxy
+from target.replication.witness.endpoint import Endpoint
+from target.replication.witness.etcd import Etcd
+from target.replication.witness.registers import StoreUnreachable
 
 _DATA_DIRECTORY = "witness"
 """The subdirectory in which either kind of witness persists its keys."""
@@ -38,7 +38,7 @@ class WitnessProcess:
         self.port = free_port()
         self._directory = directory
         options = [f"--listen=127.0.0.1:{self.port}", f"--data-dir={directory / _DATA_DIRECTORY}"]
-        self._command = [sys.executable, "-m", "target.witness.embedded", *options]
+        self._command = [sys.executable, "-m", "target.replication.witness.embedded", *options]
         self._process: ChildProcess | None = None
 
     async def __aenter__(self) -> Self:

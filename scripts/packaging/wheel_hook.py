@@ -49,8 +49,8 @@ def _parsers(root: Path) -> list[argparse.ArgumentParser]:
     sys.path.insert(0, str(root))
     from initiator_shim.__main__ import argument_parser as shim
     from initiator_shim.pairctl.arguments import argument_parser as pairctl
-    from target.__main__ import argument_parser as array
-    from target.cli import argument_parser as setup
+    from target.cli.array import argument_parser as array
+    from target.cli.pairvol import argument_parser as setup
 
     return [setup(), array(), shim(), pairctl()]
 

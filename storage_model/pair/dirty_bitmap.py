@@ -1,7 +1,7 @@
 """The dirty bitmap (Hitachi: differential bitmap): the regions of a volume that may differ from the peer's replica.
 
 A region's bit is set before a write can make the replicas differ, and cleared once they are known to be equal. This
-module is only the data structure; ``target.remote_copy.dirty_regions`` saves its pages.
+module is only the data structure; ``target.replication.replica.dirty_regions`` saves its pages.
 
 Each page is one integer. Empty pages are absent and full pages share one object, so the time and memory that a long run
 of equal bits takes do not depend on the bits. A 10 TiB volume has 168 million regions, but only 40,960 pages.

@@ -2,7 +2,7 @@
 
 :func:`compute_replica_state` derives the state from the pair record; the state itself is never stored. The axes are
 independent, like DRBD's role, disk state and replication state. The read and write modes select the path of a command
-that ``target.remote_copy.host_access`` has admitted; that check can also reject a command that has a path.
+that ``target.replication.data_path.host_access`` has admitted; that check can also reject a command that has a path.
 """
 
 from dataclasses import dataclass

@@ -93,7 +93,7 @@ class Refusal(Enum):
     that persist until the pair is changed have ILLEGAL REQUEST.
     """
 
-    # The member names are part of the link protocol (target/pairs/messages.py).
+    # The member names are part of the link protocol (target/replication/control/messages.py).
     NOT_PAIRED = (0x5, 0x8001, "the volume is not paired (SMPL)")
     IS_P_VOL = (0x5, 0x8002, "the local volume is the P-VOL")
     IS_S_VOL = (0x5, 0x8003, "the local volume is the S-VOL")

@@ -59,13 +59,13 @@ class FrameType(IntEnum):
     AUTHENTICATE = 4
     """The sender accepts the peer's HELLO. If there is a shared key, the payload proves that the sender has it."""
     DELAY_PROBE = 5
-    """A request, without an ID, for the time at which this frame arrives (``target.link.send_window``)."""
+    """A request, without an ID, for the time at which this frame arrives (``target.replication.link.send_window``)."""
     DELAY_REPLY = 6
     """The reply to the oldest unanswered DELAY_PROBE, with ``arrival_microseconds``."""
     PROBE_REQUEST = 7
     """Notification that the listening array's link settings have changed, so the receiver should open a probe."""
     PROBE_RESULT = 8
-    """Notification of the result of a probe (``target.link.probe``). The payload is the error, or empty."""
+    """Notification of the result of a probe (``target.replication.link.probe``). The payload is the error, or empty."""
     HOLES = 15
     """Request the holes of the volume from ``offset_bytes`` up to the offset in the payload (``hole_frames``)."""
     WRITE = 16
@@ -160,10 +160,10 @@ class FrameType(IntEnum):
     """
     HEARTBEAT = 40
     """Array-level heartbeat, sent twice a second. ``epoch`` is its sequence number. It also carries ``heartbeat_ack``
-    and ``witness_generation`` (``target.witness.registers``). ``flags``: :class:`HeartbeatFlag`.
+    and ``witness_generation`` (``target.replication.witness.registers``). ``flags``: :class:`HeartbeatFlag`.
     """
     RPC = 48
-    """Array-level notification with a call or a reply of a management command, as JSON (``target.link.rpc``)."""
+    """Array-level notification with a call or a reply of a management command (``target.replication.link.rpc``)."""
     HEALTH = 50
     """Array-level notification of the sender's ``SiteFacts``, as JSON. It affects only health reports."""
 

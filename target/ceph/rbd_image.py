@@ -18,9 +18,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from storage_model.volume import MediumFailure, VolumeError
 from target.ceph.record import GatewayHeartbeat, GatewayRecord
+from target.runtime.worker_threads import WorkerThreads
 from target.volumes.network_volume import DoneCallback, ServerLost, error_from_errno
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES, import_system_module
-from target.volumes.worker_threads import WorkerThreads
 
 T = TypeVar("T")
 

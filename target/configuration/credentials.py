@@ -22,11 +22,11 @@ from target.configuration.web import WebConfig
 from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
-from target.link.authentication import MIN_KEY_BYTES
-from target.link.tls import LinkTls, read_certificates
+from target.replication.link.authentication import MIN_KEY_BYTES
+from target.replication.link.tls import LinkTls, read_certificates
+from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.machine_identity import is_this_machine
 from target.scsi.unit.lun_mask import LunMask, Role
-from target.witness.registers import NoWitness, WitnessClient
 
 access_log = logging.getLogger("pairvol.iscsi")
 
@@ -141,8 +141,8 @@ def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
             return NoWitness(_SAME_MACHINE_REASON)
         log.warning("witness: all endpoints are local; unless they are tunnels, %s", _SAME_MACHINE_REASON)
     tls, password = load_witness_credentials(config)
-    from target.witness.etcd import Etcd  # imported lazily, because aiohttp is slow to import
-    from target.witness.member import Credentials
+    from target.replication.witness.etcd import Etcd  # imported lazily, because aiohttp is slow to import
+    from target.replication.witness.member import Credentials
 
     certificates = {
         "witness client certificate": read_certificates(config.certificate_file)[:1] if config.certificate_file else (),

@@ -31,7 +31,7 @@ class Timer(Protocol):
 
 
 class FaultEnvironment(Protocol):
-    """The services of the running array that faults need. ``target.testbed.control.Testbed`` implements them."""
+    """The services of the running array that faults need. The array's ``Testbed`` implements them."""
 
     @property
     def allows_set_faults(self) -> bool:

@@ -10,11 +10,11 @@ from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
-from target.array import Array
+from target.array.array import Array
+from target.array.reload import DropIns, Reloader
 from target.configuration.table import ConfigTable
-from target.link.interface import LinkDown
-from target.link.rpc import RpcConnection
-from target.reload import DropIns, Reloader
+from target.replication.link.interface import LinkDown
+from target.replication.link.rpc import RpcConnection
 from target.state.drop_in_store import DropInChanges
 
 QUERY_TIMEOUT_SECONDS = 3.0

@@ -20,13 +20,20 @@ from storage_model.volume import VolumeError
 from target.configuration.table import parse_address
 from target.configuration.volumes import check_name
 from target.management.context import Arguments, Context
+from target.management.setup.bundle import build_bundle
+from target.management.setup.documents import CERTIFICATE, PEER_CERTIFICATE, PRIVATE_KEY, link_document, peer_serial_of
+from target.management.setup.exchange import IssuerUnavailable, JoinServer, Message, server_context
+from target.management.setup.joining import JoinRequest, record_joined, redeem
+from target.management.setup.site_directory import (
+    IssuedToken,
+    SetupRecord,
+    SiteDirectory,
+    digest,
+    is_certificate_for,
+    read_file,
+)
+from target.management.setup.token import JoinToken, renewal_hint
 from target.management.site import accept_replacement, check_can_rebuild
-from target.setup.bundle import build_bundle
-from target.setup.documents import CERTIFICATE, PEER_CERTIFICATE, PRIVATE_KEY, link_document, peer_serial_of
-from target.setup.exchange import IssuerUnavailable, JoinServer, Message, server_context
-from target.setup.joining import JoinRequest, record_joined, redeem
-from target.setup.site_directory import IssuedToken, SetupRecord, SiteDirectory, digest, is_certificate_for, read_file
-from target.setup.token import JoinToken, renewal_hint
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
 log = logging.getLogger("pairvol.join")

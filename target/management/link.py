@@ -20,10 +20,10 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address, is_wildcard_address, split_address
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.management import JsonObject
+from target.array.peer import Peer
 from target.configuration.document import config_document
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.management.context import Arguments, Command, Context, PeerSession, PeerUnavailable
-from target.peer import Peer
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
 CONNECT_WAIT_SECONDS = 3.0

@@ -7,12 +7,12 @@ from contextlib import suppress
 from storage_model.errors import UserError
 from storage_model.health.report import Level
 from storage_model.protocol.management import MAX_REPLY_BYTES, JsonObject
-from target.array import Array
+from target.array.array import Array
 from target.configuration.config import ArrayConfig
-from target.history.event import Event, select_events
-from target.history.event_log import MAX_EVENTS
+from target.events.event import Event, select_events
+from target.events.event_log import MAX_EVENTS
 from target.management.context import Arguments, Context
-from target.web.status import report_array
+from target.management.web.status import report_array
 
 COPY_INTERVAL_SECONDS = 2.0
 """How often an array fetches its peer's new events. If a site is lost, the copy lacks the events of this period."""

@@ -4,7 +4,7 @@ import socket
 
 from storage_model.options.address import format_address, is_wildcard_address, split_address
 from storage_model.protocol.management import JsonObject
-from target.array import Array
+from target.array.array import Array
 
 
 def list_portals(array: Array) -> list[JsonObject]:

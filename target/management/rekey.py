@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from storage_model.protocol.management import JsonObject
-from target.link.certificates import SiteCertificate, generate_certificate, is_self_signed
 from target.management.context import Arguments, Command, Context
 from target.management.link import change_link, probe_link, remove_unused_secrets, require_link
+from target.replication.link.certificates import SiteCertificate, generate_certificate, is_self_signed
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey

@@ -24,14 +24,14 @@ from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIR_CONTROL_OUT
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import VolumeError
-from target.array import Array
-from target.command_log import describe_command
+from target.array.array import Array
+from target.array.reload import Reloader
+from target.events.command_log import describe_command
 from target.iscsi.session import SessionKey
 from target.iscsi.transport import PortalConnection
-from target.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.management.context import LOCK, UNLOCK, Arguments, Command, Context, require_trusted_link
 from target.management.monitoring import keep_peer_events, record_health_changes
-from target.reload import Reloader
+from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.runtime.machine_identity import is_this_machine
 from target.scsi.check_condition import build_check_condition
 from target.scsi.unit.lun_mask import Privilege
@@ -262,7 +262,7 @@ class ManagementService:
 
 def _load_tables() -> tuple[Mapping[str, Command], Mapping[str, Command]]:
     """Return the commands, and the steps that the peer may run, by name."""
-    from target.management.table import COMMANDS, PEER_STEPS  # see target.deferred_imports
+    from target.management.table import COMMANDS, PEER_STEPS  # see target.cli.deferred_imports
 
     return COMMANDS, PEER_STEPS
 

@@ -12,12 +12,12 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
 from storage_model.protocol.management import JsonObject
+from target.array.peer import Peer
 from target.configuration.config import ArrayConfig
-from target.link.certificates import is_self_signed
 from target.management.context import Arguments, Context
 from target.management.link import check_not_overridden
-from target.peer import Peer
-from target.setup.site_directory import SiteDirectory, read_file
+from target.management.setup.site_directory import SiteDirectory, read_file
+from target.replication.link.certificates import is_self_signed
 
 _POLL_SECONDS = 0.1
 

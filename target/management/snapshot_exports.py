@@ -9,14 +9,14 @@ from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.snapshot import SnapshotExport, SnapshotKind, SnapshotRecord
 from storage_model.volume import VolumeError
+from target.array.snapshots.exports import make_export_identity
+from target.array.snapshots.scope import find_snapshot
 from target.configuration.config import check_iqn
-from target.exported_units import make_export_identity
 from target.iscsi.access import ALLOW_ALL, AccessRule
 from target.management import host_rules
 from target.management.context import Arguments, Context
 from target.management.portals import list_portals
 from target.scsi.unit.lun_mask import NO_RULES
-from target.snapshot_operations.scope import find_snapshot
 from target.volumes.volume_identity import generate_volume_id
 
 

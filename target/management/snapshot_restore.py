@@ -11,14 +11,14 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from target.array.snapshots.pairs import POLL_SECONDS, SETTLE_SECONDS
+from target.array.snapshots.restore import Restore
+from target.array.snapshots.scope import find_controls, find_snapshot, find_unit, find_volumes
 from target.management.context import Arguments, Command, Context, PeerUnavailable
 from target.management.snapshots import describe_snapshot, report_while, take_names
-from target.management.volume_steps import is_this_site
-from target.pairs.control import PairControl
-from target.pairs.restore import POLL_SECONDS, SETTLE_SECONDS
-from target.remote_copy.status_report import build_pair_status
-from target.snapshot_operations.restores import Restore
-from target.snapshot_operations.scope import find_controls, find_snapshot, find_unit, find_volumes
+from target.management.volume.steps import is_this_site
+from target.replication.control.control import PairControl
+from target.replication.data_path.status_report import build_pair_status
 
 MAX_NAMED_HOSTS = 8
 

@@ -9,14 +9,14 @@ from typing import TypeVar
 from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
 from storage_model.snapshot import SnapshotRecord, SnapshotState
-from target.array import Array
+from target.array.array import Array
+from target.array.snapshots.lifecycle import create_snapshot, delete_snapshot
+from target.array.snapshots.scope import find_controls, find_volumes
+from target.array.snapshots.snapshot_point import is_left_behind
 from target.configuration.volumes import check_name
 from target.management.context import Arguments, Command, Context, Handler, PeerUnavailable
 from target.management.snapshot_exports import export_snapshot, unexport_snapshot
-from target.management.volume_steps import find_pair, is_this_site
-from target.pairs.snapshot_point import is_left_behind
-from target.snapshot_operations.lifecycle import create_snapshot, delete_snapshot
-from target.snapshot_operations.scope import find_controls, find_volumes
+from target.management.volume.steps import find_pair, is_this_site
 
 PROGRESS_SECONDS = 2.0
 MAX_LISTED_VOLUMES = 2048

@@ -11,14 +11,10 @@ from target.management import (
     site,
     snapshot_restore,
     snapshots,
-    volume_add,
-    volume_grow,
-    volume_remove,
-    volume_replace,
-    volume_steps,
     witness,
 )
 from target.management.context import Command
+from target.management.volume import add, grow, remove, replace, steps
 
 COMMANDS: dict[str, Command] = {
     "config show": Command(configuration.show_config, is_read_only=True),
@@ -33,11 +29,11 @@ COMMANDS: dict[str, Command] = {
     "site replace": Command(site.replace_site, local_only=True),
     **snapshots.COMMANDS,
     **snapshot_restore.COMMANDS,
-    "volume add": Command(volume_add.add_volume),
-    "volume grow": Command(volume_grow.grow_volume),
-    "volume list": Command(volume_remove.list_volumes, is_read_only=True),
-    "volume remove": Command(volume_remove.remove_volume),
-    "volume replace": Command(volume_replace.replace_volume),
+    "volume add": Command(add.add_volume),
+    "volume grow": Command(grow.grow_volume),
+    "volume list": Command(remove.list_volumes, is_read_only=True),
+    "volume remove": Command(remove.remove_volume),
+    "volume replace": Command(replace.replace_volume),
     **hosts.COMMANDS,
     "witness set": Command(witness.set_witness, local_only=True),
 }
@@ -49,10 +45,10 @@ PEER_STEPS: dict[str, Command] = {
     **rekey.STEPS,
     **snapshots.STEPS,
     **snapshot_restore.STEPS,
-    "volume.check_source": Command(volume_replace.check_source, is_read_only=True),
-    "volume.replace": Command(volume_replace.replace_for_peer),
-    **volume_steps.STEPS,
-    **volume_grow.STEPS,
+    "volume.check_source": Command(replace.check_source, is_read_only=True),
+    "volume.replace": Command(replace.replace_for_peer),
+    **steps.STEPS,
+    **grow.STEPS,
     "profile.read": Command(profile.read_account, is_read_only=True),
     **hosts.PEER_STEPS,
     **witness.STEPS,

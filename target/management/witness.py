@@ -1,7 +1,7 @@
 """The command ``witness set``: makes another etcd cluster the witness of both arrays. [IO]
 
-The command only tests and distributes the settings. ``target.witness.binding`` makes the change itself safe, also if
-the command is interrupted after one site.
+The command only tests and distributes the settings. ``target.replication.witness.binding`` makes the change itself
+safe, also if the command is interrupted after one site.
 """
 
 import asyncio
@@ -14,14 +14,14 @@ from contextlib import asynccontextmanager
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.protocol.management import JsonObject
+from target.array.peer import Peer
 from target.configuration.credentials import load_witness
 from target.configuration.document import config_document
 from target.configuration.drop_ins import Document, merge_drop_ins
 from target.configuration.witness import parse_witness
 from target.management.context import Arguments, Command, Context, PeerUnavailable
 from target.management.link import remove_unused_secrets, require_link, wait_until
-from target.peer import Peer
-from target.witness.registers import StoreUnreachable
+from target.replication.witness.registers import StoreUnreachable
 
 PROTECTION_WAIT_SECONDS = 30.0
 _FILE_SUFFIXES = {"ca": "-ca.crt", "certificate": ".crt", "private_key": ".key", "password": ".password"}

@@ -27,9 +27,9 @@ from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.runtime.state_watchdog import StateWatchdog
+from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.state.group_commit import GroupCommit
-from target.volumes.worker_threads import WorkerThreads
 
 log = logging.getLogger("pairvol.array")
 

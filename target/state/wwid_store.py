@@ -17,7 +17,7 @@ from target.volumes.file_volume import FileVolume
 from target.volumes.volume_identity import check_unique_volume_ids
 
 if TYPE_CHECKING:
-    from target.remote_copy.replica import Replica
+    from target.replication.replica.replica import Replica
 
 
 def check_unique_wwids(volumes: Iterable[object], store: MetadataStore) -> None:

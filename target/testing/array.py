@@ -16,14 +16,14 @@ from storage_model.faults.syntax import parse_fault
 from storage_model.options.address import format_address
 from storage_model.options.secret import make_secret
 from storage_model.process.loop_thread import LoopThread
-from target.__main__ import load_configuration
-from target.array import Array
+from target.array.array import Array
+from target.array.fault_control.control import Testbed
+from target.array.fault_control.fault_files import FaultFileWatcher, read_fault_files
+from target.cli.array import load_configuration
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import MAX_PORTAL_GROUPS
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
-from target.testbed.control import Testbed
-from target.testbed.fault_files import FaultFileWatcher, read_fault_files
 from target.testing.device import Device
 from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.process.loop_thread import LoopThread
-from target.link.proxy import CutMode, LinkProxy
-from target.witness.embedded import EmbeddedWitness
+from target.faults.proxy import CutMode, LinkProxy
+from target.replication.witness.embedded import EmbeddedWitness
 
 MAX_DELAY_SECONDS = 60.0
 

@@ -16,9 +16,9 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from target.array.peer import Peer
 from target.configuration.config import ArrayConfig, parse_config
-from target.pairs.control import PairControl
-from target.peer import Peer
+from target.replication.control.control import PairControl
 from target.testing.array import IscsiArray
 from target.testing.network import Link, Witness, reserve_port
 

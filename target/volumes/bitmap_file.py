@@ -14,8 +14,8 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.volume import MediumFailure
 from target.runtime.state_watchdog import StateWatchdog
+from target.runtime.worker_threads import WorkerThreads
 from target.volumes.file_system import sync_parent_directory
-from target.volumes.worker_threads import WorkerThreads
 
 _RECOVERY_HINT = (
     "nothing was changed. If you delete this file, all regions become dirty and the next resync is a full copy"

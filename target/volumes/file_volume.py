@@ -35,6 +35,7 @@ from storage_model.errors import UserError
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, SpaceExhausted, VolumeError
 from target.runtime.loop_handoff import Handoff, current_handoff
+from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
 from target.volumes.block_device import is_block_device
 from target.volumes.file_extents import FileExtents
@@ -45,7 +46,6 @@ from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.uncached_reads import UncachedReads
 from target.volumes.unflushed_writes import MAX_EXACT_RANGES, UnflushedWrites
 from target.volumes.volume_identity import ensure_volume_id
-from target.volumes.worker_threads import WorkerThreads
 from target.volumes.write_back_errors import WriteBackErrors
 
 log = logging.getLogger("pairvol.array")

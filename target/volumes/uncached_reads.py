@@ -17,7 +17,7 @@ from typing import Final, cast
 
 from storage_model.volume import Buffer, MediumFailure, NotStarted
 from target.runtime.loop_handoff import Handoff
-from target.volumes.worker_threads import WorkerThreads
+from target.runtime.worker_threads import WorkerThreads
 
 BATCH_TIMEOUT_SECONDS: Final = 0.01
 """How long the reads of a batch wait for each other, about one seek. Then each is retried individually."""

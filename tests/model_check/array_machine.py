@@ -23,12 +23,12 @@ from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from storage_model.volume import VolumeError
-from target.pairs.control import PairControl
-from target.pairs.group import PairGroup
-from target.pairs.reservations import PairReservations
-from target.remote_copy.dirty_regions import DirtyRegions
-from target.remote_copy.paired_volume import PairedVolume
-from target.remote_copy.replica import Replica
+from target.replication.control.control import PairControl
+from target.replication.control.group import PairGroup
+from target.replication.control.reservations import PairReservations
+from target.replication.data_path.paired_volume import PairedVolume
+from target.replication.replica.dirty_regions import DirtyRegions
+from target.replication.replica.replica import Replica
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.active_nexuses import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity

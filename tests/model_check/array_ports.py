@@ -7,11 +7,11 @@ from functools import partial
 
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import Buffer, Extent, MediumFailure
-from target.link.interface import LinkDown
-from target.link.scheduler import LinkScheduler, Traffic, Transfer
-from target.pairs.group import PairGroup
-from target.pairs.resync_backoff import ResyncBackoff
-from target.remote_copy.replica import Replica
+from target.replication.control.group import PairGroup
+from target.replication.control.resync_backoff import ResyncBackoff
+from target.replication.link.interface import LinkDown
+from target.replication.link.scheduler import LinkScheduler, Traffic, Transfer
+from target.replication.replica.replica import Replica
 from tests.model_check.stepped_loop import SteppedLoop
 
 BLOCK = 512

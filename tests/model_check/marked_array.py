@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from storage_model.protocol.link_frames import Frame
-from target.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
+from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
 from tests.model_check.array_machine import SERIALS, DiskImage, Output
 from tests.model_check.stretched_array import WITNESS, Kind, StretchedArray
 

@@ -20,15 +20,15 @@ from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRecord, wi
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairVerb
 from storage_model.protocol.link_frames import Frame
-from target.pairs import requests, votes
-from target.pairs.control import PairControl
-from target.pairs.handshake import Handshake
-from target.pairs.messages import PeerStatus
-from target.pairs.votes import Votes
-from target.remote_copy.dirty_regions import DirtyRegions
-from target.remote_copy.p_vol import PrimaryVolume
-from target.remote_copy.replica import Replica
-from target.remote_copy.replica_group import ReplicaGroup
+from target.replication.control import requests, votes
+from target.replication.control.control import PairControl
+from target.replication.control.handshake import Handshake
+from target.replication.control.messages import PeerStatus
+from target.replication.control.votes import Votes
+from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.replica.dirty_regions import DirtyRegions
+from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
 from target.scsi.commands import pair_control
 from target.scsi.unit.active_nexuses import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit

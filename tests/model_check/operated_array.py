@@ -12,12 +12,12 @@ from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.volume import MediumFailure
-from target.failover import monitor
-from target.failover.forced_takeover import ForcedTakeover
-from target.failover.self_fencing import SelfFencing
-from target.pairs.control import PairControl
-from target.remote_copy.host_access import ACCESS_TABLE, Verdict, classify_access
-from target.remote_copy.replica import Replica
+from target.replication.control.control import PairControl
+from target.replication.data_path.host_access import ACCESS_TABLE, Verdict, classify_access
+from target.replication.failover import monitor
+from target.replication.failover.forced_takeover import ForcedTakeover
+from target.replication.failover.self_fencing import SelfFencing
+from target.replication.replica.replica import Replica
 from target.runtime.state_watchdog import StateWatchdog
 from tests.model_check.array_machine import DiskImage, Output, View
 from tests.model_check.scope import volume_id

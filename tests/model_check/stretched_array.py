@@ -19,19 +19,19 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
-from target.failover import arbiter_selection, monitor, tiebreak
-from target.failover.forced_takeover import ForcedTakeover
-from target.failover.monitor import enable_failover
-from target.failover.power_loss import fence_unless_clean
-from target.link.heartbeat import Heartbeat
-from target.pairs import auto_resync
-from target.pairs.reservations import PairReservations
-from target.remote_copy.confirmed_reads import ConfirmedReads
-from target.remote_copy.replica import Replica
+from target.replication.control import auto_resync
+from target.replication.control.reservations import PairReservations
+from target.replication.data_path.confirmed_reads import ConfirmedReads
+from target.replication.failover import arbiter_selection, monitor, tiebreak
+from target.replication.failover.forced_takeover import ForcedTakeover
+from target.replication.failover.monitor import enable_failover
+from target.replication.failover.power_loss import fence_unless_clean
+from target.replication.link.heartbeat import Heartbeat
+from target.replication.replica.replica import Replica
+from target.replication.witness.registers import GuardedResult
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.scsi.unit.task import ScsiTask, TaskOutcome
-from target.witness.registers import GuardedResult
 from tests.model_check.array_machine import SERIALS, ArrayMachine, DiskImage, Output, StretchedView, View
 from tests.model_check.array_ports import (
     BLOCK,

@@ -16,27 +16,27 @@ from storage_model.protocol.forward_frames import ForwardedOutcome
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
 from storage_model.reservations.request import PrOutRequest
-from target.failover import tiebreak
-from target.failover.forced_takeover import ForcedTakeover
-from target.failover.self_fencing import SelfFencing
-from target.failover.tiebreak import Tiebreak
-from target.link.heartbeat import Heartbeat
-from target.pairs import requests
-from target.pairs.control import PairControl
-from target.pairs.forwarded_commands import CommandForwarder
-from target.pairs.group import PairGroup
-from target.pairs.reservations import PairReservations
-from target.pairs.votes import Votes
-from target.remote_copy.clean_flag import CleanFlag
-from target.remote_copy.confirmed_reads import ConfirmedReads
-from target.remote_copy.dirty_regions import DirtyRegions
-from target.remote_copy.in_doubt_writes import AwaitedWrite, AwaitedWrites, LocalWrites
-from target.remote_copy.replica import Replica
-from target.remote_copy.replica_group import ReplicaGroup
+from target.replication.control import requests
+from target.replication.control.control import PairControl
+from target.replication.control.group import PairGroup
+from target.replication.control.reservations import PairReservations
+from target.replication.control.votes import Votes
+from target.replication.data_path.confirmed_reads import ConfirmedReads
+from target.replication.data_path.forwarded_commands import CommandForwarder
+from target.replication.data_path.in_doubt_writes import AwaitedWrite, AwaitedWrites, LocalWrites
+from target.replication.failover import tiebreak
+from target.replication.failover.forced_takeover import ForcedTakeover
+from target.replication.failover.self_fencing import SelfFencing
+from target.replication.failover.tiebreak import Tiebreak
+from target.replication.link.heartbeat import Heartbeat
+from target.replication.replica.clean_flag import CleanFlag
+from target.replication.replica.dirty_regions import DirtyRegions
+from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
+from target.replication.witness.registers import WitnessRegisters
 from target.scsi import forwarding
 from target.scsi.unit.block_range_lock import BlockRange, BlockRangeLock
 from target.scsi.unit.task import ScsiTask
-from target.witness.registers import WitnessRegisters
 from tests.model_check.array_machine import SERIALS
 from tests.model_check.mutant import Mutant, Patches
 from tests.model_check.scope import SCOPES

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
+from target.replication.witness.registers import GuardedResult
 from target.scsi.unit.task import OUTCOME_UNKNOWN
-from target.witness.registers import GuardedResult
 from tests.model_check.array_machine import SERIALS, Command, DiskImage, Output, StretchedView, View
 from tests.model_check.array_ports import BLOCK
 from tests.model_check.automaton import Automaton

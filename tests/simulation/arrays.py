@@ -14,34 +14,35 @@ from typing import Any, NoReturn
 from unittest.mock import patch
 
 import initiator_shim.portal
-import target.array
+import target.array.array
+import target.array.pair_factory
+import target.array.peer
 import target.iscsi.transport
-import target.pair_factory
-import target.peer
 import target.runtime.memory_tuning
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel
 from storage_model.volume import VolumeError
-from target.array import Array
-from target.backends import Backends
+from target.array.array import Array
+from target.array.backends import Backends
+from target.array.health.monitor import HealthMonitor
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
-from target.health.monitor import HealthMonitor
-from target.history.recorder import EventHistory
+from target.events.recorder import EventHistory
 from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
-from target.pairs.control import PairControl
-from target.remote_copy import active_extents, copy_task, dirty_regions
-from target.remote_copy.disk_watchdog import WatchedIo
+from target.replication.control.control import PairControl
+from target.replication.replica import active_extents, dirty_regions
+from target.replication.replica.disk_watchdog import WatchedIo
+from target.replication.resync import copy_task
+from target.replication.witness.endpoint import Endpoint
 from target.scsi.unit.block_range_lock import BlockRange
 from target.state.group_commit import GroupCommit
-from target.witness.endpoint import Endpoint
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
 from tests.simulation.event_loop import PROCESS, Process
 from tests.simulation.features import Features
@@ -68,7 +69,7 @@ _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
     ),
     ((active_extents, "EXTENT_REGIONS", 2), (active_extents, "MISSES_PER_DOUBLING", 2)),
     ((active_extents, "EXTENT_REGIONS", 1), (active_extents, "MAX_ACTIVE_EXTENTS", 2)),
-    ((target.peer, "WRITE_INTENT_PERIOD_SECONDS", 0.3), (active_extents, "MAX_UNUSED_PERIODS", 1)),
+    ((target.array.peer, "WRITE_INTENT_PERIOD_SECONDS", 0.3), (active_extents, "MAX_UNUSED_PERIODS", 1)),
     ((copy_task, "CHECKPOINT_SECONDS", 0.0), (copy_task, "FLUSH_REGIONS", 1), (copy_task, "MAX_UNFLUSHED_REGIONS", 1)),
     ((copy_task, "CHUNK_REGIONS", 1), (copy_task, "BUSY_CHUNK_REGIONS", 1)),
     ((copy_task, "MAX_SCAN_REGIONS", 2),),
@@ -95,12 +96,12 @@ def _boot_id() -> str:
 def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
     """Replace the product's non-injected dependencies with simulated ones, and reduce a random set of limits."""
     parts: list[tuple[Any, str, Any]] = [
-        (target.pair_factory, "BitmapFile", SimulatedBitmapFile),
-        (target.pair_factory, "persistent_volume_id", attrgetter("volume_id")),
-        (target.array, "persistent_volume_id", attrgetter("volume_id")),
-        (target.array, "get_volume_id", attrgetter("volume_id")),
-        (target.array, "load_witness", lambda config, other: etcd.seen_by(config.endpoints[0].host)),
-        (target.peer, "read_boot_id", _boot_id),
+        (target.array.pair_factory, "BitmapFile", SimulatedBitmapFile),
+        (target.array.pair_factory, "persistent_volume_id", attrgetter("volume_id")),
+        (target.array.array, "persistent_volume_id", attrgetter("volume_id")),
+        (target.array.array, "get_volume_id", attrgetter("volume_id")),
+        (target.array.array, "load_witness", lambda config, other: etcd.seen_by(config.endpoints[0].host)),
+        (target.array.peer, "read_boot_id", _boot_id),
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
         (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
@@ -148,7 +149,7 @@ class _Composed(Array):
     def _open_state(self) -> None:
         store = self._simulated_state.open_metadata(self._config.serial)
         self._state_dir = None  # there is no directory to create and lock
-        with patch.object(target.array, "MetadataStore", lambda *_, **__: store):
+        with patch.object(target.array.array, "MetadataStore", lambda *_, **__: store):
             super()._open_state()
         self._state_dir = self._simulated_state.as_path()
         vars(self.filters)["open_side_files"] = self._open_side_files
@@ -187,7 +188,7 @@ class SimulatedArray:
         self._network = network
 
     @property
-    def peer_connection(self) -> target.peer.Peer | None:
+    def peer_connection(self) -> target.array.peer.Peer | None:
         """The array's ``Peer``; None while the array is not running."""
         return None if self._array is None else self._array.peer
 

@@ -8,9 +8,9 @@ from typing import Any
 import storage_model.pair.request
 import target.snapshots.chain
 from storage_model.pair.states import PairState
-from target.remote_copy import image_restore, resync_images
-from target.remote_copy.replica_group import ReplicaGroup
-from target.remote_copy.resync_images import ResyncImages
+from target.replication.replica.replica_group import ReplicaGroup
+from target.replication.resync import image_restore, images
+from target.replication.resync.images import ResyncImages
 from target.snapshots.side_file import SideFile
 from target.snapshots.snapshot_volume import SnapshotVolume
 from tests.simulation.stretched_mutants import Method, Patch
@@ -89,7 +89,7 @@ IMAGE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "no-resync-image": ((ResyncImages, "_take_missing", _not_taken),),
     "second-image-on-restart": (
         (ResyncImages, "_release_unusable", _all_released),
-        (resync_images, "describe_inconsistency", lambda original: lambda replica: ""),
+        (images, "describe_inconsistency", lambda original: lambda replica: ""),
     ),
     "bit-before-data-flush": ((SideFile, "store", _stored_without_flush(1)),),
     "write-before-bit-flush": ((SideFile, "store", _stored_without_flush(2)),),

@@ -19,18 +19,18 @@ from storage_model.pair.states import PairState, PairVerb, Side
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.reservations.replicated import translate_ports
 from storage_model.standards.scsi_task import ScsiStatus
-from target.link.generation_exchange import GenerationExchange
-from target.pairs.control import PairControl
-from target.pairs.handshake import Handshake
-from target.pairs.reservations import PairReservations
-from target.pairs.votes import Votes
-from target.remote_copy import comparison, host_access
-from target.remote_copy.dirty_regions import DirtyRegions
-from target.remote_copy.p_vol import PrimaryVolume
-from target.remote_copy.replica import Replica
-from target.remote_copy.replica_group import ReplicaGroup
-from target.remote_copy.s_vol import SecondaryVolume
-from target.remote_copy.write_gate import WriteGate
+from target.replication.control.control import PairControl
+from target.replication.control.handshake import Handshake
+from target.replication.control.reservations import PairReservations
+from target.replication.control.votes import Votes
+from target.replication.data_path import comparison, host_access
+from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.data_path.s_vol import SecondaryVolume
+from target.replication.link.generation_exchange import GenerationExchange
+from target.replication.replica.dirty_regions import DirtyRegions
+from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
+from target.replication.replica.write_gate import WriteGate
 from target.runtime.batching import Batcher
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.state.metadata_store import MetadataStore

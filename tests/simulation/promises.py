@@ -7,8 +7,8 @@ from unittest.mock import patch
 from storage_model.pair.record import PairRecord, next_unused_epoch
 from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
-from target.link.transport import LinkTransport
-from target.pairs.control import PairControl
+from target.replication.control.control import PairControl
+from target.replication.link.transport import LinkTransport
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.sites import Sites
 

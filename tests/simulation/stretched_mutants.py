@@ -6,25 +6,25 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-import target.pairs.control
-import target.pairs.requests
-import target.remote_copy.status_report
+import target.replication.control.control
+import target.replication.control.requests
+import target.replication.data_path.status_report
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
-from target.failover.partition import PartitionClaims
-from target.failover.self_fencing import SelfFencing
-from target.link.scheduler import LinkScheduler
-from target.link.transport import LinkTransport
-from target.pairs.control import PairControl
-from target.pairs.group import PairGroup
-from target.pairs.scsi2_reserve import ReserveHolder
-from target.remote_copy.forwarded_writes import ForwardedWrites
-from target.remote_copy.replica import Replica
+from target.replication.control.control import PairControl
+from target.replication.control.group import PairGroup
+from target.replication.control.scsi2_reserve import ReserveHolder
+from target.replication.data_path.forwarded_writes import ForwardedWrites
+from target.replication.failover.partition import PartitionClaims
+from target.replication.failover.self_fencing import SelfFencing
+from target.replication.link.scheduler import LinkScheduler
+from target.replication.link.transport import LinkTransport
+from target.replication.replica.replica import Replica
+from target.replication.witness.registers import WitnessRegisters
 from target.scsi.admission import Admission
 from target.scsi.unit.task import PEER_NEXUS
 from target.state.metadata_store import MetadataStore
-from target.witness.registers import WitnessRegisters
 
 Method = Callable[..., Any]
 Patch = tuple[Any, str, Callable[[Any], Any]]
@@ -111,13 +111,15 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "failed-state-directory-ignored": ((SelfFencing, "_isolate", _does_nothing),),
     "unsaved-suspension-confirmed": ((LinkTransport, "set_offline", _link_dropped_late),),
     "lost-record-ignored": ((Replica, "save_record_lost", _returns_at_once),),
-    "stale-replica-keeps-wwid": ((target.pairs.requests, "_forced_epoch", _deleting_array_keeps_wwid),),
+    "stale-replica-keeps-wwid": ((target.replication.control.requests, "_forced_epoch", _deleting_array_keeps_wwid),),
     "conflict-from-stale-replica": ((PairControl, "confirm_rejection", _returns_at_once),),
     "link-not-scheduled": ((LinkScheduler, "set_window", _does_nothing),),
     "tiebreak-per-pair": ((PartitionClaims, "set_if_absent", _one_request_per_register),),
     "no-handover-at-stop": ((PairGroup, "hand_over", _returns_at_once),),
     "quorum-owner-survives-reset": ((ReserveHolder, "on_reset", _returns_at_once),),
-    "protected-without-witness": ((target.pairs.control, "build_pair_status", _protected_if_arbiter_is_witness),),
+    "protected-without-witness": (
+        (target.replication.control.control, "build_pair_status", _protected_if_arbiter_is_witness),
+    ),
     "kept-fua-write-not-applied": ((ForwardedWrites, "lookup_writes", _fua_write_not_applied),),
     "fast-path-ignores-reservation": ((Admission, "admits", _reservation_not_checked),),
 }

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from target.pairs.resync_backoff import ResyncBackoff
-from target.remote_copy.read_batch import ReadBatches
+from target.replication.control.resync_backoff import ResyncBackoff
+from target.replication.data_path.read_batch import ReadBatches
 from tests.chaos.stretched.history import Kind
 from tests.simulation.features import DATA, Features
 from tests.simulation.multipath import BLOCKS

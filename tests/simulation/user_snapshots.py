@@ -12,8 +12,8 @@ from random import Random
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
-from target.array import Array
-from target.snapshot_operations.lifecycle import create_snapshot, delete_snapshot
+from target.array.array import Array
+from target.array.snapshots.lifecycle import create_snapshot, delete_snapshot
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.disks import list_numbers
 from tests.simulation.features import DATA

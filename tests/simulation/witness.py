@@ -6,7 +6,7 @@ from contextvars import Context
 from random import Random
 from typing import TypeVar
 
-from target.witness.registers import GuardedResult, NoWitness, StoreUnreachable
+from target.replication.witness.registers import GuardedResult, NoWitness, StoreUnreachable
 from tests.simulation.journal import Journal
 from tests.simulation.network import Network
 

@@ -18,7 +18,11 @@ from graphlib import CycleError, TopologicalSorter
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
 FIXTURES = "target/testing/"
-DEMO_AND_ITS_TESTS = ("scripts/failover_drill/", "tests/unit/failover_drill/", "tests/integration/tools/test_demo.py")
+DEMO_AND_ITS_TESTS = (
+    "scripts/failover_drill/",
+    "tests/unit/scripts/failover_drill/",
+    "tests/integration/tools/test_demo.py",
+)
 MAX_FUNCTION_LINES, LONG_FILE_LINES = 70, 1000
 
 # An allowlist. A module that is not listed does I/O, reads a clock, generates random numbers, keeps hidden state,

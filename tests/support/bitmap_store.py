@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.volume import MediumFailure
-from target.remote_copy.dirty_regions import DirtyRegions
+from target.replication.replica.dirty_regions import DirtyRegions
 
 
 class BitmapStore:

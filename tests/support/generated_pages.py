@@ -21,10 +21,10 @@ from scripts.benchmark.report import PAGE_PARTS, PUBLISHED, Report
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
 from storage_model.standards.scsi_sense_codes import AscAscq
-from target.remote_copy.host_access import ACCESS_TABLE
+from target.management.web.metrics import render_metrics
+from target.management.web.status import build_status
+from target.replication.data_path.host_access import ACCESS_TABLE
 from target.testing import ArrayPair
-from target.web.metrics import render_metrics
-from target.web.status import build_status
 from tests.support.pages import pages
 
 UPDATE_COMMAND = "python -m tests.support.generated_pages"

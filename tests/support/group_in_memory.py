@@ -9,7 +9,7 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Frame, FrameType
-from target.pairs.group import PairGroup
+from target.replication.control.group import PairGroup
 from tests.support.pair_in_memory import Condition, End, Site, Station, Wire, refusal
 
 GROUP = "db"

@@ -8,9 +8,9 @@ from pathlib import Path
 from scripts.harness.waiting import wait_until
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import Frame, FrameType
-from target.link.connection import LinkConnection
-from target.link.tls import LinkTls
-from target.link.transport import LinkTransport
+from target.replication.link.connection import LinkConnection
+from target.replication.link.tls import LinkTls
+from target.replication.link.transport import LinkTransport
 from tests.support.link_certificates import Authority
 
 ENDS = "30095", "30096"

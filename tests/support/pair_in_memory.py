@@ -24,15 +24,15 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameStream, Frame
 from storage_model.reservations.replicated import ReservationRecord
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure
-from target.link.interface import LinkDown
-from target.link.scheduler import LinkScheduler
-from target.pairs.control import PairControl
-from target.pairs.group import PairGroup
-from target.pairs.reservations import PairReservations
-from target.remote_copy.dirty_regions import DirtyRegions
-from target.remote_copy.paired_volume import PairedVolume
-from target.remote_copy.replica import Replica
-from target.remote_copy.throttle import Throttle
+from target.replication.control.control import PairControl
+from target.replication.control.group import PairGroup
+from target.replication.control.reservations import PairReservations
+from target.replication.data_path.paired_volume import PairedVolume
+from target.replication.link.interface import LinkDown
+from target.replication.link.scheduler import LinkScheduler
+from target.replication.replica.dirty_regions import DirtyRegions
+from target.replication.replica.replica import Replica
+from target.replication.replica.throttle import Throttle
 from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import PeerCommands

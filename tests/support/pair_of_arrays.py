@@ -16,7 +16,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus
-from target.link.proxy import CutMode
+from target.faults.proxy import CutMode
 
 BLOCK = 512
 

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from target.array import Array
+from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
 
 SIZE_BYTES = 16 * REGION_BYTES

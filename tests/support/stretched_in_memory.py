@@ -8,9 +8,9 @@ from dataclasses import replace
 from scripts.harness.waiting import wait_until
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.standards.scsi_task import ScsiStatus
-from target.failover.monitor import enable_failover
-from target.failover.partition import PartitionClaims
-from target.link.heartbeat import Heartbeat
+from target.replication.failover.monitor import enable_failover
+from target.replication.failover.partition import PartitionClaims
+from target.replication.link.heartbeat import Heartbeat
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.group_in_memory import Group
 from tests.support.pair_in_memory import End, Pair, Site, block

@@ -65,7 +65,7 @@ async def test_seven_commands_suffice_for_a_protected_volume(
 
     async def enter(site: str, *words: str) -> str:
         entered.append(f"{site}$ {' '.join(words)}")
-        module = {"pairvol": "target.cli", "pairctl": "initiator_shim.pairctl"}.get(words[0])
+        module = {"pairvol": "target.cli.pairvol", "pairctl": "initiator_shim.pairctl"}.get(words[0])
         program = (sys.executable, "-m", module) if module else words[:1]
         return await machines[site].run("env", f"PAIRVOL_STATE_DIR={tmp_path / site}", *program, *words[1:])
 

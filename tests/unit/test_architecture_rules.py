@@ -356,7 +356,7 @@ def test_unexpected_top_level_entry_is_reported() -> None:
         ("tests/unit/test_a.py", "from scripts.failover_drill.sites import ArrayView", False),
         ("tests/unit/test_a.py", "from scripts import failover_drill", False),
         ("tests/unit/test_a.py", "from scripts.harness.arrays import Array", True),
-        ("tests/unit/failover_drill/test_a.py", "from scripts.failover_drill import checks", True),
+        ("tests/unit/scripts/failover_drill/test_a.py", "from scripts.failover_drill import checks", True),
     ],
 )
 def test_shared_code_is_imported_only_from_support_and_harness(path: str, statement: str, is_allowed: bool) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from initiator_shim.pairctl.arguments import ALIASES
+from initiator_shim.pairctl.commands.table import COMMANDS
 from initiator_shim.pairctl.display import PairUnit, as_json
-from initiator_shim.pairctl.management.table import COMMANDS
 from storage_model.health.report import Kind
 from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.options.sizes import parse_size
@@ -162,7 +162,7 @@ def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
 
 def test_metrics_page_lists_every_alert() -> None:
     rows = page("target/docs/metrics.md").table("alert", "condition", "action")
-    alerts = re.findall(r"alert: (\w+)", (ROOT / "target/web/alerts.yml").read_text())
+    alerts = re.findall(r"alert: (\w+)", (ROOT / "target/management/web/alerts.yml").read_text())
     assert [alert.strip("`") for alert, *_ in rows] == alerts
 
 

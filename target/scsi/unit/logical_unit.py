@@ -122,7 +122,7 @@ class GatewayCoordinator(UnitCoordinator, Protocol):
 
 
 class LinkTransfer(Protocol):
-    """A command's place in the queue for the replication link. ``target.link.scheduler.Transfer`` documents it."""
+    """A command's place in the queue for the replication link (``target.replication.link.scheduler.Transfer``)."""
 
     async def admit(self, length_bytes: int, *, is_divisible: bool = False) -> int: ...
     def cancel(self) -> None: ...
@@ -165,7 +165,7 @@ class PairCoordinator(UnitCoordinator, Protocol):
 
     @property
     def peer_heartbeat(self) -> int | None:
-        """The latest heartbeat received from the peer (``target/link/heartbeat.py``), or None if it sends none."""
+        """The latest heartbeat received from the peer, or None if it sends none."""
         ...
 
     def try_admit_write(self, length_bytes: int) -> bool:

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from target.__main__ import main
+from target.cli.array import main
 from target.volumes.file_volume import FileVolume
 from tests.simulation.mutants import MUTANTS as SIMULATED
 from tests.simulation.stretched_mutants import Patch

@@ -8,7 +8,7 @@ from random import Random
 
 from scripts.harness.arrays import Program
 from storage_model.pair.timeouts import PEER_TIMEOUT_SECONDS
-from target.link.proxy import CutMode, Direction
+from target.faults.proxy import CutMode, Direction
 from tests.chaos.pairs.stage import Site, Stage
 from tests.chaos.pairs.volumes import SITES
 

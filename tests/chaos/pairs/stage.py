@@ -14,7 +14,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import ChildProcess, ProcessFailed, free_port
 from scripts.harness.sites import STATUS_SECONDS, SiteArray, TwoSites
 from storage_model.protocol.pair_status import PairStatus
-from target.link.proxy import CutMode
+from target.faults.proxy import CutMode
 from tests.chaos.pairs.volumes import VOLUMES, PairedVolume
 from tests.simulation.arrays import IQN
 from tests.simulation.clients import Client

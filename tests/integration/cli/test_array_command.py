@@ -22,7 +22,7 @@ from storage_model import __version__
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, lun_to_bytes
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
-from target.__main__ import find_examples, main
+from target.cli.array import find_examples, main
 from target.configuration.config import parse_config
 from tests.support.array_command import (
     ANY,

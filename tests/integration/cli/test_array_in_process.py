@@ -18,10 +18,10 @@ from storage_model.pair.states import PairState
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
-from target import array as array_module
-from target.array import Array
+from target.array import array as array_module
+from target.array.array import Array
+from target.array.reload import reload_array
 from target.configuration.config import ArrayConfig, parse_config
-from target.reload import reload_array
 from target.scsi.unit.task import ScsiTask
 from target.state.metadata_store import MetadataStore
 from target.volumes.file_system import PageCache
@@ -276,7 +276,9 @@ async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> N
     assert await registrations(renamed) == 1
 
 
-@pytest.mark.parametrize("failing_step", ["target.array.check_sizes", "target.failover.monitor.fence_unless_clean"])
+@pytest.mark.parametrize(
+    "failing_step", ["target.array.array.check_sizes", "target.replication.failover.monitor.fence_unless_clean"]
+)
 async def test_power_loss_is_remembered_after_a_failed_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_step: str
 ) -> None:
@@ -288,7 +290,7 @@ async def test_power_loss_is_remembered_after_a_failed_start(
         patch.setattr(failing_step, Mock(side_effect=UserError("a failed start")))
         with pytest.raises(UserError, match="a failed start"):
             await Array(stretched).start()
-    monkeypatch.setattr("target.failover.monitor.fence_unless_clean", fence := AsyncMock())
+    monkeypatch.setattr("target.replication.failover.monitor.fence_unless_clean", fence := AsyncMock())
     for _ in range(2):
         array = Array(stretched)
         await array.start()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from target.__main__ import main
+from target.cli.array import main
 from tests.support.pair_of_arrays import pair_of_arrays
 
 

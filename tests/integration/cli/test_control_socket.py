@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target import control_socket
-from target.control_socket import send_command, serving_commands
+from target.cli import control_socket
+from target.cli.control_socket import send_command, serving_commands
 from tests.support.array_command import assert_user_error, run
 from tests.support.array_process import running_array
 from tests.support.array_reload import ARRAY, VOLUME, Served

@@ -10,8 +10,9 @@ import pytest
 from scripts.harness.processes import ROOT
 
 NOT_FOR_SCRATCH_ARRAYS = """
-    aiomqtt cryptography crc32c importlib.metadata target.ceph target.check target.failover target.link.transport
-    target.management.table target.pairs.control target.peer target.remote_copy.replica target.setup
+    aiomqtt cryptography crc32c importlib.metadata target.ceph target.cli.check target.replication.failover
+    target.replication.link.transport target.management.table target.replication.control.control
+    target.array.peer target.replication.replica.replica target.management.setup
 """.split()
 LOADED_BY_CONFIGURATION = {
     f"target.{name}"
@@ -29,7 +30,7 @@ def report(state):
     os._exit(0)
 
 service.sd_notify = report
-from target.launcher import main
+from target.__main__ import main
 main()
 """
 
@@ -61,5 +62,5 @@ def test_other_arrays_leave_no_import_for_later(option: str, tmp_path: Path) -> 
 
 
 def test_pairvol_parses_its_arguments_without_the_setup_code() -> None:
-    modules = list_modules("import sys, target.cli; target.cli.argument_parser(); print(*sys.modules)")
-    assert modules.isdisjoint({"cryptography", "target.setup.commands", "target.array"})
+    modules = list_modules("import sys, target.cli.pairvol; target.cli.pairvol.argument_parser(); print(*sys.modules)")
+    assert modules.isdisjoint({"cryptography", "target.management.setup.commands", "target.array.array"})

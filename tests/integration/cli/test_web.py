@@ -18,14 +18,14 @@ from initiator_shim.pyscsi_commands import Reserve6
 from initiator_shim.pyscsi_device import ReservationConflict
 from scripts.harness.processes import ROOT, free_port
 from scripts.harness.waiting import wait_until
+from target.management.web.metrics import render_metrics as metrics_of
+from target.management.web.status import build_status
 from target.testing import ArrayPair, Site
-from target.web.metrics import render_metrics as metrics_of
-from target.web.status import build_status
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.management import manage
 
-WEB = ROOT / "target" / "web"
+WEB = ROOT / "target" / "management" / "web"
 HTTP = "--http", "127.0.0.1:0"
 
 

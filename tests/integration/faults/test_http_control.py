@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from storage_model.options.address import Address
-from target.testbed.http_control import serving_http_control
+from target.array.fault_control.http_control import serving_http_control
 from target.testing import ArrayFactory, IscsiArray, SessionLost
 from tests.support.fault_commands import read, read_cdb, read_letters, write
 

@@ -32,7 +32,7 @@ sys.exit(7)
 
 def test_command_gets_the_array_and_decides_the_exit_status() -> None:
     command = sys.executable, "-c", USE_THE_ARRAY, "--help", "--"
-    done = run("run", "--volume", "1M", "--volume", "1M", "--", *command, module="target.cli")
+    done = run("run", "--volume", "1M", "--volume", "1M", "--", *command, module="target.cli.pairvol")
     portal, rest = done.stdout.split(" ", 1)
     assert (done.returncode, rest) == (7, "2 ['--help', '--']\n")
     assert done.stderr == "pairvol: warning: fault full never fired: no matching request reached it\n"
@@ -43,7 +43,7 @@ def test_command_gets_the_array_and_decides_the_exit_status() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_is_forwarded_to_the_command(number: signal.Signals) -> None:
-    command = [sys.executable, "-m", "target.cli", "run", "--", "sh", "-c", "echo started; exec sleep 60"]
+    command = [sys.executable, "-m", "target.cli.pairvol", "run", "--", "sh", "-c", "echo started; exec sleep 60"]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, start_new_session=True) as process:
         assert process.stdout is not None and process.stdout.readline() == b"started\n"
         process.send_signal(number)
@@ -52,7 +52,13 @@ def test_signal_is_forwarded_to_the_command(number: signal.Signals) -> None:
 
 def build_run(prelude: str, *arguments: str) -> list[str]:
     """Return the command line of a ``pairvol run`` whose process first executes the Python code ``prelude``."""
-    return [sys.executable, "-c", f"{prelude}; import target.cli; exit(target.cli.main())", "run", *arguments]
+    return [
+        sys.executable,
+        "-c",
+        f"{prelude}; import target.cli.pairvol; exit(target.cli.pairvol.main())",
+        "run",
+        *arguments,
+    ]
 
 
 @pytest.mark.slow
@@ -94,7 +100,7 @@ def test_control_interface_is_reached_despite_a_proxy(monkeypatch: pytest.Monkey
     ],
 )
 def test_invalid_run_is_one_line(arguments: list[str], status: int, message: str) -> None:
-    done = run("run", *arguments, module="target.cli")
+    done = run("run", *arguments, module="target.cli.pairvol")
     assert (done.returncode, done.stderr.count("\n")) == (status, 1) and message in done.stderr
 
 

@@ -13,7 +13,7 @@ from scripts.harness.arrays import Array
 from scripts.harness.processes import free_port
 from storage_model.errors import UserError
 from storage_model.protocol.management import ManagementRequest
-from target.__main__ import main
+from target.cli.array import main
 from target.state.drop_in_store import DropInStore
 from tests.support.management import local_pairctl, manage
 

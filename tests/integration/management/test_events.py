@@ -13,7 +13,7 @@ import pytest
 
 from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, send_pair_control
-from initiator_shim.pairctl.management.events import parse_since
+from initiator_shim.pairctl.commands.events import parse_since
 from initiator_shim.pyscsi_commands import Reserve6
 from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import ROOT
@@ -22,7 +22,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from target.command_log import describe_command
+from target.events.command_log import describe_command
 from target.testing import ArrayPair
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_pairctl, manage
 

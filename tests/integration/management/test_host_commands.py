@@ -12,7 +12,7 @@ from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_array
-from initiator_shim.pairctl.management.hosts import MULTIPATH_CONF
+from initiator_shim.pairctl.commands.hosts import MULTIPATH_CONF
 from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import ROOT
 from scripts.harness.sites import SiteArray, TwoSites

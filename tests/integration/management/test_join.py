@@ -12,10 +12,10 @@ from initiator_shim.initiator.session_errors import LoginRefused
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
-from target.setup import commands
-from target.setup.exchange import MAX_CLIENTS, PREAMBLE, send_request
-from target.setup.site_directory import SiteDirectory
-from target.setup.token import JoinToken
+from target.management.setup import commands
+from target.management.setup.exchange import MAX_CLIENTS, PREAMBLE, send_request
+from target.management.setup.site_directory import SiteDirectory
+from target.management.setup.token import JoinToken
 
 WITNESS = "http://127.0.0.1:1"
 

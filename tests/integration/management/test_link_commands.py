@@ -19,7 +19,7 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.protocol.management import JsonObject
-from target.link.certificates import generate_certificate
+from target.replication.link.certificates import generate_certificate
 from tests.support.link_certificates import Authority
 from tests.support.management import local_pairctl, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays

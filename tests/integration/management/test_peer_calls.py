@@ -9,11 +9,11 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.protocol.link_frames import Frame
-from target.link.rpc import MAX_RUNNING_CALLS, RpcConnection, reject_call
-from target.link.transport import LinkTransport
 from target.management.context import LOCK, STEP, UNLOCK, Command
 from target.management.service import ManagementService
 from target.management.table import PEER_STEPS
+from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection, reject_call
+from target.replication.link.transport import LinkTransport
 
 
 @dataclass

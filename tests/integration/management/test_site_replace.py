@@ -28,8 +28,8 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_persistent_reservation import decode_full_status
-from target.setup import commands
-from target.setup.token import JoinToken
+from target.management.setup import commands
+from target.management.setup.token import JoinToken
 from tests.support.management import manage
 from tests.support.pair_of_arrays import pair_of_arrays, write_cdb
 from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY

@@ -16,17 +16,17 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.snapshot import SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
+from target.array.snapshots.lifecycle import create_snapshot, delete_snapshot
+from target.array.snapshots.pairs import RestoredPairs
+from target.array.snapshots.restore import Restore
+from target.array.snapshots.scope import find_snapshot
 from target.management.context import Arguments
-from target.management.volume_replace import check_source
-from target.pairs.restore import RestoredPairs
-from target.snapshot_operations.lifecycle import create_snapshot, delete_snapshot
-from target.snapshot_operations.restores import Restore
-from target.snapshot_operations.scope import find_snapshot
+from target.management.volume.replace import check_source
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
+from target.snapshots.file_store import SideFileDirectory
 from target.testing import IscsiArray, start_array
 from target.testing.sites import ArrayPair, Site, StretchedPair
-from target.volumes.side_files import SideFileDirectory
 from tests.support.snapshot_array import FILE, OLD, OTHER, make_config, running, snapshot_and_overwrite
 
 LBAS = (0, 4096)

@@ -12,15 +12,15 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.protocol.management import JsonObject
-from target.array import Array
+from target.array.array import Array
+from target.array.fault_control.fault_files import FaultFileWatcher
+from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document
 from target.configuration.drop_ins import Document, merge_drop_ins
 from target.management.context import Arguments
 from target.management.service import ManagementService
 from target.management.table import COMMANDS
-from target.reload import Reloader
 from target.state.drop_in_store import DropInStore
-from target.testbed.fault_files import FaultFileWatcher
 from target.volumes.file_volume import FileVolume
 
 MIB = 1 << 20

@@ -17,7 +17,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.link.proxy import CutMode
+from target.faults.proxy import CutMode
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 from tests.support.pairctl import pairctl
 

@@ -16,7 +16,7 @@ from scripts.harness.sites import SERIALS
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
-from target.link.proxy import CutMode
+from target.faults.proxy import CutMode
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays
 
 RESYNC, SWAP = PairOut.RESYNC, PairOut.SWAP_RESYNC

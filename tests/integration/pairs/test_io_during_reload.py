@@ -13,10 +13,10 @@ from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
-from target import array as array_module
-from target.array import Array
+from target.array import array as array_module
+from target.array.array import Array
+from target.array.reload import reload_array
 from target.configuration.config import ArrayConfig, parse_config
-from target.reload import reload_array
 from target.scsi.unit.task import ScsiTask
 from target.volumes.file_volume import FileVolume
 

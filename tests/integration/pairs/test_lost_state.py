@@ -12,7 +12,7 @@ from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from target.link.proxy import CutMode
+from target.faults.proxy import CutMode
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve

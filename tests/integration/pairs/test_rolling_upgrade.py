@@ -32,7 +32,7 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
     releases = run("git", *arguments.split()).decode().split()
     folder = tmp_path_factory.mktemp("before")
     run("tar", "-x", cwd=folder, stdin=run("git", "archive", *(releases[:1] or ["HEAD"]), *PACKAGES))
-    found = run(sys.executable, "-c", "import target.array; print(target.array.__file__)", cwd=folder).decode()
+    found = run(sys.executable, "-c", "import target; print(target.__file__)", cwd=folder).decode()
     assert Path(found).is_relative_to(folder), "else both arrays would run this version"
     return folder
 

@@ -22,7 +22,7 @@ from storage_model.protocol.link_frames import MAX_PAYLOAD_LENGTH, Frame, FrameS
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import MediumFailure
-from target.array import Array
+from target.array.array import Array
 from target.configuration.config import parse_config
 from target.state.metadata_store import MetadataStore
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays

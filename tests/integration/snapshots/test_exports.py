@@ -18,8 +18,8 @@ from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
+from target.snapshots import file_store
 from target.testing import Device
-from target.volumes import side_files
 from tests.support.client_tools import run_tool
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.fault_commands import TEST_UNIT_READY, read, read_letters, write
@@ -173,8 +173,8 @@ async def test_full_overlay_leaves_space_for_the_snapshot(tmp_path: Path, monkey
     async with running(tmp_path) as array:
         number = await snapshot_and_overwrite(array)
         await array.snapshots.export(number, {"v": SnapshotExport(BACKUP, 255, "0" * 32, is_writable=True)})
-        monkeypatch.setattr(side_files, "_MEASUREMENT_SECONDS", -1.0)
-        monkeypatch.setattr(side_files.SideFileDirectory, "_measure", lambda self: (2 << 20, 1 << 20))
+        monkeypatch.setattr(file_store, "_MEASUREMENT_SECONDS", -1.0)
+        monkeypatch.setattr(file_store.SideFileDirectory, "_measure", lambda self: (2 << 20, 1 << 20))
         with pytest.raises(SpaceExhausted):
             await array.server.logical_units[255].volume.write(0, NEW)
         await array.units[0].volume.write(1 << 16, NEW)

@@ -16,14 +16,14 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.standards.scsi_sanitize import SANITIZE_IMMED, Overwrite, Sanitize
 from storage_model.standards.scsi_task import ScsiStatus
-from target.array import Array
-from target.backends import is_stalled
-from target.check import check_start
-from target.reload import reload_array
+from target.array.array import Array
+from target.array.backends import is_stalled
+from target.array.reload import reload_array
+from target.cli.check import check_start
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
+from target.snapshots.file_store import SideFileDirectory
 from target.volumes.file_volume import FileVolume
-from target.volumes.side_files import SideFileDirectory
 from tests.support.loop_device import AttachLoop
 from tests.support.snapshot_array import (
     FILE,

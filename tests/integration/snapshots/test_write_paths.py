@@ -109,7 +109,7 @@ async def test_snapshot_of_an_operator_does_not_yield_its_space(tmp_path: Path) 
 
 
 async def test_side_files_leave_a_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("target.volumes.side_files._MEASUREMENT_SECONDS", 0)
+    monkeypatch.setattr("target.snapshots.file_store._MEASUREMENT_SECONDS", 0)
     async with running(tmp_path) as array:
         await array.snapshots.create(["v"], "v", "s")
         four_percent_free = os.statvfs_result((4096, 4096, 100_000, 4000, 4000, 0, 0, 0, 0, 255))

@@ -14,11 +14,11 @@ import pytest
 from scripts.harness.processes import ChildProcess
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
-from target.witness import embedded, member, transactions
-from target.witness.embedded import EmbeddedWitness
-from target.witness.endpoint import Endpoint
-from target.witness.etcd import Etcd
-from target.witness.registers import StoreUnreachable
+from target.replication.witness import embedded, member, transactions
+from target.replication.witness.embedded import EmbeddedWitness
+from target.replication.witness.endpoint import Endpoint
+from target.replication.witness.etcd import Etcd
+from target.replication.witness.registers import StoreUnreachable
 
 DEADLINE = 30.0
 RANGE = b"POST /v3/kv/range HTTP/1.0\r\n"
@@ -134,7 +134,9 @@ async def test_other_etcd_features_are_rejected_not_ignored(store: Etcd, transac
 
 
 async def start_process(directory: Path, *options: str) -> ChildProcess:
-    return await ChildProcess.start("witness", [sys.executable, "-m", "target.witness.embedded", *options], directory)
+    return await ChildProcess.start(
+        "witness", [sys.executable, "-m", "target.replication.witness.embedded", *options], directory
+    )
 
 
 async def test_process_prints_its_url_and_exits_on_sigterm(tmp_path: Path) -> None:

@@ -59,9 +59,9 @@ def test_new_pair_is_protected_and_serves_one_volume_on_both_paths(pair: Stretch
 
 def test_start_waits_for_no_periodic_timer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The start is fast for this reason. A measured time would depend on the load of the machine."""
-    monkeypatch.setattr("target.witness.registers.WITNESS_POLL_INTERVAL_SECONDS", 3600)
-    monkeypatch.setattr("target.failover.monitor.HEARTBEAT_INTERVAL_SECONDS", 3600)
-    monkeypatch.setattr("target.failover.arbiter_selection.ARBITER_POLL_SECONDS", 3600)
+    monkeypatch.setattr("target.replication.witness.registers.WITNESS_POLL_INTERVAL_SECONDS", 3600)
+    monkeypatch.setattr("target.replication.failover.monitor.HEARTBEAT_INTERVAL_SECONDS", 3600)
+    monkeypatch.setattr("target.replication.failover.arbiter_selection.ARBITER_POLL_SECONDS", 3600)
     with closing(StretchedPair(tmp_path)) as pair:
         assert pair.b.status().protection is Protection.PROTECTED
 
@@ -192,7 +192,7 @@ def test_held_write_completes_when_it_is_released_late(
     pair: StretchedPair, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The hold outlasts the age limit of forwarded commands, which is shortened here."""
-    monkeypatch.setattr("target.link.heartbeat.MAX_FORWARD_AGE_SECONDS", 1.2)
+    monkeypatch.setattr("target.replication.link.heartbeat.MAX_FORWARD_AGE_SECONDS", 1.2)
     site, peer = site_and_peer(pair, name)
     here, there = disk_at(site), disk_at(peer)
     with ThreadPoolExecutor() as pool:

@@ -15,14 +15,14 @@ import pytest
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess
 from storage_model.options.secret import Secret
-from target.link.proxy import CutMode, LinkProxy
-from target.link.tls import read_certificates
-from target.witness import cluster, member
-from target.witness.embedded import EmbeddedWitness
-from target.witness.endpoint import Endpoint
-from target.witness.etcd import Etcd
-from target.witness.member import Credentials, Member
-from target.witness.registers import GuardedResult, StoreUnreachable
+from target.faults.proxy import CutMode, LinkProxy
+from target.replication.link.tls import read_certificates
+from target.replication.witness import cluster, member
+from target.replication.witness.embedded import EmbeddedWitness
+from target.replication.witness.endpoint import Endpoint
+from target.replication.witness.etcd import Etcd
+from target.replication.witness.member import Credentials, Member
+from target.replication.witness.registers import GuardedResult, StoreUnreachable
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
 

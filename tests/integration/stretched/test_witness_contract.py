@@ -12,11 +12,11 @@ import pytest
 from scripts.harness.processes import free_port
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.secret import Secret
-from target.witness import member
-from target.witness.endpoint import Endpoint
-from target.witness.etcd import Etcd
-from target.witness.member import Credentials
-from target.witness.registers import GuardedResult, StoreUnreachable
+from target.replication.witness import member
+from target.replication.witness.endpoint import Endpoint
+from target.replication.witness.etcd import Etcd
+from target.replication.witness.member import Credentials
+from target.replication.witness.registers import GuardedResult, StoreUnreachable
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 
 Document = dict[str, Any]

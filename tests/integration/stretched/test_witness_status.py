@@ -17,9 +17,9 @@ from storage_model.pair.states import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.credentials import load_witness
 from target.configuration.witness import WitnessConfig
-from target.link.proxy import CutMode
-from target.witness.endpoint import Endpoint
-from target.witness.registers import NoWitness
+from target.faults.proxy import CutMode
+from target.replication.witness.endpoint import Endpoint
+from target.replication.witness.registers import NoWitness
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 from tests.support.pairctl import pairctl
 

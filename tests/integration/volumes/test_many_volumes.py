@@ -35,5 +35,7 @@ async def test_array_serves_more_volumes_than_the_soft_open_file_limit(tmp_path:
 
 def test_aiomqtt_is_not_imported_without_a_broker() -> None:
     """The import would account for a sixth of the array's startup time."""
-    program = "import sys, target.__main__; sys.exit('aiomqtt' in sys.modules or 'target.array' not in sys.modules)"
+    program = (
+        "import sys, target.cli.array; sys.exit('aiomqtt' in sys.modules or 'target.array.array' not in sys.modules)"
+    )
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=False, timeout=60).returncode == 0

@@ -11,7 +11,7 @@ from scripts.harness.processes import ChildProcess
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted
-from target.remote_copy.holes import find_holes
+from target.replication.data_path.holes import find_holes
 from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser

@@ -11,7 +11,7 @@ from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret
-from target.__main__ import load_configuration
+from target.cli.array import load_configuration
 from target.configuration.access import (
     NO_AUTH,
     AccessConfig,

@@ -5,14 +5,14 @@ from dataclasses import replace
 import pytest
 
 from storage_model.errors import UserError
-from target.__main__ import load_configuration
+from target.array.units import make_identity
+from target.cli.array import load_configuration
 from target.configuration.config import parse_config, parse_document
 from target.configuration.document import config_document
 from target.configuration.login import override_login
 from target.configuration.reload import volume_changes
 from target.configuration.volumes import parse_volume_option
 from target.scsi.unit.logical_unit import UnitIdentity
-from target.units import make_identity
 
 CONFIG = """
 array = {serial = "30095"}

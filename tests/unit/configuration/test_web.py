@@ -7,7 +7,7 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.secret import SecretSource
-from target.__main__ import load_configuration, main
+from target.cli.array import load_configuration, main
 from target.configuration.config import parse_config
 from target.configuration.reload import volume_changes
 from target.configuration.web import WebConfig

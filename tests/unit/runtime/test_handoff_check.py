@@ -15,7 +15,7 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.iscsi_pdu import DataInPdu
-from target.remote_copy.disk_watchdog import DiskStalled, DiskWatchdog
+from target.replication.replica.disk_watchdog import DiskStalled, DiskWatchdog
 from target.runtime import handoff_check, loop_handoff
 from target.runtime.event_loop import new_event_loop
 from target.runtime.handoff_check import find_handoff_obstacle
@@ -71,7 +71,9 @@ def test_self_check_passes_on_this_interpreter_and_leaves_no_thread(caplog: pyte
 
 def test_array_can_be_imported_without_private_asyncio_names() -> None:
     removal = "del asyncio.tasks._enter_task, asyncio.tasks._leave_task, asyncio.events._set_running_loop"
-    subprocess.run([sys.executable, "-c", f"import asyncio; {removal}; import target.__main__"], check=True, timeout=60)
+    subprocess.run(
+        [sys.executable, "-c", f"import asyncio; {removal}; import target.cli.array"], check=True, timeout=60
+    )
 
 
 @pytest.fixture

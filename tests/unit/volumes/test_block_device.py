@@ -7,7 +7,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, DirectVolume, Extent
-from target.backends import has_atomic_writes
+from target.array.backends import has_atomic_writes
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.memory_store import MemorySideFiles
 from target.snapshots.snapshot_volume import SnapshotVolume

@@ -1,0 +1,55 @@
+"""The commands ``pairctl link rekey``, ``link move`` and ``link reconnect``. [IO]"""
+
+import argparse
+
+from initiator_shim.pairctl.commands.registry import CliCommand
+from storage_model.protocol.management import JsonObject
+
+
+def _add_rekey_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--key-only", action="store_true", help="replace the shared key, but keep the certificates")
+
+
+def _format_rekey(result: JsonObject) -> str:
+    parts = [text for key, text in (("certificates", "new certificates"), ("key", "a new shared key")) if result[key]]
+    return f"{' and '.join(result['sites'])} use {' and '.join(parts)}; the old credentials are no longer accepted"
+
+
+def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="SITE", help="name or serial number of the site whose address changes")
+    parser.add_argument("address", metavar="ADDRESS[:PORT]", help="its new address (default port: the current one)")
+
+
+def _format_move(result: JsonObject) -> str:
+    text = f"the link address of {result['site']} is {result['address']}"
+    if peer := result["pending_at"]:
+        return f"{text}, but {peer} is not connected; run this there too: {result['command']}"
+    return f"{text}\nThe established connection is unchanged. Before you remove the old address: pairctl link reconnect"
+
+
+def _format_reconnect(result: JsonObject) -> str:
+    text = f"reconnected to {result['peer']}{' with TLS' if result['encrypted'] else ''}"
+    return f"{text}; not in PAIR again yet: {', '.join(result['pending'])}" if result["pending"] else text
+
+
+COMMANDS = [
+    CliCommand(
+        "link rekey",
+        "replace the link's certificates and shared key at both sites",
+        _format_rekey,
+        _add_rekey_arguments,
+        lambda args: {"key_only": args.key_only},
+    ),
+    CliCommand(
+        "link move",
+        "change the link address of a site",
+        _format_move,
+        _add_move_arguments,
+        lambda args: {"name": args.name, "address": args.address},
+    ),
+    CliCommand(
+        "link reconnect",
+        "replace the connection by one with the current settings; hosts pause briefly",
+        _format_reconnect,
+    ),
+]

@@ -1,0 +1,39 @@
+"""The command ``pairctl site replace``. [IO]"""
+
+import time
+
+from initiator_shim.pairctl.commands.registry import CliCommand
+from storage_model.protocol.management import JsonObject
+
+_EPILOG = """\
+Run this on the machine of the site that survives. Nothing changes until the token is used. Then the lost machine is
+locked out, and the new one receives its identity, volumes, hosts and witness. WWIDs and reservations stay.
+"""
+
+
+def _format_replace(result: JsonObject) -> str:
+    site, survivor = result["site"], result["survivor"]
+    if result["status"] == "rebuilding":
+        return f"{site} has been replaced, and {survivor} is copying the volumes to it; follow with pairctl watch"
+    expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result["expires_at"]))
+    lines = [
+        f"On the new machine, run this with its address. The token works once, until {expiry}:",
+        f"  pairvol join {site} --address {result['address']} {result['token']}",
+        f"Then start pairvol-array there. {survivor} copies all volumes to it, and locks the old machine out.",
+    ]
+    if volumes := result["external_volumes"]:
+        options = " ".join(f"--file {name}=PATH" for name in volumes)
+        lines.append(f"To keep volumes outside its state directory, as {survivor} does, add {options}")
+    return "\n".join(lines)
+
+
+COMMANDS = [
+    CliCommand(
+        "site replace",
+        "print a token with which a new machine replaces the lost site",
+        _format_replace,
+        lambda parser: parser.add_argument("site", metavar="SITE", help="the lost site"),
+        lambda args: {"name": args.site},
+        epilog=_EPILOG,
+    ),
+]

@@ -1,0 +1,118 @@
+"""The commands ``pairctl snapshot create``, ``list``, ``restore`` and ``delete``. [IO]"""
+
+import argparse
+import time
+
+from initiator_shim.pairctl.commands.registry import CliCommand, format_table
+from storage_model.options.sizes import format_bytes
+from storage_model.protocol.management import JsonObject
+
+_NAME_HELP = "name of a volume, a pair or a consistency group"
+_CREATE_EPILOG = """\
+The snapshot is crash-consistent across all volumes of NAME, and is stored at one site only.
+
+example:
+  pairctl snapshot create shop before-upgrade"""
+
+_RESTORE_EPILOG = """\
+ALL WRITES SINCE THE SNAPSHOT ARE LOST, at both sites, unless you take another snapshot first. Run the command at the
+site that has the snapshot. It is refused while a host is logged in to the volumes. Pairs are resynced from the restored
+replica. The WWIDs, the reservations and all snapshots stay. After a crash, the array continues the restore by itself.
+
+example:
+  pairctl snapshot restore shop before-upgrade"""
+
+
+def add_names(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments NAME and SNAPSHOT."""
+    parser.add_argument("name", metavar="NAME", help=_NAME_HELP)
+    parser.add_argument("snapshot", metavar="SNAPSHOT", help="name of the snapshot")
+
+
+def add_names_and_site(parser: argparse.ArgumentParser) -> None:
+    add_names(parser)
+    parser.add_argument("--site", help="name or serial number of the site of the snapshot (default: this one)")
+
+
+def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
+    add_names(parser)
+    parser.add_argument("--site", help="refuse the restore unless the array is at this site; select the array with -a")
+
+
+def build_request(args: argparse.Namespace) -> JsonObject:
+    return {"name": args.name, "snapshot": args.snapshot, "site": args.site}
+
+
+def _format_time(snapshot: JsonObject) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot["created_at"]))
+
+
+def _add_notes(result: JsonObject, *lines: str) -> str:
+    return "\n".join((*lines, *(f"note: {note}" for note in result["notes"])))
+
+
+def _format_created(result: JsonObject) -> str:
+    volumes = ", ".join(result["volumes"])
+    return _add_notes(
+        result, f"snapshot {result['snapshot']} of {result['name']} created at {result['site']}: {volumes}"
+    )
+
+
+def _format_restored(result: JsonObject) -> str:
+    what = f"snapshot {result['snapshot']} of {_format_time(result)}"
+    lines = [f"{result['name']} restored to {what}: {format_bytes(result['restored_bytes'])} written"]
+    lines += [f"  pair {name}: {state}" for name, state in result["pairs"].items()]
+    return _add_notes(result, *lines)
+
+
+def _format_deleted(result: JsonObject) -> str:
+    return _add_notes(result, f"snapshot {result['snapshot']} of {result['name']} deleted at {result['site']}")
+
+
+def _describe_state(snapshot: JsonObject) -> str:
+    kind = " (resync image)" if snapshot["kind"] == "resync" else ""
+    kind += f", exported to {snapshot['exported_to']}" if snapshot.get("exported_to") else ""
+    return f"{snapshot['state']}{kind}" + (f": {snapshot['problem']}" if snapshot["problem"] else "")
+
+
+def _format_list(result: JsonObject) -> str:
+    rows = [("NAME", "SNAPSHOT", "SITE", "CREATED", "USED", "STATE")]
+    for each in result["snapshots"]:
+        used = format_bytes(each["used_bytes"])
+        rows.append((each["name"], each["snapshot"], each["site"], _format_time(each), used, _describe_state(each)))
+    table = format_table(rows) if rows[1:] else "no snapshots; take one with pairctl snapshot create NAME SNAPSHOT"
+    return _add_notes(result, table)
+
+
+COMMANDS = [
+    CliCommand(
+        "snapshot create",
+        "take a snapshot of a volume, pair or group while hosts use it",
+        _format_created,
+        add_names_and_site,
+        build_request,
+        epilog=_CREATE_EPILOG,
+    ),
+    CliCommand(
+        "snapshot list",
+        "list the snapshots and resync images of both sites",
+        _format_list,
+        lambda parser: parser.add_argument("name", metavar="NAME", nargs="?", help=f"{_NAME_HELP} (default: all)"),
+        lambda args: {"name": args.name},
+    ),
+    CliCommand(
+        "snapshot restore",
+        "return the volumes to a snapshot, and resync their pairs",
+        _format_restored,
+        _add_restore_arguments,
+        build_request,
+        epilog=_RESTORE_EPILOG,
+    ),
+    CliCommand(
+        "snapshot delete",
+        "delete a snapshot, and free its space",
+        _format_deleted,
+        add_names_and_site,
+        build_request,
+    ),
+]

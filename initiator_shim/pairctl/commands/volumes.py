@@ -1,0 +1,106 @@
+"""The commands ``pairctl volume add``, ``volume remove`` and ``volume list``. [IO]"""
+
+import argparse
+import os
+
+from initiator_shim.pairctl.commands.registry import CliCommand, format_table
+from initiator_shim.pairctl.exit_codes import OK
+from storage_model.protocol.management import JsonObject
+
+_NOT_REPLICATED = 1
+"""The exit status of ``volume add`` if the pair exists but is not in PAIR."""
+_ADD_EPILOG = """\
+Without --stretched or --replicated, the volume exists at this site only. With either, the command pairs an existing
+local volume of that name, which keeps its data. Repeat the command to complete it after a crash, or undo it
+with volume remove.
+
+example:
+  pairctl volume add db 100G --stretched --group shop"""
+
+
+def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume, and of its pair")
+    parser.add_argument("size", metavar="SIZE", help="size, such as 100G")
+    mode = parser.add_mutually_exclusive_group()
+    for value, text in (("stretched", "active/active"), ("replicated", "active/passive")):
+        mode.add_argument(f"--{value}", dest="mode", action="store_const", const=value, help=f"at both sites, {text}")
+    parser.add_argument("--fence", choices=("never", "data", "status"), help="fence level of a --replicated volume")
+    parser.add_argument("--group", metavar="GROUP", help="consistency group (default: NAME)")
+    parser.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
+    parser.add_argument("--block", type=int, choices=(512, 4096), help="block size in bytes (default: 512)")
+    parser.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
+    parser.add_argument("--quorum", action="store_true", help="make it a quorum disk")
+    parser.add_argument("--file", metavar="PATH", help="file or block device (default: in the state directory)")
+    parser.add_argument("--peer-file", metavar="PATH", help="new file at the peer, beside its other volumes")
+
+
+def _build_add_request(args: argparse.Namespace) -> JsonObject:
+    keys = ("name", "size", "mode", "fence", "group", "lun", "block", "full", "quorum", "peer_file")
+    return {key: getattr(args, key) for key in keys} | {"file": args.file and os.path.abspath(args.file)}
+
+
+def _format_added(result: JsonObject) -> str:
+    kind = f"{result['mode']}, group {result['group']}" if "group" in result else "at this site only"
+    rows = [("LUN", result["lun"]), ("WWID", result["wwid"])]
+    rows += [(site["site"], url) for site in result["sites"] for url in site["urls"]]
+    width = max(len(label) for label, _ in rows)
+    lines = [f"volume {result['name']} {'added' if result['is_changed'] else 'exists'}: {result['size']}, {kind}"]
+    lines += [f"  {label:{width}}  {value}" for label, value in rows]
+    if result.get("warning"):
+        lines.append(f"warning: {result['warning']}")
+    elif result.get("is_protected"):
+        lines.append("protected: if either site is lost, the other takes over")
+    return "\n".join(lines)
+
+
+def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    parser.add_argument("--erase", action="store_true", help="also delete the volume's files (default: keep them)")
+    parser.add_argument("--force", action="store_true", help="remove it although a logged-in host has found it")
+
+
+def _format_removed(result: JsonObject) -> str:
+    lines = [f"volume {result['name']} {'removed' if result['sites'] else 'was already removed'}"]
+    for site in result["sites"]:
+        outcome = f"erased {site['file']}" if site["is_erased"] else f"the data is kept in {site['file']}"
+        if site["defined_in"]:
+            outcome = f"unpaired, but still served; delete its section in {site['defined_in']}, and run pairctl reload"
+        lines.append(f"  {site['site']}: {outcome}")
+    return "\n".join(lines)
+
+
+def _describe_state(volume: JsonObject) -> str:
+    if volume["pending"]:
+        return f"incomplete: repeat volume {'remove' if volume['pending'] == 'remove' else 'add'}"
+    return "offline" if volume["is_offline"] else str(volume["pair_state"] or "-")
+
+
+def _format_list(result: JsonObject) -> str:
+    if not result["volumes"]:
+        return f"{result['site']} has no volumes; add one with pairctl volume add NAME SIZE"
+    rows = [("NAME", "LUN", "SIZE", "MODE", "GROUP", "WWID", "STATE")] + [
+        (*(str(each.get(key, "-")) for key in ("name", "lun", "size", "mode", "group", "wwid")), _describe_state(each))
+        for each in result["volumes"]
+    ]
+    return format_table(rows)
+
+
+COMMANDS = [
+    CliCommand(
+        "volume add",
+        "add a volume at this site or at both, and print its LUN, WWID and URLs",
+        _format_added,
+        _add_arguments,
+        _build_add_request,
+        lambda result: OK if result.get("state", "PAIR") == "PAIR" else _NOT_REPLICATED,
+        _ADD_EPILOG,
+    ),
+    CliCommand(
+        "volume remove",
+        "remove a volume that no host uses, at both sites",
+        _format_removed,
+        _add_remove_arguments,
+        lambda args: {"name": args.name, "erase": args.erase, "force": args.force},
+    ),
+    CliCommand("volume list", "list the volumes of this site", _format_list),
+]

@@ -1,0 +1,245 @@
+"""The HTTP control interface, with which tests in any language set faults and read the request history. [IO]
+
+It has no authentication, and therefore listens only on a loopback address and rejects requests from web pages.
+"""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+
+from aiohttp import web
+
+from storage_model.errors import UserError
+from storage_model.faults.requests import RequestKind
+from storage_model.faults.syntax import parse_faults, parse_seconds
+from storage_model.options.address import Address, format_address, is_loopback
+from storage_model.protocol.management import JsonObject
+from storage_model.volume import VolumeError
+from target.array.fault_control.control import Testbed
+from target.faults.history import RequestRecord
+from target.faults.injector import SetFault
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+_LUN, _PORT, _FAULT = r"/luns/{lun:\d{1,5}}", r"/ports/{port:\d{1,5}}", r"/faults/{id:\d{1,18}}"
+_SNAPSHOT = r"/snapshots/{id:\d{1,18}}"
+_PORT_SETTINGS = "alua|redirect|down|up"
+
+
+@asynccontextmanager
+async def serving_http_control(testbed: Testbed, address: Address) -> AsyncIterator[str]:
+    """Serve the interface at ``address`` until the block ends, and yield its URL. Raises UserError."""
+    application = web.Application(middlewares=[_check_and_explain])
+    application.add_routes(_Resources(testbed).list_routes())
+    runner = web.AppRunner(application, access_log=None, handler_cancellation=True, shutdown_timeout=0.1)
+    await runner.setup()
+    try:
+        try:
+            await web.TCPSite(runner, address.host, address.port).start()
+        except OSError as error:
+            raise UserError(f"--fault-control {format_address(address)}: cannot listen: {error.strerror}") from None
+        yield f"http://{format_address(runner.addresses[0][:2])}"
+    finally:
+        await runner.cleanup()
+
+
+@web.middleware
+async def _check_and_explain(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Reject requests from a browser, and turn errors into one line of text."""
+    host = request.host.rpartition(":")[0] if request.host[-1:].isdigit() and ":" in request.host else request.host
+    if "Origin" in request.headers or not (host == "localhost" or is_loopback(host.strip("[]"))):
+        raise web.HTTPForbidden(text="requests from web pages and for other host names are not accepted\n")
+    if request.match_info.http_exception is not None:
+        routes = "".join(f"  {line}\n" for line in _describe_routes(request.app))
+        status = request.match_info.http_exception.status
+        return web.Response(status=status, text=f"{request.method} {request.path} is not supported; use\n{routes}")
+    try:
+        _check_query(request)
+        if request.method != "POST":
+            return await handler(request)
+        await request.read()
+        return await asyncio.shield(handler(request))  # a client that disconnects must not leave half of a restart
+    except UserError as error:
+        raise web.HTTPBadRequest(text=f"{error}\n") from None
+    except VolumeError as error:
+        raise web.HTTPInternalServerError(text=f"the backing store failed: {error}\n") from None
+
+
+def _check_query(request: web.Request) -> None:
+    """Reject a query parameter that the handler would ignore, as in ``POST /faults?host=a``."""
+    takes_host = request.path.endswith(("/unit-attention", "/ping"))
+    takes_hits = request.method == "GET" and "id" in request.match_info
+    for name in request.query:
+        if not ((name == "host" and takes_host) or (name == "hits" and takes_hits)):
+            advice = (
+                "use ?hits=N, and limit the wait in the client" if takes_hits else "put options in the request body"
+            )
+            raise UserError(f"{request.method} {request.path} has no query parameter {name!r}; {advice}")
+
+
+def _describe_routes(application: web.Application) -> list[str]:
+    methods: dict[str, list[str]] = {}
+    for route in application.router.routes():
+        if route.resource is not None and route.method != "HEAD":
+            path = route.resource.canonical.replace("{setting}", f"{{{_PORT_SETTINGS}}}")
+            methods.setdefault(path, []).append(route.method)
+    return [f"{', '.join(names)} {path}" for path, names in methods.items()]
+
+
+class _Resources:
+    """The request handlers. Each replies after its change has taken effect."""
+
+    def __init__(self, testbed: Testbed) -> None:
+        self._testbed = testbed
+        self._faults = testbed.faults
+
+    def list_routes(self) -> list[web.RouteDef]:
+        routes = [web.get("/", self._describe_array)]
+        for prefix in ("", _LUN):
+            routes += [
+                web.get(f"{prefix}/faults", self._list_faults),
+                web.post(f"{prefix}/faults", self._add_faults),
+                web.delete(f"{prefix}/faults", self._remove_faults),
+                web.post(f"{prefix}/unit-attention", self._establish_unit_attention),
+            ]
+        for path, kinds in (("/commands", {RequestKind.COMMAND}), ("/requests", set(RequestKind))):
+            routes += [web.get(path, partial(self._list_records, kinds)), web.delete(path, self._clear_history)]
+        return [
+            *routes,
+            web.get(_FAULT, self._get_fault),
+            web.delete(_FAULT, self._remove_fault),
+            web.post(f"{_LUN}/size", self._resize),
+            web.post(f"{_PORT}/{{setting:{_PORT_SETTINGS}}}", self._change_port),
+            web.post("/ping", self._ping),
+            web.post("/drop-sessions", self._drop_sessions),
+            web.post("/power-cut", self._cut_power),
+            web.post("/restart", self._restart),
+            web.post("/snapshots", self._take_snapshot),
+            web.post(f"{_SNAPSHOT}/restore", self._restore_snapshot),
+            web.delete(_SNAPSHOT, self._delete_snapshot),
+        ]
+
+    async def _describe_array(self, request: web.Request) -> web.Response:
+        return _reply({"urls": self._testbed.array.urls, "routes": _describe_routes(request.app)})
+
+    async def _list_faults(self, request: web.Request) -> web.Response:
+        return _reply([_describe_fault(each) for each in self._select_faults(request)])
+
+    async def _add_faults(self, request: web.Request) -> web.Response:
+        faults = parse_faults(await _read_text(request), "line", self._find_lun(request))
+        if not faults:
+            raise UserError("the request body must have one fault per line, such as fail,on=read,lba=100")
+        return _reply([_describe_fault(each) for each in self._faults.add(faults)], status=201)
+
+    async def _remove_faults(self, request: web.Request) -> web.Response:
+        self._faults.remove(removed := self._select_faults(request))
+        return _reply([_describe_fault(each) for each in removed])
+
+    async def _get_fault(self, request: web.Request) -> web.Response:
+        fault, hits = self._find_fault(request), _parse_number(request.query.get("hits", "0"), "hits")
+        if not await fault.wait_for_hits(hits):
+            raise web.HTTPConflict(text=f"fault {fault.fault} has ended after {fault.hits} of {hits} hits\n")
+        return _reply(_describe_fault(fault))
+
+    async def _remove_fault(self, request: web.Request) -> web.Response:
+        self._faults.remove([fault := self._find_fault(request)])
+        return _reply(_describe_fault(fault))
+
+    async def _list_records(self, kinds: set[RequestKind], request: web.Request) -> web.Response:
+        return _reply([_describe_record(each) for each in self._testbed.history.records if each.kind in kinds])
+
+    async def _clear_history(self, request: web.Request) -> web.Response:
+        self._testbed.history.records.clear()
+        return web.Response(status=204)
+
+    async def _establish_unit_attention(self, request: web.Request) -> web.Response:
+        code, host = await _read_text(request), request.query.get("host")
+        self._testbed.establish_unit_attention(code, self._find_lun(request), host)
+        return web.Response(status=204)
+
+    async def _resize(self, request: web.Request) -> web.Response:
+        await self._testbed.resize(int(request.match_info["lun"]), await _read_text(request))
+        return web.Response(status=204)
+
+    async def _change_port(self, request: web.Request) -> web.Response:
+        port, setting, value = int(request.match_info["port"]), request.match_info["setting"], await _read_text(request)
+        if setting == "alua":
+            self._testbed.set_alua(port, value)
+        elif setting == "redirect":
+            self._testbed.redirect(port, value)
+        else:
+            self._testbed.set_port_down(port, setting == "down")
+        return web.Response(status=204)
+
+    async def _ping(self, request: web.Request) -> web.Response:
+        seconds = parse_seconds("timeout", (await _read_text(request)).removeprefix("timeout=") or "5")
+        return _reply({"answered": await self._testbed.ping(seconds, request.query.get("host"))})
+
+    async def _drop_sessions(self, request: web.Request) -> web.Response:
+        await self._testbed.drop_sessions()
+        return web.Response(status=204)
+
+    async def _cut_power(self, request: web.Request) -> web.Response:
+        text = await _read_text(request)
+        await self._testbed.power_off(_parse_number(text.removeprefix("seed="), "seed") if text else None)
+        return web.Response(status=204)
+
+    async def _restart(self, request: web.Request) -> web.Response:
+        await self._testbed.restart()
+        return web.Response(status=204)
+
+    async def _take_snapshot(self, request: web.Request) -> web.Response:
+        return _reply({"id": await self._testbed.take_snapshot()}, status=201)
+
+    async def _restore_snapshot(self, request: web.Request) -> web.Response:
+        await self._testbed.restore_snapshot(int(request.match_info["id"]))
+        return web.Response(status=204)
+
+    async def _delete_snapshot(self, request: web.Request) -> web.Response:
+        await asyncio.shield(self._testbed.delete_snapshot(int(request.match_info["id"])))
+        return web.Response(status=204)
+
+    def _find_lun(self, request: web.Request) -> int | None:
+        return self._testbed.find_unit(int(request.match_info["lun"])).lun if "lun" in request.match_info else None
+
+    def _select_faults(self, request: web.Request) -> list[SetFault]:
+        lun = self._find_lun(request)
+        return list(self._faults.faults) if lun is None else self._faults.list_for_lun(lun)
+
+    def _find_fault(self, request: web.Request) -> SetFault:
+        number = int(request.match_info["id"])
+        if found := next((each for each in self._faults.faults if each.number == number), None):
+            return found
+        raise web.HTTPNotFound(text=f"no fault {number}; GET /faults lists the faults that are set\n")
+
+
+async def _read_text(request: web.Request) -> str:
+    try:
+        return (await request.read()).decode().strip()
+    except UnicodeDecodeError:
+        raise UserError("the request body must be UTF-8 text") from None
+
+
+def _parse_number(text: str, name: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) <= 18):
+        raise UserError(f"{name}={text} is invalid; give a whole number, such as {name}=1")
+    return int(text)
+
+
+def _reply(value: JsonObject | list[JsonObject], status: int = 200) -> web.Response:
+    """Reply with JSON. A list has one element per line, so that a shell script can filter it with grep."""
+    lines = ",\n".join(map(json.dumps, value)) if isinstance(value, list) else ""
+    text = f"[\n{lines}\n]" if lines else json.dumps(value)
+    return web.Response(text=f"{text}\n", status=status, content_type="application/json")
+
+
+def _describe_fault(each: SetFault) -> JsonObject:
+    counters = {"hits": each.hits, "waiting": len(each.paused), "active": each.is_active}
+    return {"id": each.number, "fault": str(each.fault), "lun": each.fault.match.lun, **counters}
+
+
+def _describe_record(record: RequestRecord) -> JsonObject:
+    names = "name action host initiator port lun lba blocks time duration sense faults".split()
+    status = None if record.status is None else record.status.name.replace("_", " ")
+    return {**{name: getattr(record, name) for name in names}, "status": status, "cdb": record.cdb.hex()}

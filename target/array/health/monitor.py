@@ -1,0 +1,298 @@
+"""The health monitor, which gathers the facts of an array, sends them to the peer and evaluates both. [IO]
+
+A report uses only what is in memory, so it waits for neither a disk nor the peer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+
+from storage_model.health.evaluate import evaluate_health
+from storage_model.health.facts import (
+    RESTORE_CAUSE,
+    CertificateFacts,
+    DiskState,
+    EndpointFacts,
+    FileSystemFacts,
+    LinkFacts,
+    Service,
+    SiteFacts,
+    VolumeFacts,
+    WitnessFacts,
+)
+from storage_model.health.report import Health, Kind
+from storage_model.pair.replica_state import DataState
+from storage_model.pair.states import PairRole
+from storage_model.protocol.pair_cdb import is_shim_name
+from storage_model.protocol.pair_status import HostService, PairStatus
+from storage_model.protocol.typed_json import decode_dataclass, encode_dataclass
+from target.array.backends import BackingStore
+from target.array.health.file_systems import measure_file_systems
+from target.array.health.history import History
+from target.array.health.snapshots import list_snapshot_facts
+from target.array.offline_volumes import OfflineSet
+from target.array.snapshots.exports import SnapshotExports
+from target.array.volume_filters import VolumeFilters
+from target.configuration.config import ArrayConfig
+from target.configuration.volume_files import base_directory
+from target.configuration.volumes import VolumeConfig
+from target.replication.data_path.status_report import build_pair_status, get_host_service
+from target.replication.witness.registers import WitnessClient
+from target.runtime.background_tasks import BackgroundTasks
+from target.runtime.worker_threads import WorkerThreads
+from target.scsi.unit.logical_unit import LogicalUnit
+from target.volumes.file_volume import FileVolume
+
+if TYPE_CHECKING:
+    from target.array.peer import Peer
+    from target.replication.control.control import PairControl
+    from target.replication.replica.replica import Replica
+
+log = logging.getLogger("pairvol.array")
+
+SAMPLE_SECONDS = 1.0
+SPACE_CHECK_SECONDS = 5.0
+_VOLUMES_PER_SECOND = 256
+"""An array with more volumes samples less often, so that sampling takes at most a percent of its time."""
+_SERVICES = {
+    HostService.READ_WRITE: Service.READ_WRITE,
+    HostService.READ_ONLY: Service.READ_ONLY,
+    HostService.HELD: Service.HELD,
+    HostService.NONE: Service.REFUSED,
+}
+
+
+class ObservedArray(Protocol):
+    """The parts of an array that the monitor reads. A reload can replace any of them."""
+
+    units: dict[int, LogicalUnit]
+    peer: Peer | None
+    join_problem: str
+    filters: VolumeFilters
+    exports: SnapshotExports
+
+    @property
+    def witness(self) -> WitnessClient: ...
+
+    @property
+    def config(self) -> ArrayConfig: ...
+
+    @property
+    def volumes(self) -> Mapping[str, BackingStore]: ...
+
+    def list_certificates(self) -> list[tuple[str, datetime]]: ...
+
+
+class HealthMonitor:
+    """The health of ``array``. ``get_offline`` returns its offline volumes."""
+
+    def __init__(self, array: ObservedArray, get_offline: Callable[[], OfflineSet]) -> None:
+        self._array = array
+        self._get_offline = get_offline
+        self._history = History()
+        self._file_systems: tuple[FileSystemFacts, ...] = ()
+        self._tasks = BackgroundTasks("health")
+        self._is_running = False
+
+    def start(self) -> None:
+        """Start sampling in the background."""
+        self._is_running = True
+        self._tasks.add(asyncio.create_task(self._sample_forever()))
+        self._tasks.add(asyncio.create_task(self._measure_space_forever()))
+
+    async def stop(self) -> None:
+        """Stop sampling, and log a warning if hosts lose a volume because the array stops."""
+        if self._is_running:
+            self._is_running, health = False, self.evaluate()
+            for finding in health.findings:
+                if finding.kind is Kind.ONLY_REPLICA and finding.site == health.sites[0].name:
+                    log.warning(
+                        "stopping the only current replica of %s: hosts have no service until %s is started again",
+                        finding.subject,
+                        finding.site,
+                    )
+        await self._tasks.stop()
+
+    def evaluate(self, luns: Collection[int] | None = None) -> Health:
+        """Return the health of both sites or, for an initiator that sees only ``luns``, of those volumes."""
+        local, peer = self._gather(), self._decode_peer_facts()
+        if luns is not None:
+            local = local.restrict_to([volume for volume in local.volumes if volume.lun in luns])
+            pairs = {volume.pair for volume in local.volumes if volume.pair}
+            peer = peer and peer.restrict_to([volume for volume in peer.volumes if volume.pair in pairs])
+        return evaluate_health(local, peer, {status.pair_name: status for status in self._list_statuses()}, time.time())
+
+    def _list_statuses(self) -> Iterator[PairStatus]:
+        yield from (unit.offline.status for unit in self._array.units.values() if unit.offline and unit.offline.status)
+        for group in [] if self._array.peer is None else self._array.peer.groups:
+            protection = group.replicas.get_protection()  # once, because it examines every pair of the group
+            yield from (build_pair_status(replica, protection) for replica in group.replicas.values())
+
+    def _decode_peer_facts(self) -> SiteFacts | None:
+        peer = self._array.peer
+        if peer is None or not peer.received_facts or not peer.link.is_up:
+            return None
+        try:
+            facts = decode_dataclass(SiteFacts, json.loads(peer.received_facts))
+        except (ValueError, RecursionError) as error:
+            log.debug("health: the peer's report cannot be read: %s", error)
+            return None
+        return replace(facts, name=self._array.config.peer_site_name)
+
+    async def _sample_forever(self) -> None:
+        sent: tuple[Peer, SiteFacts] | None = None
+        while True:
+            array = self._array
+            blocked = set(filter(array.filters.is_stalled, array.volumes))
+            replicas = [] if array.peer is None else array.peer.replicas
+            blocked.update(replica.identity.volume_name for replica in replicas if replica.watched_disk.is_slow)
+            self._history.add_disk_sample(blocked)
+            facts = self._gather()
+            self._history.expire()
+            if array.peer is not None and sent != (array.peer, facts):
+                sent = array.peer, facts
+                array.peer.publish_facts(encode_dataclass(facts))
+            await asyncio.sleep(SAMPLE_SECONDS * max(1, len(facts.volumes) / _VOLUMES_PER_SECOND))
+
+    async def _measure_space_forever(self) -> None:
+        thread = WorkerThreads(1, "free-space")
+        try:
+            while True:
+                config = self._array.config
+                state_dir = None if config.state_dir is None else Path(config.state_dir)
+                base = base_directory(config)
+                files = [base / volume.file for volume in config.volumes if volume.file is not None]
+                side_files = self._array.filters.list_directories()
+                if state_dir is not None or files:
+                    self._file_systems = await thread.run(partial(measure_file_systems, state_dir, files, side_files))
+                await asyncio.sleep(SPACE_CHECK_SECONDS)
+        finally:
+            thread.abandon()
+
+    def _gather(self) -> SiteFacts:
+        array, offline, now = self._array, self._get_offline(), time.time()
+        config, peer = array.config, array.peer
+        controls = {} if peer is None else {each.replica.identity.volume_name: each for each in peer.controls.values()}
+        volumes = [
+            self._observe_volume(volume, unit, controls.get(volume.name), offline.volumes.get(volume), now)
+            for volume in sorted((*config.volumes, *offline.volumes), key=lambda volume: volume.lun)
+            if (unit := array.units.get(volume.lun)) is not None
+        ]
+        facts = SiteFacts(config.site_name, config.serial, tuple(volumes), file_systems=self._file_systems)
+        facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=array.join_problem)
+        facts = replace(facts, snapshots=tuple(list_snapshot_facts(array.filters.snapshots, array.exports)))
+        if peer is None:
+            return facts
+        return replace(
+            facts,
+            link=self._observe_link(peer, now),
+            witness=self._observe_witness(peer, now),
+            certificates=tuple(self._list_certificates()),
+            isolation=peer.isolation_reason,
+            isolation_since=self._history.since("isolation", bool(peer.isolation_reason), now),
+        )
+
+    def _observe_volume(
+        self, config: VolumeConfig, unit: LogicalUnit, control: PairControl | None, offline: str | None, now: float
+    ) -> VolumeFacts:
+        name, store = config.name, self._array.volumes.get(config.name)
+        service, cause = self._find_service(unit, control) if offline is None else (Service.OFFLINE, offline)
+        disk = self._history.assess_disk(name)
+        if control is not None and (control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled):
+            disk = DiskState.STALLED
+        elif isinstance(store, FileVolume) and store.has_lost_writes:
+            disk = DiskState.FAILED
+        stored = unit.offline and unit.offline.status
+        pair = control.replica.identity.name if control else stored.pair_name if stored else ""
+        mismatch = "" if control is None else control.pair.handshake.difference
+        advertised = control and control.pair.handshake.peer_pair
+        return VolumeFacts(
+            name,
+            config.lun,
+            (store or unit.volume).size_bytes,
+            pair,
+            service,
+            self._history.since(("service", name), service, now),
+            cause and self._array.config.site_names.apply(cause),
+            disk,
+            self._history.since(("disk", name), disk, now),
+            is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
+            mismatch=mismatch and self._array.config.site_names.apply(mismatch),
+            peer_size_bytes=advertised.size_bytes if advertised else None,
+            growth_problem="" if control is None else control.growth.problem,
+            stale_lun_sessions=_count_stale_hosts(unit),
+            unfinished_command="" if config.pending is None else config.pending.command,
+            image_problem="" if control is None else control.replica.record.image_problem,
+        )
+
+    def _find_service(self, unit: LogicalUnit, control: PairControl | None) -> tuple[Service, str]:
+        """Return the service of a volume that is online, and its cause if there is one to report."""
+        if unit.is_restoring:
+            return Service.REFUSED, RESTORE_CAUSE
+        if control is None or self._array.peer is None:
+            return Service.READ_WRITE, ""
+        if unit.offline is not None:
+            if unit.offline.wait is not None:
+                return Service.HELD, "the array is waiting for the first contact with its peer"
+            return Service.REFUSED, self._array.peer.first_contact.problem
+        service = _get_service(control.replica)
+        return service, "" if service is Service.READ_WRITE else control.group.problem
+
+    def _observe_link(self, peer: Peer, now: float) -> LinkFacts:
+        link, config = peer.link, self._array.config
+        name_sites = config.site_names.apply
+        return LinkFacts(
+            config.peer_site_name,
+            link.hello.peer_serial,
+            link.is_up,
+            self._history.since("link", link.is_up, now),
+            down_reason=name_sites(link.down_reason),
+            pairs_only_here=peer.missing_pairs,
+            pairs_only_at_peer=peer.pairs_only_at_peer,
+            rebuild_commands=peer.replacement.list_rebuild_commands(),
+            is_replacement_awaited=peer.replacement.is_awaited,
+            retirement=name_sites(peer.replacement.retirement),
+            settings_problem=name_sites(link.probe.problem),
+        )
+
+    def _observe_witness(self, peer: Peer, now: float) -> WitnessFacts:
+        endpoints = tuple(
+            EndpointFacts(url, error, self._history.since(("endpoint", url), bool(error), now))
+            for url, error in self._array.witness.endpoint_errors.items()
+        )
+        is_needed = any(replica.identity.is_stretched for replica in peer.replicas)
+        since = self._history.since("witness", peer.is_witness_responding, now)
+        reason = peer.witness_unusable_reason.removeprefix("witness: ").removeprefix("the witness cannot be used: ")
+        return WitnessFacts(
+            is_needed, peer.is_witness_responding, self._array.config.site_names.apply(reason), since, endpoints
+        )
+
+    def _list_certificates(self) -> Iterator[CertificateFacts]:
+        config = self._array.config
+        for label, expiry in self._array.list_certificates():
+            name = label.replace("this array", config.site_name).replace("the peer", config.peer_site_name)
+            yield CertificateFacts(name, expiry.timestamp())
+
+
+def _count_stale_hosts(unit: LogicalUnit) -> int:
+    """Count the sessions with a stale LUN mapping, except those of shims, whose pair control is not affected."""
+    return sum(not is_shim_name(nexus.initiator_name) for nexus in unit.stale_nexuses)
+
+
+def _get_service(replica: Replica) -> Service:
+    service = get_host_service(replica)
+    is_passive = replica.role is PairRole.S_VOL and not replica.identity.is_stretched
+    if is_passive and service is not HostService.READ_WRITE:
+        return Service.STANDBY
+    if replica.is_connected and replica.is_in_doubt and not replica.is_rolled_back:
+        return Service.READ_WRITE  # commands only wait for the pair change to end
+    return _SERVICES[service]

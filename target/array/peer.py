@@ -1,0 +1,515 @@
+"""The peer array: owns the replication link and dispatches its events and frames to the pairs. [IO]"""
+
+import asyncio
+import logging
+import time
+import uuid
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+
+from storage_model.errors import UserError
+from storage_model.pair.record import with_rolled_back
+from storage_model.pair.states import Arbiter, FenceLevel, PairRole
+from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT_PERIOD_SECONDS
+from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
+from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.volume import VolumeError
+from target.configuration.credentials import LinkSecurity
+from target.configuration.remote_copy import RemoteCopyConfig
+from target.replication.control.alua_sync import AluaSync
+from target.replication.control.control import PairControl
+from target.replication.control.first_contact import FirstContact
+from target.replication.control.group import PairGroup
+from target.replication.control.replacement import Replacement
+from target.replication.failover.enrolment import EnrolmentCheck
+from target.replication.failover.monitor import FailoverMonitor
+from target.replication.failover.self_fencing import SelfFencing
+from target.replication.link.event_barrier import EventBarrier
+from target.replication.link.generation_exchange import GenerationExchange
+from target.replication.link.heartbeat import Heartbeat
+from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
+from target.replication.link.transport import LinkTransport
+from target.replication.replica.replica import Replica
+from target.replication.witness.registers import KeyValueStore, NoWitness, WitnessRegisters
+from target.runtime.machine_identity import read_boot_id
+from target.runtime.poll_timer import PollTimer
+from target.scsi.unit.alua import TargetPortGroups
+from target.state.metadata_store import MetadataStore
+
+log = logging.getLogger("pairvol.array")
+
+STOP_CHECKPOINT_TIMEOUT_SECONDS = 1.0  # how long a shutdown waits for the write-intent logs to be cleared
+_NO_ARRAY = "none"
+"""An expected identity that no array has."""
+
+
+class Peer:
+    """This array's connection to its peer, and the pairs that are replicated over it.
+
+    ``controls`` maps each pair's name to the controller of its local replica. ``ports`` holds this array's ALUA target
+    port groups. ``peer_ports`` is a local copy of the peer's groups, which this object keeps up to date.
+    """
+
+    def __init__(
+        self,
+        serial: str,
+        config: RemoteCopyConfig,
+        store: MetadataStore,
+        security: LinkSecurity,
+        ports: TargetPortGroups,
+        peer_ports: TargetPortGroups,
+        witness: KeyValueStore | None = None,
+        rpc_handler: RpcHandler = reject_call,
+    ) -> None:
+        self.rpc: RpcConnection | None = None
+        """The channel for management commands; None while the link is down."""
+        self._rpc_handler = rpc_handler
+        self.controls: dict[str, PairControl] = {}
+        self._by_ldev: dict[int, PairControl] = {}
+        self._config = config
+        self._store = store
+        self._peer_identity = store.load_peer_identity(config.peer_serial)
+        self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
+        """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
+        self._barrier = EventBarrier()
+        self.link = self._create_link(Hello(serial, config.peer_serial, (), identity=store.identity), security)
+        self.replacement = Replacement(self, store, (serial, config.peer_serial), time.monotonic, asyncio.sleep)
+        self.offline_pairs: Collection[str] = ()
+        """The names of the stored pairs that have no replica because their volumes are offline."""
+        self.first_contact = FirstContact(
+            witness or NoWitness(), (serial, config.peer_serial), store.identity, asyncio.sleep
+        )
+        self._has_crashed = False
+        self._delayed_start: asyncio.Task[None] | None = None
+        self._intent_timer: asyncio.Task[None] | None = None
+        self._refusal_task: asyncio.Task[None] | None = None
+        self.received_facts = b""
+        """The payload of the peer's latest HEALTH frame on this connection."""
+        self._published_facts = b""
+        self._generations = GenerationExchange(store, (serial, config.peer_serial), self.link, asyncio.sleep)
+        self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
+        self._witness_timer = PollTimer()
+        self._registers = WitnessRegisters(
+            witness or NoWitness(),
+            store,
+            (store.identity, self._peer_identity or ""),
+            lambda: uuid.uuid4().hex,
+            self._witness_timer.sleep,
+            EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
+        )
+        self._self_fencing = SelfFencing(store.watchdog, store.probe, self.link, self.controls, asyncio.sleep)
+        self._registers.retirements = self.replacement
+        self._failover = FailoverMonitor(
+            self.controls,
+            self.link,
+            self._registers,
+            Heartbeat(time.monotonic),
+            self._self_fencing,
+            lambda: store.has_lost_power(read_boot_id()),
+            lambda: store.record_startup(read_boot_id()),
+            asyncio.sleep,
+        )
+
+    def _create_link(self, hello: Hello, security: LinkSecurity) -> LinkTransport:
+        link = LinkTransport(
+            hello,
+            self._on_link_up,
+            self._on_link_down,
+            self._on_frame,
+            self._expected_identity,
+            write_now=self._try_apply_write,
+            on_disk_stall=self._on_write_stalled,
+            is_dispensable=self._is_dispensable,
+            get_generation=lambda: self._generations.generation,
+            get_pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
+            key=security.key,
+            second_key=security.second_key,
+            tls=security.tls,
+        )
+        link.add_history = self._add_history
+        link.on_identity_refused = self._on_identity_refused
+        return link
+
+    @property
+    def replicas(self) -> list[Replica]:
+        return [control.replica for control in self.controls.values()]
+
+    @property
+    def groups(self) -> list[PairGroup]:
+        return list({id(control.group): control.group for control in self.controls.values()}.values())
+
+    @property
+    def identity(self) -> str | None:
+        """The peer's identity; None before the first contact, and ``ANY_BLANK_ARRAY`` while it is being replaced."""
+        return self._peer_identity
+
+    @property
+    def is_witness_responding(self) -> bool:
+        """True if this array can use the witness, and its latest poll succeeded."""
+        return self._registers.is_responding
+
+    @property
+    def missing_pairs(self) -> tuple[str, ...]:
+        """The names of the local pairs that the connected peer does not have."""
+        return () if self._peer_pairs is None else tuple(sorted(self.controls.keys() - self._peer_pairs.keys()))
+
+    @property
+    def pairs_only_at_peer(self) -> tuple[str, ...]:
+        """The names of the connected peer's pairs that this array does not have."""
+        return () if self._peer_pairs is None else tuple(sorted(self._peer_pairs.keys() - self.controls.keys()))
+
+    @property
+    def witness_unusable_reason(self) -> str:
+        """The reason why this array cannot use the witness; "" if it can, or has not polled it yet."""
+        return self._registers.unusable_reason
+
+    @property
+    def isolation_reason(self) -> str:
+        """The failure of the state directory for which this array has dropped the link, or ""."""
+        return self._self_fencing.reason
+
+    def publish_facts(self, payload: bytes) -> None:
+        """Send this array's health facts to the peer, now and after each reconnection."""
+        self._published_facts = payload
+        if payload and self._peer_pairs is not None:
+            self.link.send(Frame(FrameType.HEALTH, payload=payload))
+
+    @property
+    def certificates(self) -> Mapping[str, Sequence[bytes]]:
+        """The certificates on which the next connection depends, in DER format, by label."""
+        if (tls := self.link.tls) is None:
+            return {}
+        presented = [self.link.peer_certificate] if self.link.peer_certificate else []
+        return {
+            "link certificate of this array": [tls.certificate],
+            "link certificate of the peer": presented,
+            "link CA certificate": [each for each in tls.trusted if each not in presented],
+        }
+
+    def find_group(self, name: str) -> PairGroup | None:
+        """Return the consistency group ``name``, or None if it has no pairs yet."""
+        return next((control.group for control in self.controls.values() if control.group.name == name), None)
+
+    def add(self, control: PairControl) -> None:
+        """Register a pair. A connected peer does not learn of it until :meth:`advertise` is called."""
+        self.controls[control.replica.identity.name] = self._by_ldev[control.replica.identity.ldev] = control
+        control.before_resync = self.replacement.before_resync
+
+    def remove(self, name: str) -> PairControl:
+        """Unregister a pair and return its controller. Call :meth:`advertise` afterwards to notify the peer."""
+        control = self.controls.pop(name)
+        del self._by_ldev[control.replica.identity.ldev]
+        control.group.remove(name)
+        return control
+
+    def advertise(self, changed: Collection[str], groups: Collection[str]) -> None:
+        """Notify the peer that the pairs ``changed``, of the consistency ``groups``, were added, removed or modified.
+
+        If the link is up, also repeat their handshakes, and those of the groups' disconnected pairs, which the change
+        may allow to connect. The connected pairs are not disturbed.
+        """
+        replicas = (replica for replica in self.replicas if replica.identity.group in groups)
+        changed = {*changed, *(replica.identity.name for replica in replicas if not replica.is_connected)}
+        if any(replica.identity.is_stretched for replica in self.replicas):
+            self.first_contact.use_witness()
+        self.link.advertise_pairs(changed)
+        if self._peer_pairs is not None:
+            for group in self._groups_containing(changed):
+                group.on_link_up(self._peer_pairs, changed)
+
+    def _groups_containing(self, pairs: Collection[str]) -> list[PairGroup]:
+        return [group for group in self.groups if not group.replicas.keys().isdisjoint(pairs)]
+
+    async def enable_failover(self) -> None:
+        """Enable automatic failover for newly added groups of stretched pairs.
+
+        Call this after adding the pairs and before starting them.
+        """
+        await self._failover.watch(self.groups, self._config.peer_serial)
+
+    async def prepare(self) -> None:
+        """Start the hold before the first contact, and bind the link's address. Raises UserError."""
+        self._failover.start()
+        is_stretched = any(replica.identity.is_stretched for replica in self.replicas)
+        self.first_contact.start(
+            knows_peer=self._peer_identity is not None, uses_witness=is_stretched, must_wait=self._config.waits_for_peer
+        )
+        await self.link.bind(self._config.listen)
+
+    async def start(self) -> None:
+        """Start the replication link after :meth:`prepare`, by listening or by connecting in the background."""
+        self._intent_timer = asyncio.create_task(self._time_intent_periods())
+        if any(each.role is PairRole.P_VOL and each.current.arbiter is Arbiter.WITNESS for each in self.replicas):
+            self._delayed_start = asyncio.create_task(self._start_link(RESTART_LINK_DELAY_SECONDS))
+        else:
+            await self._start_link(0.0)
+
+    async def _start_link(self, delay_seconds: float) -> None:
+        if delay_seconds:
+            log.info("replication link: starting in %g s, so that the peer can take over first", delay_seconds)
+            await asyncio.sleep(delay_seconds)
+        await self.link.start(self._config.listen, *self._config.peer_addresses)
+
+    async def _time_intent_periods(self) -> None:
+        while True:
+            await asyncio.sleep(WRITE_INTENT_PERIOD_SECONDS)
+            for control in self.controls.values():
+                control.pair.intent_cleaner.end_period()
+
+    @asynccontextmanager
+    async def reconfiguring(self, config: RemoteCopyConfig, security: LinkSecurity) -> AsyncIterator[None]:
+        """Apply new link settings to all further connections, unless the body raises. Raises UserError."""
+        try:
+            await self.link.listen(config.listen)
+            yield
+        except BaseException:
+            try:
+                await self.link.listen(self._config.listen)
+            except UserError as error:
+                log.error("%s; the peer cannot reconnect until a reload sets a usable address", error)
+            raise
+        self._config = config
+        self.link.reconfigure(config.peer_addresses, security.key, security.second_key, security.tls)
+
+    def set_witness_endpoints(self, endpoints: frozenset[str]) -> None:
+        """Record the URLs to which the witness client now sends its requests."""
+        self._registers.set_endpoints(endpoints)
+        self.first_contact.on_witness_changed()
+        self._failover.send_heartbeat()  # so that the peer stops reporting its pairs as protected
+
+    @property
+    def is_witness_shared(self) -> bool:
+        """True if both arrays can use the witness, so that it becomes the arbiter of a pair that reaches PAIR."""
+        return self._registers.is_usable and self._registers.is_usable_by_peer
+
+    def poll_witness_now(self) -> None:
+        """Start the next poll of the witness and send the next heartbeat without waiting for their intervals.
+
+        Use this only while the pairs are being set up, because the tolerance for failures is counted in polls.
+        """
+        self._witness_timer.expire()
+        self._failover.send_heartbeat()
+
+    async def crash(self) -> None:
+        """Close the link at once, for tests. :meth:`stop` then hands over no pair and clears no write-intent log."""
+        self._has_crashed = True
+        if self._delayed_start is not None:
+            self._delayed_start.cancel()
+        self.link.close()
+        for tiebreak in filter(None, [group.tiebreak for group in self.groups]):
+            await tiebreak.stop()  # this ends the host commands that wait for its result
+
+    async def stop(self) -> None:
+        """Stop the tasks that need the link, then the link, and then the pairs' operations in flight."""
+        if self._delayed_start is not None:
+            self._delayed_start.cancel()
+            await asyncio.wait([self._delayed_start])
+        await self.first_contact.stop()
+        await self._generations.stop()
+        await self._failover.stop(() if self._has_crashed else self.groups)
+        if self._intent_timer is not None:
+            self._intent_timer.cancel()
+            controls = () if self._has_crashed else self.controls.values()
+            clearing = [control.pair.intent_cleaner.start_final_cleaning() for control in controls]
+            await asyncio.wait([self._intent_timer, *clearing], timeout=STOP_CHECKPOINT_TIMEOUT_SECONDS)
+        await self.link.stop()
+        for group in self.groups:
+            await group.stop()
+        for control in self.controls.values():
+            await control.stop()
+        await self._barrier.reset()
+        if self._refusal_task is not None:
+            await asyncio.gather(self._refusal_task, return_exceptions=True)
+
+    async def accept_replacement(self) -> None:
+        """Durably retire the lost peer, and accept the next array that has its serial number and no pair records.
+
+        Each pair that has a current P-VOL here is then copied to that array automatically, also after a restart. Hosts,
+        WWIDs and reservations are not affected. Raises PairRefused with PEER_REACHABLE if the link is up, or with BUSY
+        during a tiebreak. After a VolumeError or a crash, call it again.
+        """
+        await self.replacement.accept(rebuild=True)
+
+    async def set_identity(self, identity: str) -> None:
+        """Durably store the identity of a new peer, and discard what was known of its predecessor."""
+        await self._store.save_peer_identity(self._config.peer_serial, identity)
+        self._generations.reset_peer()
+        self._registers.set_peer_identity(identity)
+        self._peer_identity = identity
+
+    def _expected_identity(self) -> str | None:
+        """Return the array identity that the peer must present when it connects, or None if any is acceptable.
+
+        While any pair exists or has a state change in doubt, only the array that it was created with is accepted.
+        """
+        if self.replacement.is_in_progress:
+            return _NO_ARRAY
+        paired = any(replica.role is not PairRole.SMPL or replica.is_in_doubt for replica in self.replicas)
+        return self._peer_identity if paired or self.offline_pairs else None
+
+    def _add_history(self, hello: Hello) -> Hello:
+        names = (name for name, control in self.controls.items() if control.replica.record.committed.wwid)
+        return replace(
+            hello,
+            created_pairs=(*names, *self.offline_pairs),
+            is_blank=not self.offline_pairs and all(replica.record.is_blank for replica in self.replicas),
+            retired_peers=self.replacement.retired_peers,
+        )
+
+    def _on_identity_refused(self, hello: Hello) -> None:
+        own = replace(self._add_history(self.link.hello), peer_identity=self._expected_identity())
+        if not own.accepts(hello):
+            self.replacement.on_peer_refused(hello)
+        elif self._refusal_task is None or self._refusal_task.done():
+            self._refusal_task = asyncio.create_task(self._handle_refusal(hello))
+
+    async def _handle_refusal(self, hello: Hello) -> None:
+        """Stop serving the volumes that the peer's refusal of this array shows to be empty or stale."""
+        await self._detect_lost_records(hello)
+        if hello.identity == self._peer_identity and self._store.identity in hello.retired_peers:
+            with suppress(VolumeError):  # the next refusal retries
+                await self.replacement.on_retired()
+
+    async def _detect_lost_records(self, hello: Hello) -> None:
+        """Stop serving each volume that has no record of a pair that the peer has created. Ends the initial hold."""
+        for name in hello.created_pairs:
+            if control := self.controls.get(name):
+                await control.replica.save_record_lost(f"array {hello.serial} has one")
+        self.first_contact.on_contact()
+
+    def _on_link_up(self, hello: Hello) -> None:
+        if hello.identity != self._peer_identity:
+            self._barrier.run_first(self._connect_new_peer(hello))
+        elif rolled_back := self._generations.detect_rollback(hello):
+            self._barrier.run_first(self._connect_after_rollback(hello, rolled_back))
+        else:
+            self._start_handshakes(hello)
+
+    async def _connect_new_peer(self, hello: Hello) -> None:
+        """Persist the identity of a new peer array, and then start the handshakes of the pairs.
+
+        The identity must be durable before any pair change is prepared. Otherwise, after a crash, a different array
+        with the same serial number could pass for this peer.
+        """
+        await self._detect_lost_records(hello)
+        await self.set_identity(hello.identity)
+        self._start_handshakes(hello)
+
+    async def _connect_after_rollback(self, hello: Hello, serials: frozenset[str]) -> None:
+        """Durably mark the arrays in ``serials`` as rolled back in each pair's record, then start the pair handshakes.
+
+        An array is rolled back if its state is older than before, as after a restore from backup. The mark must be
+        durable first, because the generation numbers that revealed the rollback will look consistent at the next
+        connection.
+        """
+        replicas = [replica for replica in self.replicas if replica.role is not PairRole.SMPL]
+        if replicas:
+            log.error(
+                "array %s: rollback detected: its state is older than before (restored backup or VM snapshot); its"
+                " replicas of %s reject host I/O until you choose the source of a full resync (see pairctl status)",
+                " and array ".join(sorted(serials)),
+                ", ".join(replica.identity.name for replica in replicas),
+            )
+        for replica in replicas:
+            await replica.save_rolled_back(serials)
+        if hello.peer_serial in serials and self.offline_pairs:  # the peer marks its own offline replicas
+            records = {name: self._store.load_pair(name) for name in self.offline_pairs}
+            await self._store.save_pairs(
+                {name: with_rolled_back(record, hello.peer_serial) for name, record in records.items()}
+            )
+        self._start_handshakes(hello)
+
+    def _start_handshakes(self, hello: Hello) -> None:
+        self.rpc = RpcConnection(self.link.send, self._rpc_handler)
+        self._peer_pairs = {pair.name: pair for pair in hello.pairs}
+        for group in self.groups:
+            group.on_link_up(self._peer_pairs)
+        self._alua_sync.send_states()
+        self._failover.send_heartbeat()
+        self._generations.on_link_up(hello)
+        self.publish_facts(self._published_facts)
+
+    def _on_pairs_advertised(self, pairs: Mapping[str, AdvertisedPair], changed: Collection[str]) -> None:
+        """Handle a PAIRS frame. A pair that is not among the ``changed`` ones stays connected, but may have grown."""
+        before, self._peer_pairs = self._peer_pairs or {}, pairs
+        self._barrier.run_first(self._restart_handshakes(changed))
+        for name, control in self.controls.items():
+            if name in changed or name not in pairs or pairs[name] == before.get(name):
+                continue
+            control.growth.on_peer_resized(pairs[name])
+            if control.pair.handshake.reject_reason:  # the peer's volume may have been too small
+                self.advertise([name], [control.replica.identity.group])
+
+    async def _restart_handshakes(self, changed: Collection[str]) -> None:
+        """Repeat the handshake for each pair that the peer has reconfigured.
+
+        These pairs handle this like a link loss followed by a reconnection.
+        """
+        controls = [control for name, control in self.controls.items() if name in changed]
+        await asyncio.gather(*(control.on_link_down("pair reconfigured on the peer") for control in controls))
+        if self._peer_pairs is not None:
+            for group in self._groups_containing(changed):
+                group.on_link_up(self._peer_pairs, changed)
+
+    async def _on_link_down(self, reason: str) -> None:
+        await self._barrier.reset()  # deliver link-up and the received frames to the pairs before link-down
+        if self.rpc is not None:
+            self.rpc.close()
+        self.rpc = self._peer_pairs = None
+        self.received_facts = b""
+        self._failover.on_link_down()
+        self._generations.on_link_down()
+        await asyncio.gather(*(control.on_link_down(reason) for control in self.controls.values()))
+
+    def _try_apply_write(self, frame: Frame) -> bool:
+        control = self._by_ldev.get(frame.pair)
+        return control is not None and control.pair.s_vol.try_apply_write(frame)
+
+    def _is_dispensable(self, ldev: int) -> bool:
+        """Return True if the peer accepts writes without this replica, as in every stretched pair."""
+        control = self._by_ldev.get(ldev)
+        return control is not None and control.replica.record.committed.effective_fence is FenceLevel.NEVER
+
+    def _on_write_stalled(self, ldev: int) -> None:
+        if control := self._by_ldev.get(ldev):
+            control.pair.s_vol.on_write_stalled()
+
+    async def _on_frame(self, frame: Frame) -> None:
+        await self._barrier.admit()
+        if frame.type is FrameType.PORT_GROUPS:
+            self._alua_sync.receive(frame)
+        elif frame.type is FrameType.HEARTBEAT:
+            self._failover.on_heartbeat(frame)
+        elif frame.type is FrameType.RPC:
+            if self.rpc is not None:
+                self.rpc.receive(frame)
+        elif frame.type is FrameType.HEALTH:
+            self.received_facts = bytes(frame.payload)
+        elif frame.type is FrameType.GENERATION:
+            await self._generations.receive(frame)
+        elif frame.type is FrameType.PAIRS:
+            advertised, changed = decode_pairs(frame.payload)
+            self._on_pairs_advertised({pair.name: pair for pair in advertised}, changed)
+        elif control := self._by_ldev.get(frame.pair):
+            await control.receive(frame)
+        else:
+            self.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.NO_SUCH_PAIR))
+
+
+def _describe_pair(control: PairControl) -> AdvertisedPair:
+    identity, volume = control.replica.identity, control.replica.volume
+    return AdvertisedPair(
+        identity.name,
+        identity.ldev,
+        volume.size_bytes,
+        volume.block_length,
+        identity.is_quorum,
+        control.group.name,
+        identity.fence,
+        identity.volume_id,
+        identity.is_stretched,
+        identity.uses_leases,
+        identity.is_thin,
+        identity.physical_block_length,
+    )

@@ -1,0 +1,338 @@
+"""Configuration reload: applies a changed configuration to a running array. [IO]
+
+A reload validates the new configuration, opens the added volumes, replaces the changed pairs and grows volumes. If any
+of these steps fails, the old configuration remains in effect, except that a volume that has grown stays larger. Only
+then does it remove and add LUNs and apply the remaining settings.
+
+An offline volume is not part of the configuration in effect, so a reload that finds it usable adds it like a new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from storage_model.errors import UserError
+from storage_model.pair.states import PairRole
+from storage_model.volume import VolumeError
+from target.array.array import Array
+from target.array.backends import backing_size_bytes
+from target.array.fault_control.fault_files import FaultFileWatcher, read_fault_files
+from target.array.reload_connections import changing_connections
+from target.configuration.config import ArrayConfig
+from target.configuration.credentials import load_access_rules
+from target.configuration.document import describe_changes
+from target.configuration.drop_ins import Document
+from target.configuration.lun_history import update_history
+from target.configuration.pairs import PairConfig
+from target.configuration.reload import PairChanges, check_new_size, pair_changes, volume_changes
+from target.configuration.secret_digests import changed_secrets
+from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
+from target.configuration.volumes import VolumeConfig
+from target.runtime.background_tasks import gather_all
+from target.runtime.worker_threads import WorkerThreads
+from target.scsi.unit.logical_unit import LogicalUnit
+from target.state.drop_in_store import DropInChanges, DropInStore
+
+if TYPE_CHECKING:
+    from target.replication.control.control import PairControl
+
+log = logging.getLogger("pairvol.array")
+
+MAX_LOGGED_CHANGES = 8
+
+_UnitsByVolume = Mapping[str, LogicalUnit]
+
+
+ConfigReader = Callable[[Mapping[str, Document]], ArrayConfig]
+"""A function that reads the configuration file, and merges the given drop-ins and the options. Raises UserError."""
+Preparation = Callable[[ArrayConfig], Awaitable[None]]
+
+
+class DropIns:
+    """The drop-ins and generated secrets of a running array. Their I/O runs on a thread, and raises UserError.
+
+    ``documents`` has the drop-ins of the latest start or reload, by name.
+    """
+
+    def __init__(self, store: DropInStore, threads: WorkerThreads) -> None:
+        self.store = store
+        self.documents = store.read_all()
+        self._threads = threads
+
+    def read(self, name: str) -> Document | None:
+        """Return a copy of the drop-in ``name``, or None if it does not exist."""
+        return copy.deepcopy(self.documents.get(name))
+
+    async def write_secret(self, name: str, data: bytes | None) -> str:
+        """Write the secret file ``name``, or remove it if ``data`` is None. Return its path for use in a drop-in."""
+        return await self._threads.run(partial(self.store.write_secret, name, data))
+
+
+class Reloader:
+    """The only path for changes of the configuration: SIGHUP, ``--reload`` and the management commands.
+
+    It runs one reload at a time. ``config`` is the latest accepted configuration, which includes offline volumes.
+    """
+
+    def __init__(self, array: Array, faults: FaultFileWatcher, read_config: ConfigReader) -> None:
+        self._array = array
+        self._faults = faults
+        self._read_config = read_config
+        self._lock = asyncio.Lock()
+        self._threads = WorkerThreads(1, "pairvol-config")
+        self._config = array.config
+        state_dir = array.config.state_dir
+        self._drop_ins = None if state_dir is None else DropIns(DropInStore(Path(state_dir)), self._threads)
+        self.lun_history = () if self._drop_ins is None else self._drop_ins.store.read_lun_history()
+
+    @property
+    def config(self) -> ArrayConfig:
+        return replace(self._config, iqn=self._array.config.iqn, serial=self._array.config.serial)
+
+    @property
+    def drop_ins(self) -> DropIns:
+        """The array's drop-ins. Raises UserError if it has no state directory."""
+        if self._drop_ins is None:
+            raise UserError("this command needs a state directory; restart the array with --state-dir DIR")
+        return self._drop_ins
+
+    async def reload_on(self, signal: asyncio.Event) -> None:
+        """Reload whenever ``signal`` is set, until cancelled. Signals that arrive during a reload cause one more."""
+        while await signal.wait():
+            signal.clear()
+            await self.reload()
+
+    async def reload(self) -> str | None:
+        """Read the configuration again and apply it. Log the result; return None or the error message."""
+        try:
+            await self.apply({})
+        except UserError as error:
+            log.error("%s", error)
+            return str(error)
+        return None
+
+    async def apply(self, changes: DropInChanges, prepare: Preparation | None = None) -> list[str]:
+        """Make ``changes`` to the drop-ins and reload. Return one line for each setting that has changed.
+
+        The drop-ins are written before they take effect, so a restart after a crash completes the change. If the reload
+        fails, they are restored. ``prepare`` receives the validated configuration before either. Raises UserError.
+        """
+        async with self._lock:
+            before, digests = self.config, self._array.secret_digests
+            try:
+                await self._apply(changes, prepare)
+            except (UserError, VolumeError, OSError) as error:
+                prefix = "" if changes else "configuration not reloaded (the old one remains in effect): "
+                raise UserError(f"{prefix}{error}") from None
+            except Exception as error:  # a bug in the reload must not stop the array
+                log.debug("reload", exc_info=error)
+                failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
+                raise UserError(failure) from None
+            reread = [
+                f"{key}: the contents have changed" for key in changed_secrets(digests, self._array.secret_digests)
+            ]
+            lines = await self._threads.run(partial(describe_changes, before, self.config)) + reread
+            logged = lines if len(lines) <= MAX_LOGGED_CHANGES else [*lines[:MAX_LOGGED_CHANGES], "and more"]
+            log.info("configuration reloaded%s", f": {'; '.join(logged)}" if logged else "")
+            return lines
+
+    async def _apply(self, changes: DropInChanges, prepare: Preparation | None) -> None:
+        drop_ins = self.drop_ins if changes else self._drop_ins
+        old = {} if drop_ins is None else await self._threads.run(drop_ins.store.read_all)
+        new = {name: document for name, document in {**old, **changes}.items() if document is not None}
+        config = await self._threads.run(partial(self._read_config, new))
+        read_fault_files(config)
+        if prepare is not None:
+            await prepare(config)
+        sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
+        try:
+            await self._write(changes)
+            await reload_array(self._array, config)
+        except Exception:
+            # A volume that has grown keeps its drop-in, because it could not be opened again with the old size.
+            volumes = self._array.volumes.items()
+            grown = {f"volume-{name}" for name, each in volumes if each.size_bytes > sizes.get(name, each.size_bytes)}
+            await self._write({name: old.get(name) for name in reversed(list(changes)) if name not in grown})
+            if drop_ins is not None:
+                drop_ins.documents |= {name: new[name] for name in grown if name in new}
+            raise
+        if drop_ins is not None:
+            drop_ins.documents = new
+        self._config = config
+        self._faults.watch(config)
+        await self.record_luns()
+
+    async def record_luns(self) -> None:
+        """Persist the LUNs of the configuration in effect, so that a later edit does not renumber them."""
+        history = update_history(self.lun_history, self._config.volumes)
+        if self._drop_ins is not None and history != self.lun_history:
+            try:
+                await self._threads.run(partial(self._drop_ins.store.write_lun_history, history))
+                self.lun_history = history
+            except UserError as error:
+                log.warning("%s; volumes without a lun key may be renumbered when an earlier one is removed", error)
+
+    async def _write(self, changes: DropInChanges) -> None:
+        if changes:
+            await self._threads.run(partial(self.drop_ins.store.write, changes))
+
+
+async def reload_array(array: Array, config: ArrayConfig) -> None:
+    """Apply the reloadable parts of ``config``: volumes, pairs, access rules, the link, the witness and others.
+
+    Raises UserError if any other setting has changed, and UserError or VolumeError if a change cannot be applied.
+    """
+    old = array.config
+    config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
+    config = keep_equivalent_paths(old, config)
+    check_no_misplaced_files(config)
+    array.exports.check_luns_free(config.volumes)
+    access = load_access_rules(config.access, config.discovery, config.volumes)
+    offline = await array.probe_offline(config)
+    config = offline.remove_from(config)
+    volumes = volume_changes(old, config)
+    sizes = {volume.name: _new_size_bytes(array, volume, config.source) for volume in volumes.retained}
+    growing = [volume for volume in volumes.retained if sizes[volume.name] != array.volumes[volume.name].size_bytes]
+    pairs = pair_changes(old, config)
+    async with changing_connections(array, config), array.stage_volumes(config, volumes.added, sizes) as staged:
+        units = {volume.config.name: volume.unit for volume in staged}
+        units |= {volume.name: array.units[volume.lun] for volume in old.volumes}
+        await _change_pairs(array, config, pairs, units, {volume: sizes[volume.name] for volume in growing})
+    for volume in volumes.removed:
+        await array.remove_volume(volume)
+    array.set_offline(offline)
+    await array.flush_after_crash({volume.name for volume in volumes.added})
+    for added in staged:
+        array.add_volume(added)
+    for volume in volumes.retained:
+        array.update_visibility(volume)
+    await array.apply_settings(old, *access, {volume.lun for volume in volumes.retained})
+    array.restores.resume()
+
+
+def _new_size_bytes(array: Array, config: VolumeConfig, source: str) -> int:
+    """Return the size that a volume has under its new ``config``. Raises UserError if it cannot change to that size."""
+    volume = array.volumes[config.name]
+    return check_new_size(config, volume.size_bytes, backing_size_bytes(volume, config), source)
+
+
+async def _change_pairs(
+    array: Array, new: ArrayConfig, pairs: PairChanges, units: _UnitsByVolume, sizes: Mapping[VolumeConfig, int]
+) -> None:
+    """Apply the pair changes and the volume growth of a reload.
+
+    The steps are: detach the removed pairs, grow volumes to ``sizes``, make ``new`` the array's configuration, and
+    attach the added pairs. The logical units of these pairs accept no commands during these steps, so hosts retry.
+    Growth alone does not interrupt a pair. On failure, restores the old pairs and raises UserError or VolumeError.
+    """
+    old, peer = array.config, array.peer
+    changed = {pair.name: units[pair.volume] for pair in (*pairs.removed, *pairs.added)}
+    array.reloading_pairs = frozenset(changed)
+    retired: list[PairControl] = []
+    attached: Sequence[PairConfig] = ()
+    for unit in changed.values():
+        unit.tasks.close()
+    try:
+        await gather_all(_drain(array, unit, new.source) for unit in changed.values())
+        _check_pairs_can_change(array, pairs, units, new.source)
+        if peer is not None:
+            retired = [peer.controls[pair.name] for pair in pairs.removed]
+        await _retire(retired)
+        for pair in pairs.removed:
+            array.detach_pair(units[pair.volume], pair)
+        try:
+            for volume, size_bytes in sizes.items():
+                await array.grow_volume(volume, size_bytes)
+            array.set_config(new)
+            array.attach_pairs(pairs.added, units)
+            attached = pairs.added
+        except BaseException:
+            attached = _restore_pairs(array, old, pairs.removed, units)
+            raise
+    finally:
+        await array.start_pairs(attached)
+        for control in retired:
+            if peer is not None and (successor := peer.controls.get(control.replica.identity.name)):
+                successor.inherit_from(control)
+        array.reloading_pairs = frozenset()
+        for unit in changed.values():
+            unit.tasks.open()
+        if peer is not None and (retired or attached):
+            peer.advertise(changed.keys(), {pair.group for pair in (*pairs.removed, *pairs.added)})
+
+
+async def _retire(controls: Sequence[PairControl]) -> None:
+    """Shut down the pairs that a reload detaches, and each consistency group that has no other pair."""
+    for group in dict.fromkeys(control.group for control in controls):
+        if sum(control.group is group for control in controls) == len(group.pairs):
+            await group.stop()
+    await gather_all(control.retire() for control in controls)
+
+
+async def _drain(array: Array, unit: LogicalUnit, source: str) -> None:
+    """Wait for the commands in flight on ``unit``. Raises UserError on timeout."""
+    if not await array.try_drain(unit):
+        raise UserError(
+            f"{source}: LUN {unit.lun}: timed out waiting for commands in flight, so its pair cannot change;"
+            " reload again later"
+        )
+
+
+def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVolume, source: str) -> None:
+    """Raise UserError unless the reload can safely detach and attach the affected pairs.
+
+    A pair to detach must be SMPL, with no state change in progress or in doubt, and its disk must not be stalled. No
+    affected volume may have reservations or registrations.
+    """
+    for pair in pairs.removed:
+        assert array.peer is not None
+        replica = array.peer.controls[pair.name].replica
+        if replica.role is not PairRole.SMPL:
+            raise UserError(
+                f"{source}: pair {pair.name} is in state {replica.state.name}, so its settings and its group cannot"
+                f" change; run pairctl delete {pair.name}, reload, and create the pair again"
+            )
+        if replica.change_lock.locked() or not replica.has_nothing_prepared:
+            raise UserError(
+                f"{source}: pair {pair.name} has a state change in progress or in doubt; reload again when it has"
+                " completed and the peer is connected"
+            )
+    for pair in (*pairs.removed, *pairs.added):
+        if units[pair.volume].reservation.is_in_use:
+            raise UserError(
+                f"{source}: pair {pair.name} cannot change while hosts have reserved volume {pair.volume} or are"
+                " registered with it"
+            )
+    if stalled := [pair.volume for pair in pairs.removed if array.filters.is_stalled(pair.volume)]:
+        raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled; reload again when it has recovered")
+
+
+def _restore_pairs(
+    array: Array, old: ArrayConfig, pairs: Sequence[PairConfig], units: _UnitsByVolume
+) -> Sequence[PairConfig]:
+    """Undo a failed reload: restore the configuration ``old`` and attach its detached ``pairs`` again.
+
+    Returns the pairs that were attached. If attaching fails, the pairs are dropped from the configuration in effect, so
+    that the next reload adds them.
+    """
+    try:
+        array.set_config(old)
+        array.attach_pairs(pairs, units)
+    except UserError as error:
+        names = ", ".join(pair.name for pair in pairs)
+        log.error(
+            "pair %s: cannot be restored after a failed reload: %s; the pair is not replicated until the next"
+            " successful reload",
+            names,
+            error,
+        )
+        array.set_config(replace(old, pairs=tuple(pair for pair in old.pairs if pair not in pairs)))
+        return ()
+    return pairs

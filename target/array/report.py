@@ -1,0 +1,107 @@
+"""Construction of the array status report (LUs, sessions, problems), filtered by the requester's LUN mask. [IO]"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from storage_model import __version__
+from storage_model.health.report import Health
+from storage_model.nexus import ITNexus
+from storage_model.protocol.array_report import ArrayReport, FaultReport, SessionReport, UnitReport
+from target.configuration.config import ArrayConfig
+from target.faults.injector import FaultInjector
+from target.iscsi.portal import IscsiPortal
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.io_statistics import IoStatistics
+from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.lun_mask import Privilege
+
+if TYPE_CHECKING:
+    from target.array.peer import Peer
+
+
+def build_array_report(
+    config: ArrayConfig,
+    base: Path,
+    since: float,
+    server: DeviceServer,
+    portal: IscsiPortal,
+    get_health: Callable[[Collection[int] | None], Health],
+    nexus: ITNexus,
+    peer: Peer | None,
+) -> ArrayReport:
+    """Build the status report for ``nexus``.
+
+    ``base`` is the base directory of relative volume paths, and ``since`` the array's start time as a Unix timestamp.
+    If LUN masking restricts the nexus, the report has only its visible LUs, its own initiator's sessions, and no
+    array-wide problems. A host gets neither the sessions of other initiators nor the locations of backing stores.
+    ``get_health`` returns the health of the given LUNs, or of the whole array for None.
+    """
+    visible = server.visible_units(nexus)
+    sees_all_luns = not server.has_lun_list(nexus)
+    is_host = not server.permits(nexus, Privilege.MONITOR)
+    sees_all_sessions = sees_all_luns and not is_host
+    volumes = {volume.lun: volume for volume in config.volumes}
+    locations: Mapping[int, str] = {
+        lun: volume.remote_url or "memory" if volume.file is None else str(base / volume.file)
+        for lun, volume in volumes.items()
+    }
+    health = get_health(None if sees_all_sessions else visible.keys())
+    return ArrayReport(
+        config.iqn,
+        config.serial,
+        __version__,
+        since,
+        time.time(),
+        tuple(
+            _build_unit_report(unit, volumes[lun].name, "hidden" if is_host else locations[lun], server.faults)
+            for lun, unit in sorted(visible.items())
+            if lun in volumes
+        ),
+        tuple(
+            SessionReport(
+                host.initiator_name,
+                host.isid.hex(),
+                connection.peer,
+                connection.portal_group_tag,
+                connection.login_time,
+            )
+            for connection in portal.logged_in
+            if (host := connection.nexus) is not None
+            and (sees_all_sessions or host.initiator_name == nexus.initiator_name)
+        ),
+        health.list_causes() if sees_all_luns else (),
+        peer.link.is_up if peer is not None and sees_all_luns else None,
+        peer.missing_pairs if peer is not None and sees_all_luns else (),
+        health,
+    )
+
+
+def _build_unit_report(unit: LogicalUnit, name: str, location: str, faults: FaultInjector) -> UnitReport:
+    if unit.io_stats is None:
+        unit.io_stats = IoStatistics(time.monotonic)
+    statistics, reservation = unit.io_stats, unit.reservation
+    reserved = str(reservation.persistent) if reservation.persistent.is_in_use else ""
+    if reservation.holder is not None:
+        reserved = f"RESERVE by {reservation.holder.initiator_name}"
+    return UnitReport(
+        unit.lun,
+        name,
+        unit.volume.size_bytes,
+        unit.block_length,
+        location if unit.gateway is None else f"{location} ({unit.gateway.role})",
+        "" if unit.pair is None else unit.pair.status().pair_name,
+        reserved,
+        statistics.reads.commands,
+        statistics.reads.total_bytes,
+        statistics.writes.commands,
+        statistics.writes.total_bytes,
+        tuple(
+            FaultReport(str(each.fault), each.hits, each.is_active)
+            for each in faults.faults
+            if each.fault.match.lun in (None, unit.lun)
+        ),
+    )

@@ -1,0 +1,162 @@
+"""The pairs' part in the restore of a snapshot: suspend them with their P-VOLs here, and resync them afterwards. [C]
+
+The restore then equals unmirrored writes to a suspended P-VOL. The peer is durably stale and takes no writes, nothing
+fails over, and the dirty bits select the regions to resync. While the volumes are being restored they report busy, so
+that no epoch that mirrors can commit.
+"""
+
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
+
+from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import DirtyBitmap
+from storage_model.pair.record import MIRRORED_STATES, PairRefused
+from storage_model.pair.replica_state import DataState
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
+from storage_model.volume import VolumeError
+from target.replication.control.control import PairControl
+from target.replication.data_path.host_access import AccessCase, classify_access
+from target.replication.replica.replica import Replica
+
+log = logging.getLogger("pairvol.pair")
+
+POLL_SECONDS = 0.05
+SETTLE_SECONDS = 10.0
+"""How long a restore waits for a copy or a pair change to end, before it is refused."""
+_RETRY_SECONDS = 0.5
+_TRANSIENT_REFUSALS = (Refusal.BUSY, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.EPOCH_CHANGED, Refusal.PEER_UNREACHABLE)
+
+
+class RestoredPairs:
+    """The pairs ``restored``, which are of one group and may be none, during one restore.
+
+    ``controls`` also has the other members of a stretched group, because its P-VOLs move and fail over together.
+    """
+
+    def __init__(self, restored: Sequence[PairControl], group: Sequence[PairControl]) -> None:
+        self._restored = restored
+        paired = [each for each in restored if each.replica.role is not PairRole.SMPL]
+        is_stretched = any(each.replica.identity.is_stretched for each in paired)
+        others = [each for each in group if each.replica.is_member and each not in paired]
+        self.controls = paired + others if is_stretched else paired
+        self._is_whole_group = is_stretched or not others
+        self.to_resync: Sequence[PairControl] = ()
+        """The pairs that :meth:`resync` resumes. Until the data has changed, those that were split stay split."""
+
+    async def suspend(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Move the P-VOLs to this array, and split the pairs that are mirroring. Raises UserError."""
+        for each in self.controls:
+            _check_usable(each.replica, can_swap=self._is_whole_group)
+        self.to_resync = [each for each in self.controls if each.replica.state is not PairState.PSUS]
+        waited_seconds = 0.0
+        while control := next((each for each in self.controls if not _is_suspended_p_vol(each.replica)), None):
+            replica, problem = control.replica, ""
+            if all(each.replica.state is not PairState.COPY for each in self.controls):
+                _check_usable(replica, can_swap=self._is_whole_group)
+                verb = PairVerb.SPLIT if replica.role is PairRole.P_VOL else PairVerb.SWAP_RESYNC
+                states = {each.replica.state for each in self.controls}
+                try:
+                    await self._request(control, verb, as_group=PairState.PSUE not in states)
+                    continue
+                except PairRefused as refused:
+                    problem = f"pair {replica.identity.name} cannot be suspended for the restore: {refused}"
+                    if refused.refusal not in _TRANSIENT_REFUSALS:
+                        raise UserError(f"{problem}; see pairctl health") from None
+            if (waited_seconds := waited_seconds + POLL_SECONDS) > SETTLE_SECONDS:
+                problem = problem or f"pair {replica.identity.name} is resyncing"
+                raise UserError(f"{problem}; repeat the command when it is in PAIR (see pairctl watch)")
+            await sleep(POLL_SECONDS)
+
+    async def _request(self, control: PairControl, verb: PairVerb, *, as_group: bool) -> None:
+        epoch = control.replica.record.committed.epoch
+        await control.request(PairRequest(verb, control.serial, epoch, group=as_group and self._is_whole_group))
+
+    @asynccontextmanager
+    async def locked(self) -> AsyncIterator[None]:
+        """Exclude pair changes and host writes during the block. Raises UserError unless the pairs can be restored."""
+        if not self._restored:
+            yield
+            return
+        names = [each.replica.identity.name for each in self._restored]
+        async with self._restored[0].group.replicas.lock_and_quiesce(names):
+            for name, control in zip(names, self._restored, strict=True):
+                replica = control.replica
+                is_settled = replica.role is PairRole.SMPL or _is_suspended_p_vol(replica)
+                if not (is_settled and replica.has_nothing_prepared) or replica.group.is_partitioned:
+                    raise UserError(f"pair {name} is changing; see pairctl health, and repeat the command")
+                if control.growth.target_bytes > replica.size_bytes:
+                    raise UserError(f"pair {name} is growing; repeat the command when pairctl volume grow has ended")
+                _check_usable(replica, can_swap=False)
+            yield
+
+    async def mark_changes(self, list_changes: Callable[[str], Awaitable[Iterable[tuple[int, int]]]]) -> None:
+        """Durably record that the peer is stale, and mark the byte ranges that ``list_changes`` returns for a volume.
+
+        Raises VolumeError, or UserError if a pair has changed since it was suspended, such as by a takeover.
+        """
+        async with self.locked():
+            for control in self._restored:
+                if (replica := control.replica).role is not PairRole.SMPL:
+                    ranges = await list_changes(replica.identity.volume_name)
+                    await control.pair.p_vol.admit_unmirrored_write()
+                    await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
+
+    async def resync(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Start the resync as soon as the peer is connected, except for pairs that an operator changes until then."""
+        split = {each: each.replica.record.committed.epoch for each in self.to_resync if _is_split_p_vol(each.replica)}
+        if any(each.replica.state is PairState.PSUE for each in self.to_resync):
+            self.controls[0].group.start_auto_resync()  # it was refused during the restore
+        while due := [each for each, epoch in split.items() if each.replica.record.committed.epoch == epoch]:
+            try:
+                if due[0].replica.is_connected and not any(each.replica.hooks.is_busy() for each in due):
+                    await self._request(due[0], PairVerb.RESYNC, as_group=len(due) == len(self.controls))
+                    continue
+            except (PairRefused, VolumeError) as error:
+                if not (isinstance(error, PairRefused) and error.refusal in _TRANSIENT_REFUSALS):
+                    name = due[0].replica.identity.name
+                    log.warning("pair %s: resync after the restore refused: %s; see pairctl health", name, error)
+                    return
+            await sleep(_RETRY_SECONDS)
+
+    async def mark_damaged(self) -> None:
+        """Durably mark the replicas as rolled back, so that a half-restored one is neither served nor copied."""
+        for control in self._restored:
+            async with control.replica.change_lock:
+                await control.replica.save_rolled_back({control.serial})
+            control.replica.send_status()
+
+
+def _is_suspended_p_vol(replica: Replica) -> bool:
+    return replica.role is PairRole.P_VOL and replica.state not in MIRRORED_STATES
+
+
+def _is_split_p_vol(replica: Replica) -> bool:
+    return replica.role is PairRole.P_VOL and replica.state is PairState.PSUS
+
+
+def _check_usable(replica: Replica, *, can_swap: bool) -> None:
+    """Raise UserError unless ``replica`` accepts writes that the peer lacks, or will after a swap or a split."""
+    name, case = replica.identity.name, classify_access(replica)
+    if replica.state is PairState.COPY:
+        return
+    if replica.role is PairRole.S_VOL and replica.state is not PairState.PAIR:
+        raise UserError(
+            f"pair {name} is suspended, and this site has its S-VOL; first resync it (see pairctl health) or, if the"
+            f" peer is lost, run pairctl takeover {name} --force"
+        )
+    if replica.role is PairRole.S_VOL:
+        if not can_swap:
+            raise UserError(f"this site has the S-VOL of pair {name}; first run pairctl takeover {name} here")
+    elif replica.record.is_s_vol_writable:
+        raise UserError(
+            f"pair {name} has a writable S-VOL, whose changes would be lost; first run pairctl resync {name}"
+        )
+    elif case is AccessCase.P_VOL_FENCE_LEVEL:
+        raise UserError(
+            f"pair {name} is suspended, and its fence level blocks writes; first resync it or, if the peer is lost, run"
+            f" pairctl takeover {name} --force"
+        )
+    elif case not in (AccessCase.P_VOL, AccessCase.SMPL) or replica.current.data is not DataState.UP_TO_DATE:
+        raise UserError(f"the replica of pair {name} at this site is not current; first repair it (see pairctl health)")

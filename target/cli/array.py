@@ -1,0 +1,584 @@
+"""The ``pairvol-array`` command: argument parsing, signal handling, and running the array until it is stopped. [IO]"""
+
+import argparse
+import asyncio
+import logging
+import os
+import resource
+import signal
+import sys
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+from storage_model import __version__
+from storage_model.errors import UserError
+from storage_model.options.address import Address, is_loopback
+from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
+from storage_model.options.suggestion import did_you_mean
+from storage_model.process.accepting import log_accept_failures
+from storage_model.process.locations import default_state_dir
+from storage_model.process.service import configure_logging, sd_notify
+from storage_model.process.standard_streams import non_blocking_streams, print_checked
+from storage_model.volume import VolumeError
+from target.array.array import Array
+from target.array.fault_control.control import Testbed
+from target.array.fault_control.fault_files import FaultFileWatcher, read_fault_files
+from target.array.reload import Reloader
+from target.cli.control_socket import send_command, serving_commands
+from target.cli.deferred_imports import import_deferred_modules
+from target.configuration.access import check_luns, parse_access_option, parse_discovery_option
+from target.configuration.config import (
+    DEFAULT_PORTAL,
+    ArrayConfig,
+    assign_default_files,
+    check_iqn,
+    parse_background_rate,
+    parse_document,
+    parse_toml,
+)
+from target.configuration.credentials import load_access_rules, load_link_security, load_web_token, load_witness
+from target.configuration.document import volume_table
+from target.configuration.drop_ins import Document, merge_drop_ins, name_drop_in
+from target.configuration.login import override_login
+from target.configuration.lun_history import assign_numbers
+from target.configuration.portals import parse_portal_option, replace_portals
+from target.configuration.table import parse_address
+from target.configuration.volume_files import make_paths_absolute
+from target.configuration.volumes import parse_volume_option
+from target.configuration.web import WebConfig, override_web
+from target.management.context import Context
+from target.management.service import ManagementService
+from target.runtime.event_loop import new_event_loop
+from target.runtime.memory_tuning import tune_gc, tune_malloc
+from target.runtime.signals import handle_signals
+from target.runtime.site_log import log_site_names
+from target.state.drop_in_store import DropInStore
+from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
+
+log = logging.getLogger("pairvol.array")
+
+MAX_DESCRIPTORS = 1 << 16
+"""The RLIMIT_NOFILE soft limit that the array requests. Each volume and each connection needs a file descriptor."""
+
+_EPILOG = """\
+examples:
+  pairvol-array --portal 127.0.0.1:3260 --volume 256MiB
+  pairvol-array --volume 64MiB,file=disk.img,block=4096 --volume 1GiB
+  pairvol-array --volume 10GiB,file=data.img,full --volume file=install.iso,write-protected,removable
+  pairvol-array --example site-a >site-a.toml && pairvol-array --config site-a.toml --state-dir state-a
+
+volume settings for --volume (a [[volumes]] section has equivalent keys):
+  SIZE             the capacity, such as 256MiB or 10GiB; must come first
+  file=PATH        store the data in this file or block device; SIZE is optional if it exists
+  rbd=POOL/IMAGE   serve this Ceph RBD image; omit SIZE. Optional: ceph-conf=FILE and ceph-user=NAME.
+                   Arrays with different portal group tags can share an image: one is active, the others standby
+  nbd=URI          serve this NBD export (nbd://HOST/NAME or nbd+unix://?socket=PATH); omit SIZE
+  memory           keep the data in memory; it is lost at exit. Without file, rbd, nbd or memory, the volume is
+                   a file in --state-dir if that is given, and otherwise in memory
+  block=512|4096   logical block size in bytes (default: 512)
+  physical=SIZE    physical block size reported to hosts for alignment (default: the logical block size)
+  thin | full      thin (default): allocate space on write and free it on UNMAP; full: allocate it at creation
+  write-protected  serve the volume read-only; several arrays can then share the file
+  removable        allow hosts to eject and load the medium
+  encrypted        encrypt the data with a key that SANITIZE can replace; a file's key is stored in PATH.key
+  name=NAME        the volume's name (default: volume0, volume1, ...)
+  vendor=TEXT      the vendor in the INQUIRY data (default: PAIRVOL); likewise product=TEXT and revision=TEXT
+  quorum           mark the volume as a cluster's quorum disk
+  faults=PATH      inject the faults in this file, which is read again when it changes. Each line is one fault,
+                   such as fail,on=read,lba=100; pairctl fault --help lists the syntax
+
+access rule settings for --access (an [[access]] section uses '_' for '-', and the lists addresses, luns and volumes):
+  initiator=PATTERN        match this iSCSI name or shell pattern (default: *)
+  address=NETWORK          match this source address, such as 192.0.2.0/24 or ::1; repeatable (default: any)
+  lun=N                    expose this LUN; repeatable (default: all)
+  volume=NAME              expose this volume, instead of lun; repeatable
+  read-only                reject writes
+  admin                    allow pair control and management with pairctl
+  chap-user=NAME           require CHAP with this user name, and one of the next two settings
+  chap-secret-file=FILE    read the CHAP secret from this file, which must be readable only by its owner
+  chap-secret-env=NAME     read the CHAP secret from this environment variable
+  mutual-user=NAME         authenticate the target with this user name if the initiator requests mutual CHAP
+  mutual-secret-file=FILE  read the mutual CHAP secret from this file
+  mutual-secret-env=NAME   read the mutual CHAP secret from this environment variable
+  --discovery and the [discovery] section accept only the chap- and mutual- settings.
+
+login keys for --login and the [login] section (RFC 7143; discovery sessions keep the defaults):
+  HeaderDigest, DataDigest   CRC32C or None; an initiator that does not accept the value cannot log in
+  InitialR2T, ImmediateData  Yes or No
+  MaxBurstLength, FirstBurstLength, MaxRecvDataSegmentLength (bytes), MaxOutstandingR2T, DefaultTime2Wait (seconds)
+
+output:
+  one iscsi:// URL per LUN and portal, the http:// URL of --fault-control, then the line "ready"
+
+signals:
+  SIGINT   stop
+  SIGTERM  request a logout from all initiators, then stop
+  SIGHUP   reload --config while serving: add, remove or grow volumes, and update pairs, access rules, portals, the
+           link, the witness, secrets, copy rates, ALUA states and redirects. --reload does the same, but waits for
+           the result and prints any error
+
+exit status:
+  0  stopped by a signal, or --check or --reload succeeded
+  2  invalid arguments or configuration, a startup failure, or a rejected reload
+"""
+
+
+class _Parser(argparse.ArgumentParser):
+    """An argument parser that raises a one-line UserError instead of printing the usage text."""
+
+    def error(self, message: str) -> NoReturn:
+        _, unknown, unrecognized = message.partition("unrecognized arguments: ")
+        guess = did_you_mean(unrecognized.split()[0], self._option_string_actions) if unknown else ""
+        raise UserError(f"{message}{guess} (see --help)")
+
+
+def find_examples() -> dict[str, Path]:
+    """Return the paths of the commented example configurations, by name."""
+    package = Path(__file__).parents[1]
+    folder = package / "examples"  # in an installed package; a checkout has them in scripts/examples
+    folder = folder if folder.is_dir() else package.parent / "scripts" / "examples"
+    return {file.stem: file for file in folder.glob("*.toml")}
+
+
+def argument_parser(program: str = "pairvol-array") -> argparse.ArgumentParser:
+    """Build the argument parser, which is also the source of the manual page and the shell completion."""
+    parser = _Parser(
+        program,
+        allow_abbrev=False,
+        description="A user-space iSCSI target with optional synchronous replication to a second array.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--config", metavar="FILE", help="read this TOML file; other options override its settings")
+    names = sorted(find_examples())
+    parser.add_argument(
+        "--example",
+        choices=names,
+        metavar="NAME",
+        help=f"print a commented example configuration and exit: {', '.join(names)}",
+    )
+    parser.add_argument(
+        "--portal",
+        action="append",
+        metavar="HOST:PORT[,TAG]",
+        help=f"listen for iSCSI at this address (default: {DEFAULT_PORTAL}) in portal group TAG (default: 1);"
+        " port 0 picks a free port; repeatable",
+    )
+    parser.add_argument(
+        "--advertise",
+        action="append",
+        metavar="HOST:PORT[,TAG]",
+        help="address that discovery reports for portal group TAG (default: 1), for NAT and containers; repeatable",
+    )
+    parser.add_argument(
+        "--discovery",
+        metavar="SETTING[,...]",
+        help="require CHAP for discovery sessions; see the settings below (default: no authentication)",
+    )
+    parser.add_argument(
+        "--volume",
+        action="append",
+        metavar="SIZE[,SETTING...]",
+        help="serve a volume; see the settings below; repeatable, with LUNs numbered from 0",
+    )
+    parser.add_argument(
+        "--access",
+        action="append",
+        metavar="SETTING[,...]",
+        help="add an access rule; see the settings below; repeatable, and the first matching rule applies"
+        " (default: every initiator may use every LUN)",
+    )
+    parser.add_argument(
+        "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"
+    )
+    parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated from the serial number)")
+    parser.add_argument("--copy-listen", metavar="HOST:PORT", help="override remote_copy.listen (replication link)")
+    parser.add_argument("--copy-peer", metavar="HOST:PORT", help="override remote_copy.peer (replication link)")
+    parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker")
+    for key, (metavar, text) in BROKER_KEYS.items():
+        parser.add_argument(broker_flag(key), metavar=metavar, help=text)
+    parser.add_argument(broker_flag(FORBIDDEN_KEY), help=argparse.SUPPRESS)
+    parser.add_argument(
+        "--background-rate",
+        metavar="SIZE",
+        help="bytes per second that SANITIZE and FORMAT UNIT may write; at least 1MiB (default: 128MiB)",
+    )
+    _add_fault_arguments(parser)
+    _add_operation_arguments(parser)
+    return parser
+
+
+def _add_fault_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--allow-faults", action="store_true", help="let initiators inject faults with pairctl fault; for tests only"
+    )
+    parser.add_argument(
+        "--fault-control",
+        metavar="HOST:PORT",
+        help="with --allow-faults: record requests, and serve the HTTP control interface at this loopback address",
+    )
+
+
+def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options for the state directory, monitoring, tracing, checking and reloading."""
+    parser.add_argument(
+        "--state-dir",
+        metavar="DIR",
+        help="directory for metadata, default volume files and the settings of pairvol init and pairctl"
+        " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
+    )
+    parser.add_argument(
+        "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra (http.listen)"
+    )
+    parser.add_argument("--http-token-file", metavar="FILE", help="file with the web UI's password (http.token_file)")
+    parser.add_argument("--http-other", metavar="URL", help="the peer's web UI, with the same password (http.other)")
+    parser.add_argument(
+        "--http-host", action="append", metavar="NAME", help="a DNS name of the web UI; repeatable (http.hosts)"
+    )
+    parser.add_argument(
+        "--trace",
+        action="append",
+        metavar="cdb|FILE.pcapng",
+        help="cdb: log each SCSI command; FILE.pcapng: capture the iSCSI traffic for Wireshark; repeatable",
+    )
+    parser.add_argument("--check", action="store_true", help="check that the array would start and serve all volumes")
+    parser.add_argument("--control-socket", metavar="PATH", help="accept --reload requests on this Unix socket")
+    parser.add_argument(
+        "--reload", action="store_true", help="reload the array that runs with --control-socket; wait for the result"
+    )
+    parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
+    parser.add_argument(
+        "--log-level",
+        choices=["debug", "info", "warning", "error"],
+        default="info",
+        help="minimum severity to log (default: info)",
+    )
+
+
+def load_configuration(
+    arguments: list[str] | None, drop_ins: Mapping[str, Document] | None = None
+) -> tuple[ArrayConfig, str]:
+    """Return the configuration and the log level for these arguments (None: ``sys.argv``). Raises UserError."""
+    options = argument_parser().parse_args(arguments)
+    return build_configuration(options, drop_ins), options.log_level
+
+
+def build_configuration(options: argparse.Namespace, drop_ins: Mapping[str, Document] | None = None) -> ArrayConfig:
+    """Return the configuration for the parsed arguments. Raises UserError.
+
+    The ``drop_ins`` (None: those in the state directory) override the ``--config`` file, and options override both.
+    """
+    if options.config and options.volume:
+        raise UserError("--volume: volumes come from the file when --config is given")
+    config = _read_files(options, drop_ins)
+    if options.portal or options.advertise:
+        config = _override_portals(config, options)
+    if options.access:
+        access = tuple(parse_access_option(text, number) for number, text in enumerate(options.access))
+        check_luns(access, {volume.lun for volume in config.volumes})
+        config = replace(config, access=config.access + access)
+    if options.discovery is not None:
+        config = replace(config, discovery=parse_discovery_option(options.discovery))
+    if options.login:
+        config = replace(config, login=override_login(config.login, options.login))
+    if options.iqn:
+        config = replace(config, iqn=check_iqn(options.iqn, "--iqn"))
+    if options.background_rate:
+        rate = parse_background_rate(options.background_rate, "--background-rate")
+        config = replace(config, background_rate=rate)
+    http = options.http, options.http_token_file, options.http_other, options.http_host
+    config = replace(config, web=override_web(config.web, *http))
+    if options.trace:
+        config = replace(config, trace=tuple(options.trace))
+    if options.allow_faults:
+        config = replace(config, allow_faults=True)
+    if (broker := broker_from_arguments(vars(options))) is not None:
+        config = replace(config, broker=broker)
+    listen, peer = options.copy_listen, options.copy_peer
+    if config.remote_copy is None and (listen or peer):
+        fix = f"add one to {config.source}" if options.config else "give --config FILE"
+        raise UserError(f"--copy-listen and --copy-peer require a [remote_copy] section; {fix}")
+    if config.remote_copy is not None and listen:
+        config = replace(config, remote_copy=replace(config.remote_copy, listen=parse_address(listen, "--copy-listen")))
+    if config.remote_copy is not None and peer:
+        config = replace(config, remote_copy=replace(config.remote_copy, peer=parse_address(peer, "--copy-peer")))
+    return config
+
+
+def _override_portals(config: ArrayConfig, options: argparse.Namespace) -> ArrayConfig:
+    """Apply ``--portal`` and ``--advertise``. Portal groups that they do not name keep the file's settings."""
+    overrides = [parse_portal_option(text) for text in options.portal or ()]
+    base_portals = () if options.volume and overrides else config.portals
+    portals, groups = replace_portals(base_portals, config.portal_groups, overrides, options.advertise or ())
+    return replace(config, portals=portals, portal_groups=groups)
+
+
+def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | None) -> ArrayConfig:
+    """Parse the drop-ins merged over ``--config`` or ``--volume``. With ``--access``, omit the file's access rules."""
+    document = _read_document(options.config) if options.config else {"array": {}}
+    state_dir = _find_state_dir(options, document)
+    if drop_ins is None:
+        drop_ins = {} if state_dir is None else DropInStore(Path(state_dir)).read_all()
+    source = options.config or f"{state_dir}/config.d"
+    if options.volume:
+        config = _config_from_options(options, state_dir)
+        if not drop_ins:
+            return config
+        document["volumes"] = [volume_table(volume) for volume in config.volumes]
+    elif not (options.config or drop_ins):  # a blank array would report that it is healthy
+        raise UserError(
+            f"nothing to serve: give --volume SIZE or --config FILE, or set up {state_dir} with pairvol init or"
+            " pairvol join (see --help)"
+        )
+    if options.access:
+        document.pop("access", None)
+    if state_dir is not None and isinstance(document.get("array"), dict):
+        document["array"]["state_dir"] = state_dir = os.path.abspath(state_dir)
+        document = merge_drop_ins(document, drop_ins, state_dir)
+        history = DropInStore(Path(state_dir)).read_lun_history()
+        document["volumes"] = assign_numbers(document.get("volumes", []), history)
+    credentials = os.environ.get("CREDENTIALS_DIRECTORY")
+    try:
+        return parse_document(document, source, os.path.abspath(credentials) if credentials else None)
+    except UserError as error:
+        raise UserError(name_drop_in(str(error), source, drop_ins, state_dir or "")) from None
+
+
+def _read_document(name: str) -> Document:
+    try:
+        return parse_toml(Path(name).read_text(encoding="utf-8"), name)
+    except (OSError, UnicodeDecodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "not UTF-8"
+        raise UserError(f"{name}: {reason}") from None
+
+
+def _find_state_dir(options: argparse.Namespace, document: Document) -> str | None:
+    if options.state_dir or options.volume:
+        return os.path.abspath(options.state_dir) if options.state_dir else None
+    match document:
+        case {"array": {"state_dir": str(state_dir)}}:
+            return str(Path(options.config).parent / state_dir)
+    return None if options.config else str(default_state_dir())
+
+
+def _config_from_options(options: argparse.Namespace, state_dir: str | None) -> ArrayConfig:
+    volumes = tuple(make_paths_absolute(parse_volume_option(text, lun)) for lun, text in enumerate(options.volume))
+    names: set[str] = set()
+    for volume in volumes:
+        if volume.name in names:
+            raise UserError(f"--volume: name={volume.name} is used twice")
+        names.add(volume.name)
+    portals = (parse_address(DEFAULT_PORTAL, "--portal"),)
+    return assign_default_files(ArrayConfig(state_dir=state_dir, portals=portals, volumes=volumes))
+
+
+def _check_config(config: ArrayConfig) -> None:
+    """Run ``--check``: validate the secrets, certificates and fault files. Raises UserError."""
+    load_access_rules(config.access, config.discovery, config.volumes)
+    if config.remote_copy is not None:
+        load_link_security(config.remote_copy)
+        if config.witness is not None:
+            load_witness(config.witness, config.remote_copy.peer.host)
+    if config.web is not None:
+        load_web_token(config.web)
+    read_fault_files(config)
+
+
+@dataclass
+class RunningArray:
+    """An array that serves. ``control_url`` is the URL of ``--fault-control``, or empty."""
+
+    array: Array
+    testbed: Testbed
+    control_url: str
+    stops_gracefully: bool = False
+    """Whether initiators get a logout request when the array stops."""
+
+
+@asynccontextmanager
+async def running_array(
+    options: argparse.Namespace, config: ArrayConfig, hang_up: asyncio.Event
+) -> AsyncIterator[RunningArray]:
+    """Run an array and its services until the block ends. ``hang_up`` triggers a reload. Raises UserError."""
+    control_address = _parse_fault_control(options, config)
+    if options.config or config.state_dir:
+        import_deferred_modules()
+    log_accept_failures(log)
+    read_fault_files(config)  # validate before any file is created
+    running = RunningArray(array := Array(config), testbed := Testbed(records=control_address is not None), "")
+    testbed.attach(array)
+    faults = FaultFileWatcher(array)
+    reloader = Reloader(array, faults, partial(build_configuration, options))
+    management = ManagementService(array, reloader)
+    with log_site_names(lambda: array.config.site_names):
+        await array.start()
+        tune_gc()
+        management.start()
+        reloading = asyncio.create_task(reloader.reload_on(hang_up))
+        try:
+            testbed.start()
+            faults.start(config)
+            await reloader.record_luns()
+            async with (
+                _serve_joins(management, config),
+                _serve_web_ui(management.new_context("the web UI"), config.web),
+                serving_commands(options.control_socket, {"reload": reloader.reload}),
+                _serve_fault_control(testbed, control_address) as running.control_url,
+            ):
+                yield running
+        finally:
+            faults.stop()
+            await testbed.stop()
+            await management.stop()
+            reloading.cancel()
+            await asyncio.gather(reloading, return_exceptions=True)
+            await array.stop(gracefully=running.stops_gracefully)
+
+
+async def _serve(options: argparse.Namespace, config: ArrayConfig) -> None:
+    stopped: asyncio.Future[signal.Signals] = asyncio.get_running_loop().create_future()
+    hang_up = asyncio.Event()
+
+    def stop(number: signal.Signals) -> None:
+        if not stopped.done():
+            stopped.set_result(number)
+
+    stop_handlers = {number: partial(stop, number) for number in (signal.SIGINT, signal.SIGTERM)}
+    with handle_signals({**stop_handlers, signal.SIGHUP: hang_up.set}):
+        async with running_array(options, config, hang_up) as running:
+            print_checked(*running.array.urls, *filter(None, [running.control_url]), "ready")
+            sd_notify("READY=1")
+            # Only SIGTERM (a service stop) requests an initiator logout. Ctrl-C should return to the prompt at once.
+            running.stops_gracefully = await stopped is signal.SIGTERM
+            sd_notify("STOPPING=1")
+
+
+def _parse_fault_control(options: argparse.Namespace, config: ArrayConfig) -> Address | None:
+    if options.fault_control is None:
+        return None
+    if not config.allow_faults:
+        raise UserError("--fault-control requires --allow-faults")
+    address = parse_address(options.fault_control, "--fault-control")
+    if address.host != "localhost" and not is_loopback(address.host):
+        raise UserError(
+            f"--fault-control {options.fault_control}: the interface has no authentication; use a loopback address,"
+            " such as 127.0.0.1:0"
+        )
+    return address
+
+
+def _serve_fault_control(testbed: Testbed, address: Address | None) -> AbstractAsyncContextManager[str]:
+    if address is None:
+        return nullcontext("")
+    from target.array.fault_control.http_control import (
+        serving_http_control,  # imported lazily: aiohttp is slow to import
+    )
+
+    return serving_http_control(testbed, address)
+
+
+@asynccontextmanager
+async def _serve_joins(management: ManagementService, config: ArrayConfig) -> AsyncIterator[None]:
+    """Take part in ``pairvol join``, which needs a state directory, until the block ends. Raises UserError."""
+    if config.state_dir is None:
+        yield
+        return
+    from target.management.join_service import JoinService  # see target.cli.deferred_imports
+
+    joins = JoinService(management.new_context)
+    try:
+        await joins.start()
+        yield
+    finally:
+        await joins.stop()
+
+
+@asynccontextmanager
+async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIterator[None]:
+    """Serve the web UI, if it is configured, until the block ends. Raises UserError."""
+    if config is None:
+        yield
+        return
+    try:
+        from target.management.web.server import WebServer
+    except ImportError as error:
+        raise UserError(
+            f"the web UI ([http], --http) needs {error.name}: run pip install '.[web]' in the checkout"
+        ) from None
+    server = WebServer(
+        context.array, load_web_token(config), config.peer_url, partial(context.query_peer, "array.read")
+    )
+    context.array.on_web_token = server.set_token
+    try:
+        log.info("web UI: listening at %s", await server.start(config.address))
+        yield
+    finally:
+        await server.stop()
+
+
+def _request_reload(options: argparse.Namespace) -> int:
+    """Run ``--reload``, and return the exit status. Raises UserError."""
+    if options.control_socket is None:
+        raise UserError("--reload requires --control-socket PATH, with the path that the running array was given")
+    defaults = vars(argument_parser().parse_args(["--reload", f"--control-socket={options.control_socket}"]))
+    if vars(options) != defaults:
+        raise UserError("--reload takes only --control-socket; the running array keeps the options it was started with")
+    try:
+        send_command(options.control_socket, "reload")
+    except KeyboardInterrupt:  # the reload continues in the array
+        return 128 + signal.SIGINT
+    print("configuration reloaded")
+    return 0
+
+
+def _raise_descriptor_limit() -> None:
+    """Raise the soft limit on file descriptors to the hard limit, but at most to ``MAX_DESCRIPTORS``.
+
+    The usual limit of 1024 is too low for a thousand sessions. It exists for ``select``, which the array does not use.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = MAX_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, MAX_DESCRIPTORS)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def main(arguments: list[str] | None = None) -> int:
+    """Run ``pairvol-array`` with these arguments (None: ``sys.argv``) and return its exit status."""
+    status = _run(arguments)
+    # If an RBD image did not close in time, a librbd callback could abort the interpreter's shutdown, so skip that.
+    if NATIVE_CALLBACK_SOURCES and arguments is None:
+        os._exit(status)
+    return status
+
+
+def _run(arguments: list[str] | None) -> int:
+    with non_blocking_streams():
+        try:
+            options = argument_parser().parse_args(arguments)
+            if options.example is not None:
+                print(find_examples()[options.example].read_text(encoding="utf-8"), end="")
+                return 0
+            if options.reload:
+                return _request_reload(options)
+            config = build_configuration(options)
+            if options.check:
+                from target.cli.check import check_start  # imports the replication code
+
+                _parse_fault_control(options, config)
+                _check_config(config)
+                asyncio.run(check_start(config, options.control_socket))
+                print(f"{config.source}: configuration is valid")
+                return 0
+            configure_logging(options.log_level)
+            _raise_descriptor_limit()
+            tune_malloc()
+            with asyncio.Runner(loop_factory=new_event_loop) as runner:
+                runner.run(_serve(options, config))
+        except (UserError, VolumeError, OSError) as error:  # including backing store errors at start or stop
+            print(f"pairvol-array: {error}", file=sys.stderr)
+            return 2
+        return 0

@@ -1,0 +1,100 @@
+"""The log lines of operator commands, with their origin and outcome. The event history records them. [IO]"""
+
+import logging
+from collections.abc import Callable
+
+from storage_model.errors import CheckCondition
+from storage_model.nexus import ITNexus
+from storage_model.pair.states import Refusal
+from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
+from storage_model.protocol.management import JsonObject
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from target.events.event import make_printable
+from target.iscsi.portal import IscsiPortal
+from target.scsi.unit.logical_unit import LogicalUnit
+
+log = logging.getLogger("pairvol.management")
+
+_PUBLIC_ARGUMENTS = frozenset(
+    ("address", "addresses", "endpoints", "fence", "file", "group", "near", "site", "size", "snapshot", "volumes")
+)
+"""The arguments that are logged besides ``name`` and flags. Any other argument may be a secret."""
+_REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal.text for refusal in Refusal}
+_ARBITRATION_ACTIONS = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.WITHDRAW)
+_MAX_VALUE_LENGTH = 223
+
+
+class CommandLog:
+    """The log of commands. Refusals are rate-limited, because any host that can log in can provoke them."""
+
+    def __init__(self) -> None:
+        self._refusals = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
+
+    def log_refusal(self, command: str, origin: str, reason: object) -> None:
+        if self._refusals.should_log(origin):
+            log.info("%s by %s: refused: %s", command, origin, reason)
+
+    def begin_pair_control(
+        self, portal: IscsiPortal, nexus: ITNexus, unit: LogicalUnit, command: PairControlOut
+    ) -> Callable[[BaseException | str | None], None]:
+        """Return a function that logs the end of a PAIR CONTROL OUT, given its error or None.
+
+        The origin is determined now, because the session may end before the command does.
+        """
+        session = portal.find_session(nexus)
+        origin = nexus.initiator_name if session is None else session.origin
+        label = _describe_pair_control(unit, command)
+        level = logging.DEBUG if _is_arbitration(unit, command) else logging.INFO
+
+        def log_outcome(error: BaseException | str | None) -> None:
+            if error is None:
+                log.log(level, "%s by %s: accepted", label, origin)
+            elif isinstance(error, CheckCondition):
+                self.log_refusal(label, origin, _REFUSALS.get((error.sense_key, error.asc_ascq), error))
+            else:
+                self.log_refusal(label, origin, str(error) or "aborted before its outcome was known")
+
+        return log_outcome
+
+
+def describe_command(name: str, arguments: JsonObject) -> str:
+    """Return a management command with the arguments that cannot be secret: ``volume add db (size 1G, stretched)``."""
+    subject, options = arguments.get("name"), []
+    for key, value in arguments.items():
+        items = value if isinstance(value, list) else [value]
+        if value is True:
+            options.append(key)
+        elif value and key in _PUBLIC_ARGUMENTS and all(isinstance(item, str | int) for item in items):
+            text = " ".join(map(str, items))
+            options.append(key if "@" in text else f"{key} {text}")  # a URL may contain a password
+    return _join(name, subject if isinstance(subject, str) else "", options)
+
+
+def _is_arbitration(unit: LogicalUnit, command: PairControlOut) -> bool:
+    """Return True for the plain claim or WITHDRAW that a shim sends for each RESERVE of a quorum volume.
+
+    Clusters repeat RESERVE every few seconds. If the owner changes, the pair logs that.
+    """
+    is_quorum = unit.pair is not None and unit.pair.is_quorum
+    has_claim = bool(command.parameter_list_length) and command.service_action in _ARBITRATION_ACTIONS
+    return is_quorum and has_claim and not command.options
+
+
+def _describe_pair_control(unit: LogicalUnit, command: PairControlOut) -> str:
+    subject = f"LUN {unit.lun}"
+    if unit.pair is not None:
+        group = PairOption.GROUP in command.options and unit.pair.group_name
+        subject = group or unit.pair.status().pair_name
+    options = [_to_words(option.name or "") for option in command.options]
+    if command.fence is not None:
+        options.append(f"fence {_to_words(command.fence.name)}")
+    return _join(_to_words(command.service_action.name), subject, options)
+
+
+def _to_words(constant: str) -> str:
+    return constant.lower().replace("p_vol", "P-VOL").replace("s_vol", "S-VOL").replace("_", " ")
+
+
+def _join(name: str, subject: str, options: list[str]) -> str:
+    details = ", ".join(options)[:_MAX_VALUE_LENGTH]
+    return make_printable(" ".join(filter(None, (name, subject[:_MAX_VALUE_LENGTH], details and f"({details})"))))

@@ -1,0 +1,118 @@
+"""The configuration that a joining site receives: the witness, the hosts, and the volumes that have a pair. [IO]"""
+
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from storage_model.errors import UserError
+from storage_model.process.secret_files import read_secret
+from target.configuration.config import ArrayConfig
+from target.configuration.document import config_document
+from target.configuration.drop_ins import Document
+from target.management.setup.documents import CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD
+from target.management.setup.site_directory import read_file
+from target.replication.link.authentication import MIN_KEY_BYTES
+from target.state.drop_in_store import SECRETS_DIRECTORY
+
+_WITNESS_FILES = {
+    "ca_file": "witness-ca.crt",
+    "certificate_file": "witness.crt",
+    "private_key_file": "witness.key",
+    "password_file": "witness.password",
+}
+_LOCAL_VOLUME_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user", "faults")
+_SECTIONS = {
+    "admin": ("access",),
+    "host": ("access",),
+    "link": ("remote_copy",),
+    "volume": ("volumes", "pairs"),
+    "witness": ("witness",),
+}
+"""The sections that a received drop-in may have, by the first word of its name."""
+_OWN_SECRETS = (CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD)
+_BYTES_AS_TEXT = "latin-1"
+
+
+@dataclass(slots=True)
+class Bundle:
+    """Drop-ins and the secrets that they name. Written in order, the drop-ins form a valid configuration at each step.
+
+    The values of ``secrets`` have one character for each byte, so that a bundle can be sent as JSON.
+    """
+
+    drop_ins: dict[str, Document] = field(default_factory=dict)
+    secrets: dict[str, str] = field(default_factory=dict)
+
+    def add_secret(self, name: str, data: bytes) -> str:
+        """Add a secret file, and return its path for use in a drop-in."""
+        self.secrets[name] = data.decode(_BYTES_AS_TEXT)
+        return f"{SECRETS_DIRECTORY}/{name}"
+
+    def list_secrets(self) -> Iterable[tuple[str, bytes]]:
+        """Return the name and the contents of each secret file."""
+        return ((name, text.encode(_BYTES_AS_TEXT)) for name, text in self.secrets.items())
+
+    def check_received(self, issuer: str) -> None:
+        """Raise UserError if the bundle from ``issuer`` has settings that are this site's own, or names its files."""
+        sent = [f"{SECRETS_DIRECTORY}/{name}" for name in self.secrets]
+        refused = [name for name in self.secrets if name in _OWN_SECRETS]
+        for name, document in self.drop_ins.items():
+            for section, value in document.items():
+                if section not in _SECTIONS.get(name.partition("-")[0], ()):
+                    refused.append(f"{name}.toml")
+                for table in value if isinstance(value, list) else [value]:
+                    refused += [key for key in table if key in _LOCAL_VOLUME_KEYS]
+                    refused += [key for key in table if key.endswith("_file") and table[key] not in sent]
+        if refused:
+            raise UserError(
+                f"{issuer} has sent {refused[0][:40]!r}, which only this site may set; use the same version of pairvol"
+                " at both sites"
+            )
+
+    def add_witness(self, table: Document) -> None:
+        """Add ``[witness]``, with copies of its files and its password. Raises UserError."""
+        table = dict(table)
+        for key in _WITNESS_FILES.keys() & table.keys():
+            table[key] = self.add_secret(_WITNESS_FILES[key], read_file(table[key]))
+        if variable := table.pop("password_env", None):
+            password = os.environb[os.fsencode(variable)]
+            table["password_file"] = self.add_secret(_WITNESS_FILES["password_file"], password)
+        self.drop_ins["witness"] = {"witness": table}
+
+
+def build_bundle(config: ArrayConfig, drop_ins: Mapping[str, Document], sizes: Mapping[str, int]) -> Bundle:
+    """Return the peer's counterpart of ``config``. ``sizes`` has the volume sizes in bytes. Blocks; raises UserError.
+
+    Hand-written access rules are not included, because their secrets and addresses may be specific to this site.
+    """
+    bundle = Bundle()
+    sized = tuple(replace(volume, size_bytes=sizes.get(volume.name, volume.size_bytes)) for volume in config.volumes)
+    document = config_document(replace(config, volumes=sized))
+    if "witness" in document:
+        bundle.add_witness(document["witness"])
+    if config.remote_copy is not None and config.remote_copy.key is not None:
+        key = read_secret(config.remote_copy.key, "link key", MIN_KEY_BYTES).value
+        bundle.drop_ins["link"] = {"remote_copy": {"key_file": bundle.add_secret("link.secret", key + b"\n")}}
+    volumes = {volume["name"]: volume for volume in document.get("volumes", ())}
+    for pair in document.get("pairs", ()):
+        volume = {key: value for key, value in volumes[pair["volume"]].items() if key not in _LOCAL_VOLUME_KEYS}
+        bundle.drop_ins[f"volume-{volume['name']}"] = {"volumes": [volume], "pairs": [pair]}
+    for name, drop_in in drop_ins.items():
+        if name == "admin" or name.startswith("host-"):
+            rules = [_rule_for_peer(rule, config, bundle) for rule in drop_in["access"]]
+            bundle.drop_ins[name] = {"access": rules}
+    return bundle
+
+
+def _rule_for_peer(rule: Document, config: ArrayConfig, bundle: Bundle) -> Document:
+    """Return an access rule as the peer needs it, and add its secrets to ``bundle``."""
+    rule = dict(rule)
+    for key in (key for key in rule if key.endswith("_file")):
+        path = Path(str(config.state_dir), rule[key])
+        rule[key] = bundle.add_secret(path.name, read_file(path))
+    if "near" in rule:
+        rule["near"] = not rule["near"]
+    if "volumes" in rule:  # otherwise a later volume with the name of a local one would inherit its hosts
+        rule["volumes"] = [pair.volume for pair in config.pairs if pair.volume in rule["volumes"]]
+    return rule

@@ -1,0 +1,79 @@
+"""Validation of the arguments of ``pairvol init``, ``join`` and ``token``, and their execution. [IO]"""
+
+import argparse
+import asyncio
+import importlib.util
+import os
+import re
+import sys
+from pathlib import Path
+
+from storage_model.errors import UserError
+from storage_model.options.address import is_host, is_wildcard_address
+from storage_model.process.locations import default_state_dir
+from storage_model.protocol.management import JsonObject
+from target.configuration.credentials import load_witness_credentials
+from target.configuration.table import parse_address
+from target.configuration.volumes import check_name
+from target.configuration.witness import parse_witness
+from target.management.setup import commands
+from target.management.setup.bundle import Bundle
+from target.management.setup.options import WITNESS_OPTIONS
+from target.management.setup.token import JoinToken
+
+
+def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
+    host = args.address.removeprefix("[").removesuffix("]")
+    if not is_host(host) or is_wildcard_address(host) or host.count(":") == 1 or "%" in host:
+        raise UserError(
+            f"--address {args.address}: give the address that the other site connects to, without a port, such as"
+            " 192.0.2.1; ports are set with --iscsi-port and --link-port"
+        )
+    http = None if args.http is None else parse_address(args.http, "--http")
+    if http is not None and importlib.util.find_spec("prometheus_client") is None:
+        raise UserError("--http needs the package prometheus_client: run pip install '.[web]' in the checkout")
+    return commands.SiteOptions(check_name(args.site, "SITE"), host, args.iscsi_port, args.link_port, http)
+
+
+def _read_witness(args: argparse.Namespace) -> Bundle:
+    """Validate the witness options, and return the drop-in with copies of its files. Raises UserError."""
+    bundle = Bundle()
+    table = {key: value for key in WITNESS_OPTIONS if (value := getattr(args, key)) is not None}
+    if args.witness is None:
+        if table:
+            raise UserError(f"{WITNESS_OPTIONS[next(iter(table))][0]} requires --witness URL")
+        return bundle
+    table = {"endpoints": args.witness, **table}
+    try:
+        load_witness_credentials(parse_witness("", table))
+    except UserError as error:
+        message = str(error).removeprefix(": witness.").replace("endpoints", "--witness", 1)
+        message = message.replace(" (password_file or password_env)", " (password_file)")
+        for key, (option, _, _) in WITNESS_OPTIONS.items():
+            message = re.sub(rf"(?<![\w/.-]){key}\b(?![/.]|s\b)", option, message)
+        raise UserError(message) from None
+    bundle.add_witness(table)
+    return bundle
+
+
+def _parse_files(texts: list[str]) -> dict[str, str]:
+    files = {}
+    for text in texts:
+        name, _, path = text.partition("=")
+        if not path:
+            raise UserError(f"--file {text}: give VOLUME=PATH, such as db=/dev/vg0/db")
+        files[name] = path = os.path.abspath(path)
+        if os.path.isdir(path) or not os.path.exists(path if path.startswith("/dev/") else os.path.dirname(path)):
+            raise UserError(f"--file {text}: give a block device, or a file in an existing directory")
+    return files
+
+
+def run_command(args: argparse.Namespace) -> JsonObject:
+    """Run the command ``args.verb`` and return its result. Raises UserError or OSError."""
+    state_dir = default_state_dir() if args.state_dir is None else Path(os.path.abspath(args.state_dir))
+    if args.verb == "token":
+        return commands.issue_token(state_dir)
+    if args.verb == "init":
+        return commands.init(state_dir, _site_options(args), _read_witness(args))
+    token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
+    return asyncio.run(commands.join(state_dir, _site_options(args), token, _parse_files(args.file)))

@@ -1,0 +1,217 @@
+"""The join protocol: one JSON request and one JSON reply over TLS 1.3, on the issuer's link port. [IO]
+
+The client starts with a plain-text preamble, which distinguishes it from a replication link. It sends its request only
+if the server's certificate has the fingerprint in the token. The token's secret authenticates the client.
+"""
+
+import asyncio
+import json
+import logging
+import socket
+import ssl
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeAlias
+
+from storage_model.errors import PairvolError, UserError
+from storage_model.options.address import Address
+from storage_model.process.accepting import listen
+from storage_model.process.log_rate_limit import LogRateLimit
+from target.management.setup.token import JoinToken, certificate_fingerprint
+
+log = logging.getLogger("pairvol.join")
+
+PREAMBLE = b"pairvol join 1\n"
+MAX_REQUEST_BYTES = 8 << 10
+MAX_REPLY_BYTES = 16 << 20
+MAX_CLIENTS = 16
+"""Maximum number of connections. Beyond this, the oldest one from the busiest address is closed."""
+CONNECT_TIMEOUT_SECONDS = 5.0
+REQUEST_TIMEOUT_SECONDS = 10.0
+REPLY_TIMEOUT_SECONDS = 60.0
+
+Message: TypeAlias = dict[str, Any]
+
+
+class IssuerUnavailable(PairvolError):
+    """The issuer gave no answer, or cannot accept the request at the moment. The same request may succeed later."""
+
+
+async def send_request(token: JoinToken, request: Message) -> Message:
+    """Send ``request`` to the issuer of ``token`` and return its reply.
+
+    Raises UserError if the issuer refuses or is an impostor, and IssuerUnavailable.
+    """
+    writer = None
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            reader, writer = await asyncio.open_connection(*token.address, limit=MAX_REPLY_BYTES)
+        async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
+            writer.write(PREAMBLE)
+            await writer.start_tls(_client_context(), ssl_handshake_timeout=REQUEST_TIMEOUT_SECONDS)
+            certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            if certificate_fingerprint(certificate) != token.fingerprint:
+                raise UserError(f"the array at {token.address} is not the one that issued this token")
+            writer.write(_encode(request))
+            reply = await _read_message(reader)
+    except (OSError, ValueError) as error:  # TimeoutError and ssl.SSLError are OSErrors
+        cause = "closed the connection" if writer is not None else "does not answer"
+        raise IssuerUnavailable(
+            f"{token.issuer} at {token.address} {cause} ({_describe(error)}); its array must run, and that port be open"
+        ) from None
+    finally:
+        if writer is not None:
+            writer.transport.abort()
+    if "retry" in reply:
+        raise IssuerUnavailable(f"{token.issuer} cannot accept the join yet: {reply['retry']}")
+    if "error" in reply:
+        raise UserError(reply["error"])
+    return reply
+
+
+class JoinServer:
+    """The issuer's end of the protocol.
+
+    ``load_context`` returns the TLS context with the issuer's certificate. ``handle`` returns the reply to a request,
+    or raises UserError to refuse it, or IssuerUnavailable to have it repeated. It is cancelled if its connection is
+    evicted.
+    """
+
+    def __init__(
+        self, load_context: Callable[[], Awaitable[ssl.SSLContext]], handle: Callable[[Message], Awaitable[Message]]
+    ) -> None:
+        self._load_context = load_context
+        self._handle = handle
+        self._listener: asyncio.Server | None = None
+        self._address: Address | None = None
+        self._clients: dict[asyncio.Task[None], str] = {}  # task -> remote address, oldest first
+        self._last_refusal = ("", "")  # a joining array repeats its request
+        self._log_limit = LogRateLimit(10, 0.1)
+
+    async def listen_on(self, address: Address | None) -> None:
+        """Move the server's own listening socket to ``address``, or close it if None. Raises OSError."""
+        if address == self._address:
+            return
+        if self._listener is not None:
+            self._listener.close()
+        self._listener = self._address = None
+        if address is not None:
+            self._listener, self._address = await listen(lambda: _Detach(self.accept), *address), address
+
+    def accept(self, connection: socket.socket) -> None:
+        """Serve a connected socket from which nothing has been read, and close it."""
+        try:
+            host = str(connection.getpeername()[0])
+        except OSError:  # already disconnected
+            connection.close()
+            return
+        task = asyncio.create_task(self._serve(connection, host))
+        self._clients[task] = host
+        task.add_done_callback(lambda _: self._on_done(task, connection))
+        if len(self._clients) > MAX_CLIENTS:
+            (busiest, _), *_ = Counter(self._clients.values()).most_common(1)
+            oldest = next(task for task, host in self._clients.items() if host == busiest)
+            del self._clients[oldest]
+            oldest.cancel()
+
+    async def stop(self) -> None:
+        """Stop listening and disconnect all clients."""
+        await self.listen_on(None)
+        for task in self._clients:
+            task.cancel()
+        await asyncio.gather(*self._clients, return_exceptions=True)
+
+    def _on_done(self, task: asyncio.Task[None], connection: socket.socket) -> None:
+        self._clients.pop(task, None)
+        connection.close()
+
+    async def _serve(self, connection: socket.socket, host: str) -> None:
+        loop, reader, transport = asyncio.get_running_loop(), asyncio.StreamReader(MAX_REQUEST_BYTES), None
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
+                await _read_preamble(connection)
+                context = await self._load_context()
+                transport, _ = await loop.connect_accepted_socket(
+                    lambda: asyncio.StreamReaderProtocol(reader), connection.dup(), ssl=context
+                )
+                request = await _read_message(reader)
+            transport.write(_encode(await self._answer(request, host)))
+            async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
+                await reader.read(1)  # the client closes the connection when it has the reply
+        except (OSError, ValueError) as error:
+            log.debug("join: connection failed: %s", _describe(error))
+        finally:
+            if transport is not None:
+                transport.abort()
+
+    async def _answer(self, request: Message, host: str) -> Message:
+        try:
+            return await self._handle(request)
+        except (UserError, IssuerUnavailable) as error:
+            if self._last_refusal != (host, str(error)) and self._log_limit.try_acquire(time.monotonic()) is not None:
+                self._last_refusal = host, str(error)
+                log.warning("join request from %s refused: %s", host, error)
+            return {"error" if isinstance(error, UserError) else "retry": str(error)}
+
+
+class _Detach(asyncio.Protocol):
+    """A protocol that passes a duplicate of its socket to ``accept`` before any data is read."""
+
+    def __init__(self, accept: Callable[[socket.socket], None]) -> None:
+        self._accept = accept
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        try:
+            self._accept(transport.get_extra_info("socket").dup())
+        except OSError as error:  # out of descriptors
+            log.debug("join: connection failed: %s", error)
+        transport.close()
+
+
+def server_context(certificate_file: str, private_key_file: str) -> ssl.SSLContext:
+    """Return the issuer's TLS context, which requests no client certificate. Raises OSError."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version, context.num_tickets = ssl.TLSVersion.TLSv1_3, 0
+    context.load_cert_chain(certificate_file, private_key_file)
+    return context
+
+
+def _client_context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # the caller compares the fingerprint
+    return context
+
+
+async def _read_preamble(connection: socket.socket) -> None:
+    """Consume exactly the preamble, so that TLS gets the rest. Raises ValueError."""
+    expected = PREAMBLE
+    while expected:
+        data = await asyncio.get_running_loop().sock_recv(connection, len(expected))
+        if not data or not expected.startswith(data):
+            raise ValueError("not a join request")
+        expected = expected.removeprefix(data)
+
+
+async def _read_message(reader: asyncio.StreamReader) -> Message:
+    """Read one line of JSON. Raises ValueError if it is too long, incomplete or not an object."""
+    line = await reader.readline()
+    try:
+        message = json.loads(line) if line.endswith(b"\n") else None
+    except RecursionError:
+        message = None
+    if not isinstance(message, dict):
+        raise ValueError("no complete message")
+    return message
+
+
+def _encode(message: Message) -> bytes:
+    return json.dumps(message).encode() + b"\n"
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused"
+    return "timeout" if isinstance(error, TimeoutError) else str(error) or type(error).__name__

@@ -1,0 +1,160 @@
+"""The state directory of a site that ``pairvol init`` or ``pairvol join`` has set up. [IO]"""
+
+import fcntl
+import json
+import os
+import secrets
+import ssl
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from hashlib import sha256
+from pathlib import Path
+
+from storage_model.errors import UserError
+from storage_model.options.address import Address
+from target.configuration.drop_ins import Document
+from target.management.setup.documents import CERTIFICATE, PRIVATE_KEY, link_document, peer_serial_of
+from target.management.setup.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
+from target.replication.link.certificates import SiteCertificate, generate_certificate
+from target.replication.link.tls import ARRAY_URI_PREFIX
+from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
+from target.state.state_directory import LOCK_FILE
+
+MAX_TOKENS = 8
+"""The number of issued tokens that are remembered. Issuing one more invalidates the oldest."""
+_RECORD = "setup.json"
+
+
+@dataclass(slots=True)
+class IssuedToken:
+    """The issuer's record of a token. ``digest`` is the hash of its secret."""
+
+    digest: str
+    expires_at: int
+    is_replacement: bool
+    used_by: str = ""
+    """The hash of the retry secret of the site that has used the token. Only that site may use it again."""
+
+
+@dataclass(slots=True)
+class SetupRecord:
+    """The part of a site's setup that is not configuration."""
+
+    listen: str = ""
+    """The address of the link, until ``link.toml`` exists."""
+    issued: list[IssuedToken] = field(default_factory=list)
+    pending_token: str = ""
+    """The token of a join that has not completed."""
+    files: dict[str, str] = field(default_factory=dict)
+    """The backing stores that the pending join uses instead of the default files, by volume name."""
+    joined_with: str = ""
+    """The hash of the secret of the token with which this site has joined."""
+
+
+def digest(secret: bytes) -> str:
+    """Return the form in which a random secret is stored."""
+    return sha256(secret).hexdigest()
+
+
+class SiteDirectory(DropInStore):
+    """A state directory with its setup record and its link certificate. Methods block, and raise UserError."""
+
+    def read_secret(self, name: str) -> bytes | None:
+        """Return the contents of a file in ``secrets``, or None if it does not exist."""
+        path = self.state_dir / SECRETS_DIRECTORY / name
+        try:
+            return path.read_bytes()
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            raise UserError(f"{path}: {error.strerror}") from None
+
+    def store_secrets(self, files: Iterable[tuple[str, bytes]]) -> None:
+        """Write secret files, given as (name, contents)."""
+        for name, data in files:
+            self.write_secret(name, data)
+
+    def load_record(self) -> SetupRecord:
+        """Return the setup record, which is empty if there is none."""
+        try:
+            values = json.loads(self.read_secret(_RECORD) or "{}")
+            return SetupRecord(**values | {"issued": [IssuedToken(**each) for each in values.get("issued", ())]})
+        except (ValueError, TypeError, AttributeError):
+            raise UserError(f"{self.state_dir / SECRETS_DIRECTORY / _RECORD} is damaged; remove it") from None
+
+    def save_record(self, record: SetupRecord) -> None:
+        self.write_secret(_RECORD, json.dumps(asdict(record), indent=1).encode())
+
+    def load_certificate(self, serial: str) -> SiteCertificate | None:
+        """Return the key and certificate that the setup has generated for the array ``serial``, if any."""
+        certificate, key = self.read_secret(CERTIFICATE), self.read_secret(PRIVATE_KEY)
+        if not (certificate and key) or not is_certificate_for(certificate.decode(errors="replace"), serial):
+            return None
+        return SiteCertificate(certificate.decode(), key.decode())
+
+    def load_link_certificate(self, link: Document | None) -> SiteCertificate:
+        """Return the key and certificate that ``[remote_copy]`` names, or those of the setup if ``link`` is None."""
+        files = link or link_document("", "", "", "")["remote_copy"]
+        paths = (self.state_dir / files[key] for key in ("certificate_file", "private_key_file"))
+        return SiteCertificate(*(read_file(path).decode(errors="replace") for path in paths))
+
+    def create_certificate(self, serial: str) -> SiteCertificate:
+        """Generate and store a key and a certificate. The certificate is written last, and marks the pair as valid."""
+        made = generate_certificate(serial)
+        self.write_secret(CERTIFICATE, None)
+        self.write_secret(PRIVATE_KEY, made.private_key.encode())
+        self.write_secret(CERTIFICATE, made.certificate.encode())
+        return made
+
+    def issue_token(self, site: Document, listen: Address, certificate: str, *, is_replacement: bool) -> JoinToken:
+        """Record and return a new token. ``site`` is ``site.toml``, and ``certificate`` this array's, in PEM format."""
+        secret, expires_at = secrets.token_bytes(SECRET_BYTES), int(time.time()) + LIFETIME_SECONDS
+        record = self.load_record()
+        record.issued = [*record.issued, IssuedToken(digest(secret), expires_at, is_replacement)][-MAX_TOKENS:]
+        self.save_record(record)
+        fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(certificate))
+        name, serial = site["array"]["site"], peer_serial_of(site["array"]["serial"])
+        return JoinToken(name, listen, fingerprint, serial, expires_at, is_replacement, secret)
+
+    @contextmanager
+    def try_lock(self) -> Iterator[bool]:
+        """Create the directory, and keep an array from starting on it. Yield False if one is running already."""
+        try:
+            self.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            lock = os.open(self.state_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            reason = "not a directory" if isinstance(error, FileExistsError) else error.strerror
+            raise UserError(f"state directory {self.state_dir}: {reason}; choose another with --state-dir") from None
+        try:
+            self.give_to_owner(lock)
+            yield _try_flock(lock)
+        finally:
+            os.close(lock)
+
+
+def is_certificate_for(certificate: str, serial: str) -> bool:
+    """Return True if ``certificate`` is one certificate in PEM format that names the array ``serial``."""
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate)
+        der = ssl.PEM_cert_to_DER_cert(certificate)
+    except (ValueError, TypeError, ssl.SSLError):
+        return False
+    return certificate.count("-----BEGIN") == 1 and (ARRAY_URI_PREFIX + serial).encode() in der
+
+
+def _try_flock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    return True
+
+
+def read_file(path: str | Path) -> bytes:
+    """Return the contents of a file. Raises UserError."""
+    try:
+        return Path(path).read_bytes()
+    except OSError as error:
+        raise UserError(f"{path}: {error.strerror}") from None

@@ -1,0 +1,40 @@
+"""The status document behind the web UI and the metrics. [IO]"""
+
+import time
+from typing import Any
+
+from storage_model.nexus import ITNexus
+from storage_model.protocol.pair_json import pair_as_json
+from target.array.array import Array
+
+_UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
+"""A nexus that no access rule applies to, so that the report includes every logical unit."""
+
+
+def report_array(array: Array) -> dict[str, Any]:
+    """Return all volumes and sessions of the array, in the form of ``pairctl array --json`` without the health."""
+    return {key: value for key, value in array.report(_UNRESTRICTED_NEXUS).as_json().items() if key != "health"}
+
+
+def build_status(array: Array) -> dict[str, Any]:
+    """Return the status as a JSON object.
+
+    ``link`` is null without a peer; pairs have the keys of ``pairctl --json``.
+    """
+    pairs = [
+        {"lun": lun, **pair_as_json(status)}
+        for lun, unit in sorted(array.units.items())
+        if (status := unit.pair.status() if unit.pair is not None else unit.offline and unit.offline.status)
+    ]
+    link = None if array.peer is None else {"peer": array.peer.link.hello.peer_serial, "up": array.peer.link.is_up}
+    return {
+        "array": report_array(array),
+        "health": array.health().as_json(),
+        "link": link,
+        "witness": {
+            "usable": array.peer is not None and array.peer.is_witness_responding,
+            "endpoints": {url: not error for url, error in array.witness.endpoint_errors.items() if error is not None},
+        },
+        "pairs": pairs,
+        "now": time.time(),
+    }

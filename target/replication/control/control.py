@@ -1,0 +1,422 @@
+"""The entry point of one pair, for its logical unit and for the peer's frames (Figures 3 to 5, ¶29-¶48). [C]"""
+
+import logging
+from asyncio import create_task
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Any, Protocol
+
+from storage_model.nexus import ITNexus
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
+from storage_model.protocol.link_frames import Frame, FrameType, ReadyFlag
+from storage_model.protocol.pair_status import PairStatus
+from storage_model.protocol.unit_frames import UnitChange
+from storage_model.reservations.request import PrOutRequest
+from storage_model.standards.scsi_target_port_groups import AccessState
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import Buffer, InTransition
+from target.replication.control.group import PairGroup
+from target.replication.control.growth import Growth
+from target.replication.control.lu_sync import SharedUnit
+from target.replication.control.messages import encode_refusal
+from target.replication.control.overwrite_guard import check_overwrite, find_usage
+from target.replication.control.pair import Pair, check_pairable
+from target.replication.control.quorum_owner import QuorumOwner
+from target.replication.control.reservations import RESERVATION_FRAMES, PairReservations
+from target.replication.data_path import host_access
+from target.replication.data_path.confirmed_reads import handle_confirm
+from target.replication.data_path.copy_report import handle_report
+from target.replication.data_path.forwarded_commands import ForwardingUnit
+from target.replication.data_path.status_report import build_pair_status
+from target.replication.link.scheduler import Traffic, Transfer
+from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ClosedGates
+from target.replication.replica.throttle import VerifyProgress
+from target.replication.resync.verify_task import VerifyTask
+from target.scsi.unit.command_row import MediumAccess
+from target.scsi.unit.task import ScsiTask
+
+log = logging.getLogger("pairvol.pair")
+
+_GOOD = ScsiStatus.GOOD
+_ANSWER_TRAFFIC = {FrameType.READ: Traffic.COPY, FrameType.FORWARD: Traffic.PEER_HOSTS}
+"""The requests whose answers can carry volume data, and so must be admitted to the link."""
+_MAX_SMALL_ANSWER_BYTES = 511
+_VERIFY_REFUSALS = {
+    PairState.SMPL: Refusal.NOT_PAIRED,
+    PairState.COPY: Refusal.COPYING,
+    PairState.PSUS: Refusal.ALREADY_SUSPENDED,
+    PairState.PSUE: Refusal.SUSPENDED_BY_ERROR,
+}
+"""The refusal of a verify request, for each state other than PAIR."""
+
+
+class PairedUnit(SharedUnit, ForwardingUnit, Protocol):
+    """The local logical unit, to which the peer's forwarded commands, resets and mode page changes are applied."""
+
+
+class PairControl:
+    """The facade of one pair: implements ``PairCoordinator`` for the LU and dispatches the pair's link frames."""
+
+    def __init__(self, replica: Replica, group: PairGroup, reservations: PairReservations | None = None) -> None:
+        self.replica = replica
+        self.group = group
+        self.reservations = reservations
+        self.pair = Pair(replica, reservations, group.wait_for)
+        self.lu_sync = self.pair.lu_sync
+        self.quorum_owner = QuorumOwner(self.pair, group.requests)
+        self.growth = Growth(self.pair, group.requests)
+        self.forwarding = self.pair.forwarding
+        self.before_resync: Callable[[PairControl, PairRequest], Awaitable[None]] | None = None
+        """Awaited before an operator's resync that names its source, to accept a peer that has lost its state."""
+        group.add(self.pair)
+
+    def attach(self, unit: PairedUnit) -> None:
+        """Connect the pair to its local logical unit. Call before hosts are served."""
+        self.lu_sync.attach(unit)
+        self.forwarding.attach(unit)
+
+    # PairCoordinator: called by the logical unit
+
+    @property
+    def serial(self) -> str:
+        """The serial number of this array."""
+        return self.replica.identity.serial
+
+    @property
+    def group_name(self) -> str:
+        """The consistency group that the pair belongs to."""
+        return self.replica.identity.group
+
+    @property
+    def replicates_reserve(self) -> bool:
+        """True if a SCSI-2 RESERVE is replicated to the peer, as it is for stretched pairs."""
+        return self.replica.identity.is_stretched
+
+    @property
+    def is_quorum(self) -> bool:
+        """True for a quorum volume."""
+        return self.replica.identity.is_quorum
+
+    @property
+    def allows_all_access(self) -> bool:
+        """True while the pair's state lets every host read and write, so that commands skip the access check."""
+        return self.replica.allows_all_access and not self.replica.group.is_isolated
+
+    def check_current(self, access: MediumAccess) -> None:
+        """Raise a path failure if the local replica is known not to be current."""
+        host_access.check_current(self.replica, access)
+
+    async def confirm_rejection(self) -> None:
+        """Raise a path failure unless the local state is current enough for RESERVATION CONFLICT or DATA PROTECT."""
+        replica = self.replica
+        if replica.identity.is_won_by_claim:
+            host_access.check_current(replica, MediumAccess.NONE)  # the loser of a race must get a conflict
+            return
+        await host_access.check_ready(replica)
+        if self.reservations is not None and self.reservations.is_in_use and self.reservations.may_be_stale:
+            raise host_access.path_unavailable()
+
+    def access_status(self, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
+        """Return GOOD if the pair admits a read or write from ``nexus``; else return or raise the command's error."""
+        replica = self.replica
+        return _GOOD if replica.allows_all_access else host_access.access_status(replica, nexus, writes=writes)
+
+    def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
+        """Return True if a command must be forwarded to the peer. With neither flag set, the command is a read."""
+        return self.forwarding.must_forward(writes=writes, flushes=flushes)
+
+    @property
+    def peer_heartbeat(self) -> int | None:
+        """The sequence number of the peer's latest heartbeat, or None unless the pair is stretched."""
+        return None if self.replica.peer.heartbeat is None else self.replica.peer.heartbeat.last_received
+
+    def try_admit_write(self, length_bytes: int) -> bool:
+        """Return True if a local write may start now: it is not replicated, or the link has space for it."""
+        return not self.replica.is_mirror_source or self.replica.link.scheduler.try_admit(length_bytes)
+
+    def is_write_still_valid(self, epoch: int) -> bool:
+        """Return True if a write that passed the access checks in ``epoch`` may still be applied.
+
+        A split or a new arbiter does not matter. A quorum volume may have a new owner, and a replica that has been the
+        S-VOL in between may have newer data. After a delete, the volume may be a different disk for its hosts.
+        """
+        replica = self.replica
+        return self.epoch == epoch or (
+            replica.allows_all_access and self.pair.last_s_vol_epoch < epoch and not replica.has_lost_wwid
+        )
+
+    async def write_once(self, task: ScsiTask, offset_bytes: int, write: Callable[[], Awaitable[None]]) -> None:
+        """Call ``write`` for a command that its host must not repeat, and hold it until its outcome is known."""
+        pair, epoch = self.pair, self.epoch
+        await pair.p_vol.local_writes.write_once(task, offset_bytes, write, lambda: pair.last_s_vol_epoch < epoch)
+
+    def link_transfer(self, *, from_peer: bool) -> Transfer:
+        """Return the queue entry with which a command of a local host, or of the peer's, waits for the link."""
+        traffic = Traffic.PEER_HOSTS if from_peer else Traffic.LOCAL_HOSTS
+        return self.replica.link.scheduler.transfer(self.replica.identity.name, traffic)
+
+    def forwarding_slot(self, length_bytes: int) -> AbstractAsyncContextManager[None]:
+        """Return a context manager that waits until the pair may have another forwarded command in flight."""
+        return self.pair.s_vol.forwarded_writes.limit.hold(length_bytes)
+
+    async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
+        """Execute a host's SCSI command at the P-VOL's array, and return its outcome.
+
+        Return None if a read could not be executed there; the caller must then decide again where to execute it.
+        """
+        return await self.forwarding.forward(command, writes=writes, beat=beat)
+
+    def forward_write(
+        self, offset_bytes: int, data: Buffer, *, fua: bool, beat: int | None
+    ) -> Coroutine[Any, Any, ForwardedOutcome]:
+        """Send a host's write to the P-VOL's array at once, and return a coroutine that waits for its outcome."""
+        return self.forwarding.forward_write(offset_bytes, data, fua=fua, beat=beat)
+
+    async def check_ready(self) -> None:
+        """Raise the error that TEST UNIT READY reports if the replica cannot serve reads or report its reservations.
+
+        multipathd registers a returning path only once, right after GOOD.
+        """
+        await host_access.check_ready(self.replica)
+        if self.reservations is not None and self.reservations.may_be_stale:
+            kind = self.reservations.record.committed.state.reservation_type
+            if kind is not None and kind.is_exclusive_access:
+                raise host_access.path_unavailable()  # as for the reads that this reservation excludes
+        if self.reservations is not None and self.reservations.record.prepared is not None:
+            try:
+                await self.reservations.wait_until_current()
+            except PairRefused as refused:
+                raise host_access.unconfirmed_path_error(refused) from None
+
+    def status(self) -> PairStatus:
+        """Return the data for REPORT PAIR STATUS."""
+        return build_pair_status(self.replica)
+
+    @property
+    def is_change_pending(self) -> bool:
+        """True while a pair change is being saved or is in doubt.
+
+        The volume may be about to become paired, so operations that need an unpaired volume must not start.
+        """
+        return not self.replica.has_nothing_prepared
+
+    def access_states(self, near: bool | None = None) -> tuple[AccessState, AccessState | None]:
+        """Return the best ALUA states for the local ports and for the peer's ports (None if unpaired or disconnected).
+
+        ``near`` is True if the host is at this array's site, False if it is at the peer's, and None if unknown.
+        """
+        replica, identity = self.replica, self.replica.identity
+        has_peer_replica = replica.is_connected and replica.role is not PairRole.SMPL
+        if (
+            replica.is_active_active and has_peer_replica and near is not None
+            # Both arrays accept all I/O, so prefer the one at the host's site.
+        ):
+            best, other = AccessState.ACTIVE_OPTIMIZED, AccessState.ACTIVE_NON_OPTIMIZED
+            return (best, other) if near else (other, best)
+        return replica.record.alua_state_at(identity.serial), replica.record.alua_state_at(
+            identity.peer_serial
+        ) if has_peer_replica else None
+
+    @property
+    def epoch(self) -> int:
+        """The number of the last committed epoch."""
+        return self.replica.record.committed.epoch
+
+    async def persistent_reserve_out(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
+        """Execute a PR OUT request at both arrays. Return True for GOOD, False for RESERVATION CONFLICT.
+
+        Raises CheckCondition, PairRefused or VolumeError.
+        """
+        if self.reservations is None:
+            raise PairRefused(Refusal.NOT_CONFIGURED)
+        return await self.reservations.execute(request, aborted)
+
+    async def wait_reservations_settled(self) -> None:
+        """Wait until the local reservation state is current. Raises PairRefused if it is in doubt or may be stale."""
+        if self.reservations is not None:
+            await self.reservations.wait_until_current()
+
+    def is_releasing_reserve(self) -> bool:
+        """Start releasing a SCSI-2 reservation whose holder is gone. Return True if there is such a reservation."""
+        return self.pair.reserve_holder is not None and self.pair.reserve_holder.release_if_orphaned()
+
+    async def wait_reserve_released(self) -> None:
+        """Wait for the background release of a SCSI-2 reservation whose holder is gone, up to the commit timeout."""
+        if self.pair.reserve_holder is not None:
+            await self.pair.reserve_holder.wait_for_release()
+
+    async def on_release(self, nexus: ITNexus) -> None:
+        """Handle a successful SCSI-2 RELEASE: if ``nexus`` owns the quorum volume, end its ownership."""
+        await self.quorum_owner.on_released(nexus)
+
+    async def withdraw(self, nexus: ITNexus) -> None:
+        """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out."""
+        await self.quorum_owner.withdraw(nexus)
+
+    async def replicate_unit_change(self, change: UnitChange) -> None:
+        """Replicate a parameter change or a reset to the peer.
+
+        A reset also releases a replicated SCSI-2 reservation, or challenges the owner of a stretched quorum volume.
+        """
+        reserve_update = None if self.reservations is None else self.reservations.record.scsi2_reserve_update
+        await self.lu_sync.replicate(change)
+        if change.reset is not None and reserve_update is not None and self.pair.reserve_holder is not None:
+            await self.pair.reserve_holder.on_reset(reserve_update)
+
+    async def request(self, request: PairRequest) -> int:
+        """Execute a pair-control command and return the resulting epoch. Raises PairRefused, also on timeout."""
+        if self.before_resync is not None and request.good_side is not Side.NONE and request.claim is None:
+            await self.before_resync(self, request)
+        if request.claim is None or request.verb is PairVerb.RELEASE:
+            return await self.group.requests.request(self.replica.identity.name, request)
+        return await self.quorum_owner.claim(request)
+
+    async def check_overwrite(self, request: PairRequest, requester: ITNexus) -> None:
+        """Raise PairRefused if the CREATE ``request`` would overwrite a volume that has data or other hosts."""
+        await check_overwrite(list(self.group.pairs.values()) if request.group else [self.pair], request, requester)
+
+    def verify(self) -> VerifyProgress:
+        """Start comparing the replicas in the background, and return the live progress.
+
+        Regions that differ are stored for an operator's resync. Raises PairRefused unless this array has the P-VOL,
+        the pair is in PAIR, and no other verify is running.
+        """
+        replica = self.replica
+        if replica.role is PairRole.S_VOL:
+            raise PairRefused(Refusal.IS_S_VOL, "run the verify at the P-VOL's array")
+        if replica.state is not PairState.PAIR:
+            raise PairRefused(_VERIFY_REFUSALS[replica.state])
+        if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:
+            raise PairRefused(Refusal.BUSY, "a verify is already running")
+        task = VerifyTask(replica, self.pair.p_vol)
+        self.pair.tasks.add(create_task(task.run()))
+        return task.progress
+
+    def set_copy_rate(self, bytes_per_second: int) -> None:
+        """Give this pair its own copy rate limit; 0 means unlimited."""
+        self.replica.copy.set_throttle(self.replica.copy.throttle.with_rate(bytes_per_second))
+        log.info(
+            "pair %s: copy_rate set to %d bytes/s (0 means unlimited)", self.replica.identity.name, bytes_per_second
+        )
+
+    # Link events and life cycle
+
+    async def on_link_down(self, reason: str) -> None:
+        """Handle a link loss: suspend the pair (¶31), or start the tiebreak if it is failover-ready."""
+        self.pair.handshake.on_link_down()
+        self.forwarding.on_link_down()
+        await self.replica.handle_link_loss(reason)
+        if self.replicates_reserve and self.replica.quorum_owner is not None:
+            self.pair.tasks.add(create_task(self._release_lost_owner()))
+
+    async def _release_lost_owner(self) -> None:
+        """Release the quorum volume if its owner's array loses the tiebreak, so that the next RESERVE gets no BUSY."""
+        with suppress(InTransition):
+            await self.replica.group.wait_for_tiebreak()
+            self.is_releasing_reserve()
+
+    async def receive(self, frame: Frame) -> None:
+        """Dispatch a frame from the peer and send the reply, if any.
+
+        Raises RemoteProtocolError, which closes the link.
+        """
+        replica = self.replica
+        if frame.type is FrameType.FORWARD_WRITES:
+            await self.forwarding.handle_writes(frame)
+            return
+        if frame.type is FrameType.PAIR_STATUS:
+            await self.group.handle_status(replica.identity.name, frame)
+            return
+        if frame.type is FrameType.COPY_REPORT:
+            await handle_report(replica, frame)
+            return
+        if frame.type is FrameType.UNIT_STATE:
+            await self.lu_sync.handle_state(frame)
+            return
+        if frame.type in (FrameType.PROPOSE, FrameType.REQUEST):
+            reply = await self.group.receive(replica.identity.name, frame)
+        elif frame.type is FrameType.READY:
+            reply = await self._handle_ready(ReadyFlag(frame.flags))
+        elif frame.type is FrameType.UNIT_CHANGE:
+            reply = await self.lu_sync.handle_change(frame)
+        elif frame.type is FrameType.FORWARD:
+            reply = await self.forwarding.handle_command(frame)
+        elif frame.type is FrameType.CONFIRM:
+            reply = await handle_confirm(replica, frame)
+        elif frame.type in RESERVATION_FRAMES and self.reservations is not None:
+            reply = await self.reservations.receive(frame)
+        else:
+            if frame.epoch > replica.record.committed.epoch:
+                # After a swap the new P-VOL may send I/O before the former leader has saved the commit.
+                async with replica.change_lock:
+                    pass
+            reply = await self.pair.s_vol.receive(frame)
+        reply.request = frame.request
+        if len(reply.payload) > _MAX_SMALL_ANSWER_BYTES and (traffic := _ANSWER_TRAFFIC.get(frame.type)):
+            replica.link.on_answer_ready(frame.request)
+            with replica.link.scheduler.transfer(replica.identity.name, traffic) as transfer:
+                await transfer.admit(len(reply.payload))
+                replica.link.send(reply)
+        else:
+            replica.link.send(reply)
+
+    async def _handle_ready(self, flags: ReadyFlag) -> Frame:
+        """Answer the peer's query whether the local volume can be paired."""
+        if ReadyFlag.REPORT_USAGE in flags:
+            return Frame(FrameType.ANSWER, length_bytes=await find_usage(self.replica))
+        try:
+            check_pairable(self.replica, is_source=ReadyFlag.IS_SOURCE in flags, is_forced=ReadyFlag.FORCED in flags)
+        except PairRefused as error:
+            return encode_refusal(error)
+        return Frame(FrameType.ANSWER)
+
+    async def start(self) -> None:
+        """Recover the pair after an array start or a reload.
+
+        A quorum ownership claim that was in doubt is withdrawn. As after a link loss, a mirroring pair is then
+        suspended or, if it is failover-ready, starts a tiebreak.
+        """
+        self.quorum_owner.on_restart()
+        if self.group.replicas.images is not None:
+            self.group.replicas.images.start(self.replica)
+        await self.replica.handle_link_loss("the array was restarted")
+
+    async def retire(self) -> None:
+        """Shut an SMPL pair down so that a reload can replace it. The caller must hold off host commands.
+
+        On return this object writes neither to the volume nor to the state directory.
+        """
+        replica = self.replica
+        await self.stop()
+        async with self.group.replicas.lock([replica.identity.name]), ClosedGates([replica.peer_gate]):
+            replica.saving.retire()
+
+    def inherit_from(self, before: "PairControl") -> None:
+        """Copy in-memory state, such as the copy rate limit, from ``before``, the object that a reload has replaced."""
+        self.replica.copy.set_throttle(before.replica.copy.throttle)
+        self.replica.peer.inherit_grace_period(before.replica.peer)
+        self.lu_sync.is_current = before.lu_sync.is_current
+        if self.reservations is not None and before.reservations is not None:
+            self.reservations.startup_version = before.reservations.startup_version
+
+    def abandon(self) -> None:
+        """Cut this object off from its group, the peer and the state directory, without waiting for its I/O.
+
+        I/O that completes later, on a disk that was stalled, then affects neither the pair record nor the successor.
+        """
+        self.replica.detach(self.group.replicas.make_detached(self.replica))
+        self.pair.resync.stop()
+
+    def continue_from(self, before: "PairControl") -> None:
+        """Take over the connection and the change lock of ``before``, which was abandoned. The peer notices nothing."""
+        self.inherit_from(before)
+        self.replica.succeed(before.replica)
+        self.pair.handshake.continue_from(before.pair.handshake)
+
+    async def stop(self) -> None:
+        """Cancel the pair's background tasks and wait for them."""
+        await self.pair.tasks.stop()

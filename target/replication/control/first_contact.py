@@ -1,0 +1,121 @@
+"""The wait of an array with a new state directory for the first contact with its peer. [C]
+
+Such an array cannot tell a first installation from a rebuilt site, whose hosts log in again and would take its empty
+volumes for the replicas. The peer knows. Until it answers, volumes that are configured for a pair are therefore held:
+briefly, so that a first installation works without its peer, or indefinitely if the witness knows a predecessor.
+"""
+
+import logging
+from asyncio import Event, Task, create_task
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from enum import Enum, auto
+
+from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS, WITNESS_POLL_INTERVAL_SECONDS
+from target.replication.witness.registers import KeyValueStore, StoreUnreachable
+from target.runtime.background_tasks import BackgroundTasks
+
+log = logging.getLogger("pairvol.array")
+
+
+class Hold(Enum):
+    """The reason why volumes without a pair record do not serve hosts yet."""
+
+    NONE = auto()
+    STARTING = auto()
+    PREDECESSOR = auto()
+    """The witness shows that an array with the same serial number, but another identity, had the same peer."""
+    REQUIRED = auto()
+    """The configuration requires the peer's answer."""
+
+
+class FirstContact:
+    """The hold on volumes without a pair record. ``serials`` is (this array, peer), and ``identity`` this array's.
+
+    ``on_change`` is called after :attr:`hold` has changed.
+    """
+
+    def __init__(
+        self, witness: KeyValueStore, serials: tuple[str, str], identity: str, sleep: Callable[[float], Awaitable[None]]
+    ) -> None:
+        self._witness = witness
+        self._peer_serial = serials[1]
+        self._key = f"pairvol/serial/{'/'.join(serials)}"
+        self._identity = identity
+        self._sleep = sleep
+        self._has_contact = False
+        self._consulting: Task[None] | None = None
+        self._tasks = BackgroundTasks("first contact")
+        self.hold = Hold.NONE
+        self.started = Event()
+        """Set when the hold STARTING has ended."""
+        self.on_change: Callable[[], None] = lambda: None
+
+    @property
+    def problem(self) -> str:
+        """A message for the operator while the hold lasts indefinitely; otherwise empty."""
+        if self.hold not in (Hold.PREDECESSOR, Hold.REQUIRED):
+            return ""
+        evidence = ", but the witness knows an earlier array with this serial number"
+        return (
+            f"the state directory is new{evidence if self.hold is Hold.PREDECESSOR else ''}; volumes that are"
+            f" configured for a pair reject host I/O until array {self._peer_serial} is reachable"
+        )
+
+    def start(self, *, knows_peer: bool, uses_witness: bool, must_wait: bool = False) -> None:
+        """Start the hold unless the arrays have connected before. With ``must_wait``, only the peer can end it."""
+        self._has_contact = knows_peer
+        if not knows_peer:
+            self._set(Hold.STARTING)
+            self._tasks.add(create_task(self._expire(Hold.REQUIRED if must_wait else Hold.NONE)))
+        if uses_witness:
+            self.use_witness()
+
+    def use_witness(self) -> None:
+        """Start consulting the witness, because the array has a stretched pair. Further calls do nothing."""
+        if self._consulting is None:
+            self._consulting = create_task(self._consult_witness())
+            self._tasks.add(self._consulting)
+
+    def on_witness_changed(self) -> None:
+        """Start afresh at a new witness, so that a successor finds this array's identity there too."""
+        if self._consulting is not None:
+            self._consulting.cancel()
+            self._consulting = None
+            self.use_witness()
+
+    def on_contact(self) -> None:
+        """End the hold. The caller has applied the peer's list of pairs."""
+        self._has_contact = True
+        self._set(Hold.NONE)
+
+    async def stop(self) -> None:
+        """Cancel the background tasks."""
+        await self._tasks.stop()
+
+    async def _expire(self, hold: Hold) -> None:
+        await self._sleep(FIRST_CONTACT_SECONDS)
+        if self.hold is Hold.STARTING:
+            self._set(hold)
+
+    async def _consult_witness(self) -> None:
+        """Look for a predecessor until the first contact, and then leave this array's identity for a successor."""
+        is_checked = False
+        while True:
+            with suppress(StoreUnreachable):
+                if self._has_contact:
+                    await self._witness.compare_and_swap(self._key, None, self._identity)
+                    return
+                if not is_checked:
+                    found, is_checked = await self._witness.read(self._key), True
+                    if found not in (None, self._identity) and not self._has_contact:
+                        self._set(Hold.PREDECESSOR)
+                        log.warning("%s", self.problem)
+            await self._sleep(WITNESS_POLL_INTERVAL_SECONDS)
+
+    def _set(self, hold: Hold) -> None:
+        if hold is not self.hold:
+            self.hold = hold
+            self.on_change()
+        if hold is not Hold.STARTING:
+            self.started.set()

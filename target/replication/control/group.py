@@ -1,0 +1,187 @@
+"""Consistency group: pairs that change state, suspend and reconnect atomically (invariant I9). [C]
+
+An ungrouped pair is treated as a group of one.
+"""
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import Any, Protocol
+
+from storage_model.errors import RemoteProtocolError
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairState, PairVerb
+from storage_model.protocol.hello_frames import AdvertisedPair
+from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.volume import VolumeError
+from target.replication.control.auto_resync import AutoResync
+from target.replication.control.messages import PeerStatus
+from target.replication.control.pair import Pair
+from target.replication.control.reconnection import Reconnection
+from target.replication.control.requests import Requests
+from target.replication.control.votes import Votes
+from target.replication.replica.replica_group import RecordStore, ReplicaGroup, Tiebreaker
+from target.replication.resync.images import ResyncImages
+from target.runtime.background_tasks import WaitWithTimeout
+from target.snapshots.array_snapshots import ArraySnapshots
+
+
+class GroupTiebreak(Tiebreaker, Protocol):
+    """The interface of a stretched group's tiebreak, which selects the surviving array after a link loss."""
+
+    @property
+    def problem(self) -> str:
+        """The progress or result of the tiebreak, for the operator; empty if there is nothing to report."""
+        ...
+
+    @property
+    def claimable_registers(self) -> Sequence[str]:
+        """The registers that this array needs for a takeover; none if it should leave the group to the peer."""
+        ...
+
+    def on_connected(self) -> None:
+        """Clear the last tiebreak's status message, because the arrays have completed a handshake."""
+        ...
+
+    async def stop(self) -> None:
+        """Cancel a running tiebreak and start no new one."""
+        ...
+
+
+class PairGroup:
+    """The control plane of one consistency group: requests, two-phase commit, reconnection and automatic resync.
+
+    Each ``Replica`` joins ``replicas`` when it is constructed; its ``Pair`` is then passed to :meth:`add`. Unpaired
+    (SMPL) pairs can be added and removed while the others run. ``now`` returns Unix time in seconds.
+    """
+
+    def __init__(
+        self, name: str, store: RecordStore, wait_for: WaitWithTimeout[Any], now: Callable[[], int] = lambda: 0
+    ) -> None:
+        self.name = name
+        self.replicas = ReplicaGroup(store, now, self)
+        self.wait_for = wait_for
+        self.pairs: dict[str, Pair] = {}
+        self.votes = Votes(self.pairs, self.replicas)
+        self.requests = Requests(name, self.pairs, self.replicas, self.votes, wait_for, self.send_status)
+        self._reconnection = Reconnection(name, self.pairs, self.replicas, self.votes)
+        self.tiebreak: GroupTiebreak | None = None
+        self.auto_resync: AutoResync | None = None
+        self._prepare_pair: Callable[[Pair], None] = lambda pair: None
+
+    def enable_auto_resync(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Resync automatically after a fault whenever that discards no data."""
+        self.auto_resync = AutoResync(self.pairs, self.requests, sleep)
+        self._reconnection.on_connected = self._on_connected
+
+    def enable_resync_images(self, snapshots: ArraySnapshots) -> None:
+        """Preserve each consistent replica that a resync overwrites. Call before the pairs are started.
+
+        ``snapshots`` must have the volume of each replica attached, under the name ``PairIdentity.volume_name``.
+        """
+        tasks = self.requests.tasks
+        self.replicas.images = ResyncImages(self.replicas, snapshots, tasks, self.wait_for, self.start_auto_resync)
+
+    @property
+    def problem(self) -> str:
+        """The progress or result of the tiebreak, for the operator; empty if there is nothing to report."""
+        return "" if self.tiebreak is None else self.tiebreak.problem
+
+    def _on_connected(self) -> None:
+        if self.tiebreak is not None:
+            self.tiebreak.on_connected()
+        self.start_auto_resync()
+
+    def start_auto_resync(self) -> None:
+        """Start an automatic resync in the background, if that is enabled."""
+        if self.auto_resync is not None:
+            self.auto_resync.start()
+
+    def attach_tiebreak(self, tiebreak: GroupTiebreak) -> None:
+        """Let ``tiebreak`` decide which array continues after a link loss, instead of suspending the pairs."""
+        self.tiebreak = self.replicas.tiebreak = tiebreak
+
+    def add(self, pair: Pair) -> None:
+        """Add a pair to this consistency group. Call before the pair is advertised to the peer."""
+        self.pairs[pair.replica.identity.name] = pair
+        self.requests.tasks.label = ", ".join(self.pairs)
+        self._prepare_pair(pair)
+
+    def remove(self, name: str) -> None:
+        """Remove a pair that has been retired (``PairControl.retire``) or never started."""
+        del self.pairs[name], self.replicas[name]
+
+    def for_each_pair(self, prepare: Callable[[Pair], None]) -> None:
+        """Call ``prepare`` for each pair of the group, and for each one that is added later."""
+        self._prepare_pair = prepare
+        for pair in self.pairs.values():
+            prepare(pair)
+
+    def on_disk_recovered(self) -> None:
+        """Notify the peer that a stalled disk has recovered, and start a resync: either array may be waiting for it."""
+        self.send_status()
+        self.start_auto_resync()
+
+    def on_link_up(self, advertised: Mapping[str, AdvertisedPair], names: Collection[str] | None = None) -> None:
+        """Start the handshake with the peer for each pair of this group, after the replication link has connected.
+
+        ``advertised`` holds all pairs that the peer has announced, including those of other groups, keyed by pair name.
+        After a reload at either array, ``names`` limits the handshake to the pairs that have changed.
+        """
+        restarted = [name for name in self.pairs if names is None or name in names]
+        if names is None:
+            self._reconnection.discard_statuses()
+        if names is None or any(self.replicas[name].is_member for name in restarted):
+            self.replicas.wake_waiters()  # the handshake must drain the write gates
+            if self.auto_resync is not None:
+                self.auto_resync.backoff.on_link_up()
+        self._reconnection.on_link_up(advertised, restarted)
+
+    def send_status(self) -> None:
+        """Send PAIR_STATUS for every pair of the group that the peer has advertised."""
+        self._reconnection.send_status(self.pairs)
+
+    async def handle_status(self, name: str, frame: Frame) -> None:
+        """Process the peer's PAIR_STATUS for pair ``name``. Raises RemoteProtocolError."""
+        await self._reconnection.handle_status(name, PeerStatus.decode(frame), is_last=not frame.statuses_left)
+
+    async def receive(self, name: str, frame: Frame) -> Frame:
+        """Handle the peer's proposed pair change (PROPOSE) or forwarded pair-control command (REQUEST).
+
+        Return the reply frame. Raises RemoteProtocolError.
+        """
+        if frame.type is FrameType.PROPOSE:
+            vote = await self.votes.handle_proposal(frame)
+            if self.tiebreak and any(
+                replica.is_leader
+                and replica.state is PairState.PSUE
+                and replica.record.committed.state is not PairState.PSUE  # no immediate resync after a handover
+                for replica in self.replicas.values()
+            ):
+                self.start_auto_resync()  # a swap that was prepared before the fault has moved the P-VOL here
+            return vote
+        if frame.type is FrameType.REQUEST:
+            return await self.requests.receive(name, frame)
+        raise RemoteProtocolError(f"{frame.type.name} is not a valid frame type for a consistency group", 0)
+
+    async def hand_over(self) -> bool:
+        """Let the peer continue alone with the P-VOLs of this stretched group, without the witness.
+
+        One two-phase commit both moves the P-VOLs and ends mirroring, so the peer stays failover-ready until it has
+        taken over. Returns False if no pair is in PAIR or the commit fails.
+        """
+        replica = next((each for each in self.replicas.members if each.is_active_active), None)
+        if replica is None or not replica.is_connected:
+            return False
+        request = PairRequest(PairVerb.HAND_OVER, replica.identity.serial, group=True)
+        self.replicas.wake_waiters()  # the commit must drain the write gates
+        try:
+            await self.requests.request(replica.identity.name, request)
+        except (PairRefused, VolumeError):
+            return False  # Requests has logged the cause
+        return True
+
+    async def stop(self) -> None:
+        """Cancel the tiebreak, the requests in flight and the group's polling loops."""
+        if self.tiebreak is not None:
+            await self.tiebreak.stop()
+        await self.requests.tasks.stop()

@@ -1,0 +1,189 @@
+"""Online growth of a pair, after both of its volumes have been enlarged. [C]
+
+The size that hosts see is part of the epoch, so it survives a crash or a failover and never decreases. Once both
+volumes are larger, the P-VOL's array copies the added range to the S-VOL, flushes both, and commits the new size.
+
+No host can address the added range before that commit. The copy therefore needs no locks and no dirty bits, and the
+pair keeps its state and its arbiter. An interrupted copy starts again. Holes that both volumes have cost no I/O.
+"""
+
+import logging
+from asyncio import Task, create_task
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+
+from storage_model.pair.extents import find_gaps
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.protocol.hello_frames import AdvertisedPair
+from storage_model.protocol.link_frames import MAX_READ_LENGTH, FrameType, WriteFlag
+from storage_model.volume import UNMAP_PIECE_BYTES, VolumeError
+from target.replication.control.pair import Pair
+from target.replication.control.requests import Requests
+from target.replication.data_path.holes import (
+    PeerDiskError,
+    find_holes,
+    find_peer_holes,
+    request_done,
+    send_sparse,
+)
+from target.replication.link.interface import LinkDown
+from target.replication.link.scheduler import Traffic
+
+log = logging.getLogger("pairvol.pair")
+
+POLL_SECONDS = 0.2
+"""The interval at which a pending growth checks whether the state of the pair allows it."""
+RETRY_SECONDS = 2.0
+FLUSH_BYTES = 64 << 20
+"""The amount of copied data after which the S-VOL is flushed, so that the flushes of hosts stay short."""
+
+
+class Growth:
+    """The background task that enlarges one pair to the size of its smaller volume."""
+
+    def __init__(self, pair: Pair, requests: Requests) -> None:
+        self._pair = pair
+        self._replica = pair.replica
+        self._requests = requests
+        self._task: Task[None] | None = None
+        self._epoch = 0  # in which the running attempt began
+        self._connection: AdvertisedPair | None = None  # likewise; each connection has its own object
+        self._unflushed_bytes = 0
+        self._logged_problem = ""
+        self.copied_to = 0
+        """The offset up to which the running attempt has made the volumes equal."""
+        self.problem = ""
+        """The disk error that has ended the last attempt, for the operator. Empty once the next one starts."""
+        pair.start_growth = self.start
+
+    @property
+    def target_bytes(self) -> int:
+        """The size that the pair can have: that of the smaller volume, or its current size while it is disconnected."""
+        replica, peer = self._replica, self._pair.handshake.peer_pair
+        if peer is None or not replica.is_connected or replica.role is PairRole.SMPL:
+            return replica.size_bytes
+        return max(replica.size_bytes, min(replica.volume.size_bytes, peer.size_bytes))
+
+    async def grow_volume(self, grow: Callable[[], Awaitable[None]]) -> None:
+        """Enlarge the local volume by calling ``grow``. The caller then advertises the new size to the peer."""
+        replica = self._replica
+        # A pair that is being created has the old size, which hosts must not see exceeded.
+        async with replica.change_lock if replica.role is PairRole.SMPL else nullcontext():
+            await grow()
+        if not replica.record.required_bytes:
+            replica.dirty.resize(replica.size_bytes)
+            replica.hooks.on_resized()
+        elif self.target_bytes < replica.volume.size_bytes:
+            log.info(
+                "pair %s: hosts see %d bytes until the peer is connected and its volume has grown too",
+                replica.identity.name,
+                replica.size_bytes,
+            )
+        self.start()
+
+    def on_peer_resized(self, advertised: AdvertisedPair) -> None:
+        """Handle a new size of the peer's volume."""
+        self._pair.handshake.on_advertised(advertised)
+        self.start()
+
+    def start(self) -> None:
+        """Start the task if both volumes are larger than the pair, unless it is running."""
+        if self._task is None and self.target_bytes > self._replica.size_bytes:
+            self._task = create_task(self._run())
+            self._pair.tasks.add(self._task)
+
+    async def _run(self) -> None:
+        replica = self._replica
+        try:
+            while self.target_bytes > replica.size_bytes:
+                self.problem = ""
+                if not self._can_grow():
+                    await replica.copy.throttle.sleep(POLL_SECONDS)
+                elif not await self._try_to_grow(self.target_bytes):
+                    await replica.copy.throttle.sleep(RETRY_SECONDS if self.problem else POLL_SECONDS)
+        finally:
+            self._task, self.problem, self._logged_problem = None, "", ""
+
+    @property
+    def is_possible(self) -> bool:
+        """True if the state of the pair lets its leader enlarge it. A restore may write to the added range."""
+        replica, record = self._replica, self._replica.record
+        awaits_epoch = record.committed.should_arm or record.committed.is_joining
+        is_settled = replica.state in (PairState.PAIR, PairState.PSUS) and not awaits_epoch
+        has_fault = record.rolled_back or record.disk_failed or replica.group.is_partitioned
+        return replica.is_connected and is_settled and not (has_fault or replica.hooks.is_busy())
+
+    def _can_grow(self) -> bool:
+        return self._replica.is_leader and self.is_possible
+
+    async def _try_to_grow(self, size_bytes: int) -> bool:
+        """Make the range up to ``size_bytes`` equal on both volumes, and commit that size. Return False to retry."""
+        replica = self._replica
+        self._epoch, self.copied_to = replica.record.committed.epoch, replica.size_bytes
+        self._connection = replica.peer.pair
+        try:
+            while self.copied_to < size_bytes:
+                await self._copy_next_extents(size_bytes)
+            await self._flush_peer()
+            await replica.flush()
+            request = PairRequest(PairVerb.GROW, replica.identity.serial, self._epoch, size_bytes=size_bytes)
+            await self._requests.request(replica.identity.name, request, self._can_grow)
+        except (PeerDiskError, VolumeError) as error:
+            self.problem = f"cannot grow to {size_bytes} bytes: {error}; check the disks and free space at both sites"
+            if self.problem != self._logged_problem:
+                self._logged_problem = self.problem
+                log.warning("pair %s: %s; retrying", replica.identity.name, self.problem)
+            return False
+        except (PairRefused, LinkDown):
+            return False  # another change of the pair, or a link loss, came first
+        return True
+
+    def _check_unchanged(self) -> None:
+        """Raise LinkDown after a new epoch or a reconnection. A split pair keeps its epoch if the peer loses power."""
+        replica = self._replica
+        is_same = replica.record.committed.epoch == self._epoch and replica.peer.pair is self._connection
+        if not (is_same and self._can_grow()):
+            raise LinkDown("the pair has changed")
+
+    async def _copy_next_extents(self, size_bytes: int) -> None:
+        """Advance ``copied_to`` over as many extents as one search for local holes covers."""
+        holes, end = await find_holes(self._replica.volume, self.copied_to, size_bytes)
+        for low, high in holes:
+            await self._copy_data(low)
+            await self._copy_hole(high)
+        await self._copy_data(end)
+
+    async def _copy_data(self, end: int) -> None:
+        replica = self._replica
+        with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
+            while self.copied_to < end:
+                length = await transfer.admit(min(MAX_READ_LENGTH, end - self.copied_to), is_divisible=True)
+                data = await replica.volume.read(self.copied_to, length)
+                self._check_unchanged()
+                sent_bytes = await send_sparse(replica, self.copied_to, data, WriteFlag.GROWTH)
+                self.copied_to += length
+                self._unflushed_bytes += sent_bytes
+                if self._unflushed_bytes >= FLUSH_BYTES:
+                    await self._flush_peer()
+                await replica.copy.wait_for_throttle(sent_bytes)
+
+    async def _copy_hole(self, end: int) -> None:
+        """Deallocate those parts of a local hole that the S-VOL has allocated."""
+        replica, flags = self._replica, WriteFlag.GROWTH | WriteFlag.ZEROS
+        while self.copied_to < end:
+            self._check_unchanged()
+            peer_holes, reached = await find_peer_holes(replica, self.copied_to, end, WriteFlag.GROWTH)
+            for low, high in find_gaps(peer_holes, self.copied_to, reached):
+                for start in range(low, high, UNMAP_PIECE_BYTES):
+                    self._check_unchanged()
+                    length = min(UNMAP_PIECE_BYTES, high - start)
+                    await request_done(replica, replica.make_frame(FrameType.WRITE, start, length, flags))
+                    self.copied_to = start + length
+            self.copied_to = reached
+
+    async def _flush_peer(self) -> None:
+        self._check_unchanged()
+        self._unflushed_bytes = 0
+        await request_done(self._replica, self._replica.make_frame(FrameType.FLUSH, flags=WriteFlag.GROWTH))

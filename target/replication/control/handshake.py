@@ -1,0 +1,317 @@
+"""The handshake of one pair: sends the local PAIR_STATUS and merges the peer's into the pair record. [C]
+
+``Reconnection`` runs these steps for all pairs of a group. The replica counts as connected only after the last step.
+"""
+
+import json
+import logging
+from dataclasses import replace
+
+from storage_model.pair.record import PairEpoch, PairRefused
+from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.protocol.hello_frames import AdvertisedPair
+from storage_model.protocol.link_frames import PeerStatusFlag, encode_parts, pair_status_frame
+from target.replication.control.lu_sync import LuSync
+from target.replication.control.messages import PeerStatus
+from target.replication.control.reservations import PairReservations
+from target.replication.data_path.copy_report import share_mismatches
+from target.replication.replica.replica import Replica
+from target.replication.resync.resync import Resync
+
+log = logging.getLogger("pairvol.pair")
+
+
+_SUSPENDED_OFFLINE_REASON = "the peer suspended the pair while the arrays were disconnected"
+
+
+class Handshake:
+    """The exchange of one pair's status with the peer after the link comes up.
+
+    ``peer_pair`` is the peer's description of its volume. It is None if the peer lacks the pair or was rejected.
+    """
+
+    def __init__(self, replica: Replica, resync: Resync, reservations: PairReservations | None, unit: LuSync) -> None:
+        self._replica = replica
+        self._resync = resync
+        self._reservations = reservations
+        self._lu_sync = unit
+        self.peer_pair: AdvertisedPair | None = None
+        self.reject_reason = ""
+        """How the peer's volume differs from the local one, if that keeps an existing pair from connecting; else ""."""
+        self._last_sent = (
+            replica.record.committed.epoch,
+            replica.state,
+            b"",
+            True,
+            PeerStatusFlag.NONE,
+        )
+        """A summary of the last PAIR_STATUS frame sent, used to detect that the peer needs a new one.
+
+        It holds the epoch number, pair state, reservation state, whether no change was prepared, and the health flags.
+        """
+        self._peer_epoch = PairEpoch()  # from the peer's last PAIR_STATUS
+
+    def on_link_up(self, advertised: AdvertisedPair | None) -> None:
+        """Begin the handshake: check that the peer's volume matches the local one.
+
+        ``advertised`` describes the peer's volume. The pair cannot connect if it is None, because the peer lacks the
+        pair, or if the volumes of an existing pair no longer match.
+        """
+        replica = self._replica
+        self.peer_pair, self.reject_reason = advertised, ""
+        if advertised is None:
+            return
+        if difference := self.volume_mismatch:
+            log.warning("pair %s: %s", replica.identity.name, self.problem)
+            if replica.state is not PairState.SMPL:  # the volumes matched when the pair was created
+                self.peer_pair, self.reject_reason = None, difference
+
+    def on_advertised(self, advertised: AdvertisedPair) -> None:
+        """Take the size of the peer's volume from a new description of it, without repeating the handshake."""
+        if self.peer_pair is not None:
+            self.peer_pair = replace(self.peer_pair, size_bytes=advertised.size_bytes)
+
+    def on_link_down(self) -> None:
+        """Mark the pair as disconnected."""
+        self.peer_pair = None
+        self._replica.peer.on_disconnected()
+        self._lu_sync.on_disconnected()
+
+    def continue_from(self, before: "Handshake") -> None:
+        """Move the connection from the predecessor ``before`` to this replica, without a new handshake."""
+        peer = before._replica.peer
+        self.peer_pair, self._peer_epoch = before.peer_pair, before._peer_epoch
+        self._replica.peer.on_connected(peer.pair, PairState.PSUE if peer.is_suspended else PairState.PAIR)
+        before.on_link_down()
+
+    def check_connected(self) -> None:
+        """Raise PairRefused, with the most specific reason, unless the pair is connected."""
+        replica = self._replica
+        if replica.is_connected:
+            return
+        if replica.link.is_up and self.reject_reason:
+            raise PairRefused(Refusal.VOLUMES_DIFFER, self.reject_reason)
+        raise PairRefused(
+            Refusal.NOT_CONFIGURED if replica.link.is_up and self.peer_pair is None else Refusal.PEER_UNREACHABLE
+        )
+
+    def check_unreachable(self) -> None:
+        """Raise PairRefused if the link is up and the peer has this pair, which rules out a forced takeover."""
+        if self._replica.link.is_up and (self.peer_pair is not None or self.reject_reason):
+            raise PairRefused(Refusal.PEER_REACHABLE)
+
+    @property
+    def volume_mismatch(self) -> str:
+        """The first configuration key in which the peer's volume differs, with both values; empty if there is none.
+
+        Only a new pair needs equal sizes. Afterwards it is enough that each volume is as large as the pair.
+        """
+        replica, peer = self._replica, self.peer_pair
+        if peer is None:
+            return ""
+        volume, identity = replica.volume, replica.identity
+        physical = identity.physical_block_length or volume.block_length
+        required = replica.record.required_bytes
+        sizes = (required, min(required, peer.size_bytes)) if required else (volume.size_bytes, peer.size_bytes)
+        for key, local, remote in (
+            ("size", *sizes),
+            ("block", volume.block_length, peer.block_length),
+            ("physical", physical, peer.physical or peer.block_length),
+            ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.thin))),
+            ("quorum", identity.is_quorum, peer.quorum),
+            ("stretched", identity.is_stretched, peer.stretched),
+            ("reads", *("lease" if each else "confirmed" for each in (identity.uses_leases, peer.leased))),
+        ):
+            if local != remote:
+                return f"{key} = {json.dumps(local)} here, {json.dumps(remote)} at array {identity.peer_serial}"
+        return ""
+
+    @property
+    def difference(self) -> str:
+        """Like :attr:`volume_mismatch`, but also for an existing pair that the handshake has rejected."""
+        return self.volume_mismatch or (self.reject_reason if self._replica.link.is_up else "")
+
+    @property
+    def problem(self) -> str:
+        """A message for the operator if the peer's volume differs from the local one; otherwise empty."""
+        difference = self.difference
+        fix = "they cannot be mirrored until both arrays are configured with the same value"
+        return difference and f"local and peer volumes do not match: {difference}; {fix}"
+
+    def send_status(self, statuses_left: int) -> None:
+        """Send PAIR_STATUS: the committed epoch, state, flags, dirty bitmap and reservation state.
+
+        Does nothing unless the peer has advertised the pair. The peer acts only once it has the whole batch, of which
+        ``statuses_left`` frames are yet to be sent.
+        """
+        replica, advertised = self._replica, self.peer_pair
+        if advertised is None:
+            return
+        committed = replica.record.committed
+        reservation_state = b"" if self._reservations is None else self._reservations.encode_state()
+        nothing_prepared = replica.has_nothing_prepared
+        health_flags = self._health_flags()
+        self._last_sent = committed.epoch, replica.state, reservation_state, nothing_prepared, health_flags
+        flags = (PeerStatusFlag.WRITTEN if replica.has_unmirrored_writes else PeerStatusFlag.NONE) | health_flags
+        flags |= PeerStatusFlag.NOTHING_PREPARED if nothing_prepared else PeerStatusFlag.NONE
+        payload = encode_parts(committed.encode().encode(), self._resync.compress_bitmap(), reservation_state)
+        replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload, statuses_left))
+
+    def _health_flags(self) -> PeerStatusFlag:
+        """Return the flags that report rolled-back replicas and failed or recovered disks."""
+        record, identity, flags = self._replica.record, self._replica.identity, PeerStatusFlag.NONE
+        if identity.serial in record.rolled_back:
+            flags |= PeerStatusFlag.SENDER_ROLLED_BACK
+        if identity.peer_serial in record.rolled_back:
+            flags |= PeerStatusFlag.RECEIVER_ROLLED_BACK
+        if flags and record.was_in_sync:
+            flags |= PeerStatusFlag.WAS_IN_SYNC
+        if identity.serial in record.disk_failed:
+            flags |= PeerStatusFlag.DISK_FAILED
+        elif self._replica.disk_health.is_repaired:
+            flags |= PeerStatusFlag.DISK_RECOVERED
+        if identity.peer_serial in record.disk_failed:
+            flags |= PeerStatusFlag.PEER_DISK_FAILED
+        return flags
+
+    def stays_rolled_back(self, status: PeerStatus) -> bool:
+        """Return True if this replica must remain marked as rolled back after it adopts the peer's committed epoch.
+
+        Adopting an epoch can clear that mark. This is correct only if this array had itself prepared the epoch. Any
+        other epoch was committed without knowledge of the rollback.
+        """
+        return self._replica.is_rolled_back and status.committed != self._replica.record.prepared
+
+    async def merge_rollback_flags(self, status: PeerStatus, *, stays: bool) -> None:
+        """Durably record which replicas the peer reports as restored to an earlier state (rolled back).
+
+        ``stays`` is True if the local replica must be marked as rolled back again, because adopting the peer's epoch
+        may have wrongly cleared the mark. The caller holds ``change_lock``.
+        """
+        replica, health_flags = self._replica, status.rollback_flags
+        if stays:
+            await replica.save_rolled_back({replica.identity.serial})
+        if status.committed.epoch != replica.record.committed.epoch:
+            return  # the peer's flags belong to a past epoch
+        rolled_back = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_ROLLED_BACK in health_flags else set()
+        if PeerStatusFlag.RECEIVER_ROLLED_BACK in health_flags:
+            # A rolled-back replica cannot know whether the last copy finished, so take that from the peer too.
+            await replica.save_rolled_back({replica.identity.serial}, equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
+        await replica.save_rolled_back(rolled_back)
+
+    @property
+    def needs_resend(self) -> bool:
+        """True if the local status has changed since it was last sent, in a way that the peer must learn.
+
+        Such changes are a later epoch, a suspension, a new health flag, the end of a prepared epoch and, at the leader,
+        a different reservation state.
+        """
+        epoch, state, reservation_state, nothing_prepared, health_flags = self._last_sent
+        replica = self._replica
+        committed = replica.record.committed
+        suspended = replica.state is PairState.PSUE and state is not PairState.PSUE
+        changed = (
+            replica.is_leader
+            and self._reservations is not None
+            and reservation_state not in (b"", self._reservations.encode_state())
+        )
+        new_flags = self._health_flags() & ~health_flags
+        was_resolved = replica.has_nothing_prepared and not nothing_prepared
+        return epoch < committed.epoch or suspended or changed or was_resolved or bool(new_flags)
+
+    async def merge_faults(self, status: PeerStatus) -> None:
+        """Copy the faults in the peer's status into the local pair record, if both arrays are in the same epoch.
+
+        The peer may have suspended the pair, seen a disk lose writes, or acknowledged writes that it did not mirror.
+        """
+        replica = self._replica
+        if status.committed.epoch != replica.record.committed.epoch:
+            return
+        if status.is_repaired:
+            await replica.save_repaired(replica.identity.peer_serial)
+        # Ignore the peer's disk-failed flag for this replica if the disk has been repaired since.
+        replicas = (
+            (replica.identity.peer_serial, status.sender_lost_writes),
+            (replica.identity.serial, status.receiver_lost_writes and not replica.disk_health.is_repaired),
+        )
+        lost = [serial for serial, is_lost in replicas if is_lost]
+        if lost:
+            await replica.save_lost_writes(lost)
+        if status.state is PairState.PSUE:
+            await replica.suspend("the peer reports a disk that has lost writes" if lost else _SUSPENDED_OFFLINE_REASON)
+        is_suspended = status.state in (PairState.PSUS, PairState.PSUE)
+        if is_suspended and status.has_unmirrored_writes and replica.role is PairRole.S_VOL:
+            await replica.save_ahead(replica.identity.peer_serial)
+
+    def resolves_swap_doubt(self, status: PeerStatus) -> bool:
+        """Return True if the peer's status shows that a swap requested before the link loss can no longer commit."""
+        return status.has_nothing_prepared and status.committed == self._replica.record.committed
+
+    def on_connected(self, status: PeerStatus) -> None:
+        """Mark the pair as connected, once the peer's status has been merged."""
+        self._replica.peer.on_connected(self.peer_pair, status.state)
+        self._peer_epoch = status.committed
+        self._lu_sync.on_connected()
+        share_mismatches(self._replica)
+
+    @property
+    def has_peer_caught_up(self) -> bool:
+        """True if the pair is connected, and the peer has adopted the epoch that marks its replica as empty, if any."""
+        committed = self._replica.record.committed
+        return self._replica.is_connected and (not committed.empty_at or self._peer_epoch == committed)
+
+    @property
+    def may_peer_still_write(self) -> bool:
+        """True after a takeover, until the peer reports that it has learned of the takeover.
+
+        Until then the replica that was replaced may still accept host writes, so an automatic resync could discard
+        some.
+        """
+        return self._replica.record.committed.superseded not in ("", self._peer_epoch.superseded)
+
+    def try_reconcile(self, status: PeerStatus) -> bool:
+        """Return True if the peer's status can be merged with the local pair record, and False on a split brain.
+
+        In a split brain, both arrays have committed pair changes without each other. The pair then stays disconnected.
+        The higher epoch does not win, because each array may be serving hosts and must not be demoted without an
+        operator.
+        """
+        replica = self._replica
+        local_epoch, peer_epoch = replica.record.committed, status.committed
+        peer_is_superseded = local_epoch.superseded == replica.identity.peer_serial
+        has_own_writes = peer_is_superseded and peer_epoch.epoch <= local_epoch.epoch and status.has_unmirrored_writes
+        replica.peer.note_superseded_writes(has_any=has_own_writes)
+        both_superseded = peer_is_superseded and peer_epoch.superseded == replica.identity.serial
+        has_diverged = _has_diverged(peer_epoch, local_epoch, replica.has_nothing_prepared) or _has_diverged(
+            local_epoch, peer_epoch, status.has_nothing_prepared
+        )
+        both_deleted = local_epoch.state is peer_epoch.state is PairState.SMPL
+        if not (both_superseded or has_diverged) and (
+            peer_epoch.epoch != local_epoch.epoch or peer_epoch == local_epoch or both_deleted
+        ):
+            return True
+        replica.peer.on_diverged(peer_epoch.epoch)
+        log.error(
+            "pair %s: split brain: both arrays changed the pair independently (local epoch %d, peer epoch %d);"
+            " replication is stopped. Run pairctl delete --force at an array that has the pair (the data is kept, the"
+            " reservations are not), then pairctl create --overwrite at the array with the good data",
+            replica.identity.name,
+            local_epoch.epoch,
+            peer_epoch.epoch,
+        )
+        return False
+
+    async def adopt_reservations(self, status: PeerStatus) -> None:
+        """Merge the peer's reservation state. The caller holds ``change_lock``; this never waits for the peer."""
+        if self._reservations is not None and status.reservations:
+            await self._reservations.adopt(status.reservations, status.committed.epoch)
+
+
+def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_prepared: bool) -> bool:
+    """Return True if one array took over (epoch ``forced``) while the other kept committing alone (epoch ``later``).
+
+    This is a split brain, although ``later`` has the higher number. ``nothing_prepared`` is True if the array that took
+    over has no epoch in doubt. If it has one, ``later`` may be that very epoch, so the result is False.
+    """
+    alone = later.state is PairState.PSUE and later.p_serial == forced.superseded
+    return alone and nothing_prepared and later.epoch > forced.epoch

@@ -1,0 +1,96 @@
+"""The components of one pair at this array, and the checks that a volume must pass before a pair change. [C]"""
+
+from collections.abc import Callable
+
+from storage_model.pair.record import PairEpoch, PairRefused
+from storage_model.pair.states import PairRole, Refusal
+from target.replication.control.handshake import Handshake
+from target.replication.control.lu_sync import LuSync
+from target.replication.control.reservations import PairReservations
+from target.replication.control.scsi2_reserve import ReserveHolder
+from target.replication.data_path.forwarded_commands import CommandForwarder
+from target.replication.data_path.intent_cleaner import IntentCleaner
+from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.data_path.s_vol import SecondaryVolume
+from target.replication.replica.replica import Replica
+from target.replication.resync.resync import Resync
+from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
+
+
+class Pair:
+    """A replica with its data path, handshake, resync and reservations.
+
+    ``reservations`` is None in tests and models that have no persistent reservations.
+    """
+
+    def __init__(self, replica: Replica, reservations: PairReservations | None, wait_for: WaitWithTimeout[int]) -> None:
+        self.replica = replica
+        self.reservations = reservations
+        self.tasks = BackgroundTasks(replica.identity.name)
+        self.p_vol = PrimaryVolume(replica)
+        self.s_vol = SecondaryVolume(replica)
+        self.intent_cleaner = IntentCleaner(replica.dirty, self.p_vol, self.tasks)
+        self.forwarding = CommandForwarder(replica, self.p_vol, self.s_vol)
+        self.lu_sync = LuSync(replica, self.tasks, wait_for)
+        self.resync = Resync(replica, self.p_vol, self.tasks, lambda value: self.on_copy_done(value))
+        self.reserve_holder = (
+            None if reservations is None else ReserveHolder(replica.identity.name, reservations, self.tasks, wait_for)
+        )
+        self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
+        self.last_s_vol_epoch = -1
+        """The latest epoch since the array's start that made or kept this replica the S-VOL."""
+        self.release_if_withdrawn: Callable[[], None] = lambda: None
+        """Callback that releases the quorum volume if its owner is a local nexus that has withdrawn its claim."""
+        self.start_growth: Callable[[], None] = lambda: None
+        """Callback that enlarges the pair in the background if both volumes are larger than it."""
+        self.on_copy_done: Callable[[PairEpoch], None] = lambda value: None
+        """Callback for the transition COPY -> PAIR; receives the epoch that started the copy."""
+
+    def on_epoch_applied(self, value: PairEpoch) -> None:
+        """Start the work that follows the commit of a pair change, whose epoch is ``value``.
+
+        Where applicable, this starts the copy, clears the reservations of a deleted pair, exchanges mode pages with the
+        peer, and releases a quorum volume whose new owner has already withdrawn its claim.
+        """
+        if self.replica.role is PairRole.S_VOL:
+            self.last_s_vol_epoch = value.epoch
+        self.resync.start(value)
+        if self.reservations is not None:
+            self.reservations.on_epoch_applied()
+        self.lu_sync.on_epoch_applied()
+        self.release_if_withdrawn()
+        self.start_growth()
+
+    async def resolve_reservations(self) -> None:
+        """Commit or abort the in-doubt reservation update, so that none is pending when the leader changes.
+
+        The caller holds ``change_lock``. At the leader this may wait for the peer. Raises PairRefused if the update
+        stays in doubt.
+        """
+        if self.reservations is not None:
+            await self.reservations.resolve_in_doubt()
+
+
+def check_pairable(replica: Replica, *, is_source: bool, is_forced: bool) -> None:
+    """Raise PairRefused if the volume is busy, or if it would be a source of the new pair and may lack its data."""
+    check_not_busy(replica)
+    if is_source and replica.has_lost_writes:
+        raise PairRefused(Refusal.DISK_FAILED)
+    if is_source and replica.is_rolled_back and not is_forced:
+        raise PairRefused(Refusal.RECORD_LOST)
+
+
+def check_not_busy(replica: Replica) -> None:
+    """Raise PairRefused during a SANITIZE, a FORMAT UNIT, a restore, the flush after a crash, or a reload."""
+    if replica.hooks.is_busy():
+        activity = "is being sanitized, formatted or restored, flushed after a crash, or changed by a reload"
+        raise PairRefused(Refusal.BUSY, f"the volume of pair {replica.identity.name} {activity}")
+
+
+def check_disk_not_stalled(replica: Replica) -> None:
+    """Raise PairRefused while timed-out writes are still pending on a stalled disk.
+
+    They could overwrite newer data when they complete, unless this replica is resynced afterwards.
+    """
+    if replica.watched_disk.is_stalled:
+        raise PairRefused(Refusal.BUSY, f"disk I/O of pair {replica.identity.name} is stalled")

@@ -1,0 +1,126 @@
+"""Ownership of an active/passive quorum volume: claims by hosts, their withdrawal, and release. [C]
+
+A claim can commit after its host has been refused or has released the volume. Withdrawn claims are therefore persisted,
+and the volume is released as soon as a nexus with a withdrawn claim turns out to be the owner.
+"""
+
+import logging
+from asyncio import create_task
+from dataclasses import replace
+
+from storage_model.nexus import ITNexus
+from storage_model.pair.record import PairEpoch, PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairVerb, Refusal
+from target.replication.control.pair import Pair
+from target.replication.control.requests import Requests
+
+log = logging.getLogger("pairvol.pair")
+
+
+class QuorumOwner:
+    """Claims and releases one quorum volume on behalf of this array's hosts."""
+
+    def __init__(self, pair: Pair, requests: Requests) -> None:
+        self._pair = pair
+        self._replica = pair.replica
+        self._requests = requests
+        pair.release_if_withdrawn = self._release_if_withdrawn
+        pair.on_copy_done = self._split_if_armed
+
+    async def claim(self, request: PairRequest) -> int:
+        """Execute a resync, swap resync or takeover that makes ``request.claim`` the owner.
+
+        Returns the resulting epoch. Raises PairRefused, also on timeout.
+        """
+        replica = self._replica
+        name = request.claim
+        assert name is not None
+        if request.verb is not PairVerb.TAKEOVER:  # a takeover may name an owner that is not logged in
+            name = replica.owner.resolve(name)
+            if name is None:
+                raise PairRefused(Refusal.OWNED, "the owner's host now uses another I_T nexus")
+            request = replace(request, claim=name)
+        epoch = await self._request(request)
+        await replica.save_withdrawn()  # a stale withdrawal on disk would revoke the ownership after a restart
+        return epoch
+
+    async def on_released(self, nexus: ITNexus) -> None:
+        """Handle a successful SCSI RELEASE from ``nexus`` by ending its ownership of the quorum volume.
+
+        If a pair change is in doubt, its claim is withdrawn too, because that change could still make it the owner.
+        """
+        name = self._replica.owner.resolve(nexus)
+        if name is not None and (self._is_owner(name) or self._replica.is_in_doubt):
+            await self._withdraw(name)
+
+    async def withdraw(self, nexus: ITNexus) -> None:
+        """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out.
+
+        If the claim has committed, or commits later, the volume is released. The withdrawal is durable on return, or
+        held in memory if it cannot be saved.
+        """
+        name = self._replica.owner.resolve(nexus)
+        if name is not None:  # None: the nexus belongs to an earlier session of the owner
+            await self._withdraw(name)
+
+    def on_restart(self) -> None:
+        """Withdraw a local claim that was in doubt when the array stopped, because its host never received GOOD."""
+        replica = self._replica
+        prepared, committed = replica.record.prepared, replica.record.committed
+        claimant = prepared.owner if prepared is not None else None
+        if claimant is not None and claimant != committed.owner and claimant.serial == replica.identity.serial:
+            replica.saving.withdraw_claim(claimant.nexus)
+
+    async def _withdraw(self, name: ITNexus) -> None:
+        self._replica.saving.withdraw_claim(name)
+        await self._replica.save_withdrawn(must_be_durable=False)
+        await self._release(name)
+
+    async def _release(self, nexus: ITNexus) -> None:
+        replica = self._replica
+        while self._is_owner(nexus) and nexus in replica.saving.withdrawn_claims:
+            state = replica.state
+            try:
+                await self._request(PairRequest(PairVerb.RELEASE, replica.identity.serial, claim=nexus))
+            except PairRefused as error:
+                if replica.state is not state:
+                    continue  # a fault suspended the pair first; retry in the new state
+                if self._is_owner(nexus):  # retried after the next handshake
+                    log.warning(
+                        "pair %s: cannot release ownership of the quorum volume, so host %s remains the owner: %s;"
+                        " retrying after the next handshake with the peer",
+                        replica.identity.name,
+                        nexus.initiator_name,
+                        error,
+                    )
+                return
+
+    def _release_if_withdrawn(self) -> None:
+        owner = self._replica.record.committed.owner
+        if owner is not None and owner.nexus in self._replica.saving.withdrawn_claims and self._is_owner(owner.nexus):
+            self._pair.tasks.add(create_task(self._release(owner.nexus)))
+
+    def _is_owner(self, nexus: ITNexus) -> bool:
+        return self._replica.record.committed.is_owned_by(self._replica.identity.serial, nexus)
+
+    def _split_if_armed(self, value: PairEpoch) -> None:
+        """After a copy, split the quorum pair if its owner released it before the replicas were in sync.
+
+        The split lets hosts at both sites race for the next RESERVE. ``value`` is the epoch that started the copy.
+        """
+        if value.should_arm:
+            self._pair.tasks.add(create_task(self._split_armed(value.epoch)))
+
+    async def _split_armed(self, epoch: int) -> None:
+        try:
+            await self._request(PairRequest(PairVerb.SPLIT, self._replica.identity.serial, expected_epoch=epoch))
+        except PairRefused as error:
+            log.warning(
+                "pair %s: split after the owner's RELEASE failed: %s; the pair is not armed for the next RESERVE",
+                self._replica.identity.name,
+                error,
+            )
+
+    async def _request(self, request: PairRequest) -> int:
+        return await self._requests.request(self._replica.identity.name, request)

@@ -1,0 +1,161 @@
+"""Reconnection of a group: exchange PAIR_STATUS, catch up on missed commits, resolve in-doubt ones. [C]
+
+This is the recovery phase of the two-phase commit in ``target.replication.control.votes``.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+
+from storage_model.pair.agreement import epoch_to_adopt, in_doubt_proposals, plan_catch_up
+from storage_model.pair.record import PairRefused
+from storage_model.protocol.hello_frames import AdvertisedPair
+from target.replication.control.messages import PeerStatus
+from target.replication.control.pair import Pair
+from target.replication.control.votes import Votes
+from target.replication.replica.replica_group import ReplicaGroup
+
+log = logging.getLogger("pairvol.pair")
+
+
+class Reconnection:
+    """The handshake of all pairs of one group. ``group`` is its name."""
+
+    def __init__(self, group: str, pairs: Mapping[str, Pair], replicas: ReplicaGroup, votes: Votes) -> None:
+        self._group_name = group
+        self._pairs = pairs
+        self._replicas = replicas
+        self._votes = votes
+        self._peer_statuses: dict[str, PeerStatus] = {}
+        self.on_connected: Callable[[], None] = lambda: None
+        """Callback for the end of a handshake in which both arrays have the same committed epoch for every pair.
+
+        It runs after the attempt to resolve in-doubt pair changes.
+        """
+
+    def discard_statuses(self) -> None:
+        """Discard the unfinished batch of statuses from an earlier connection."""
+        self._peer_statuses.clear()
+
+    def on_link_up(self, advertised: Mapping[str, AdvertisedPair], names: Collection[str]) -> None:
+        """Start the handshakes of the pairs ``names``, given all pairs that the peer advertises.
+
+        None of them connects if the peer lacks a member of the group. A pair that is not a member, such as an unpaired
+        one, may be configured at one array only.
+        """
+        for name in names:
+            # Keep a member's status, because a reload may interrupt a batch and members must reconcile together.
+            if not self._replicas[name].is_member:
+                self._peer_statuses.pop(name, None)
+            peer_pair = advertised.get(name)
+            is_in_group = peer_pair is not None and peer_pair.group == self._group_name
+            self._pairs[name].handshake.on_link_up(peer_pair if is_in_group else None)
+        unmatched = [name for name in names if self._pairs[name].handshake.peer_pair is None]
+        is_blocked = any(self._replicas[name].is_member for name in unmatched)
+        if missing := [name for name in unmatched if not self._pairs[name].handshake.reject_reason]:
+            log.log(
+                logging.WARNING if is_blocked or not advertised.keys().isdisjoint(missing) else logging.INFO,
+                "pair %s: not configured at the peer, or offline there; %s disconnected until both arrays serve it in"
+                " the same consistency group",
+                ", ".join(missing),
+                f"all pairs of group {self._group_name} stay" if is_blocked and len(names) > 1 else "it stays",
+            )
+        if is_blocked:
+            for name in names:
+                self._pairs[name].handshake.peer_pair = None
+        self.send_status(names)
+
+    def send_status(self, names: Collection[str]) -> None:
+        """Send one batch of PAIR_STATUS frames, for those of the pairs ``names`` that the peer has advertised."""
+        pairs = [pair for name, pair in self._pairs.items() if name in names and pair.handshake.peer_pair is not None]
+        pairs.sort(key=lambda pair: pair.replica.is_member)  # the peer may just have removed any other pair
+        for number, pair in enumerate(pairs, 1):
+            pair.handshake.send_status(len(pairs) - number)
+
+    async def handle_status(self, name: str, status: PeerStatus, *, is_last: bool) -> None:
+        """Store the peer's status of pair ``name``, and reconcile the pairs of a batch once its last one arrives."""
+        self._peer_statuses[name] = status
+        if not is_last:
+            return
+        statuses, self._peer_statuses = self._peer_statuses, {}
+        pairs = {name: pair for name, pair in self._pairs.items() if name in statuses}
+        pairs = {name: pair for name, pair in pairs.items() if pair.handshake.peer_pair is not None}
+        async with self._replicas.lock_and_quiesce(pairs):
+            pairs = self._without_removed(pairs)
+            agreed = bool(pairs) and await self._reconcile(pairs, {name: statuses[name] for name in pairs})
+        await self._resolve_in_doubt(pairs)
+        for pair in self._without_removed(pairs).values():
+            pair.release_if_withdrawn()
+            pair.start_growth()
+            if pair.reserve_holder is not None:
+                pair.reserve_holder.release_if_orphaned()
+        # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.
+        if agreed:
+            self.on_connected()
+
+    def _without_removed(self, pairs: Mapping[str, Pair]) -> dict[str, Pair]:
+        """Return ``pairs`` without those that a reload has removed from the group in the meantime."""
+        return {name: pair for name, pair in pairs.items() if self._pairs.get(name) is pair}
+
+    async def _reconcile(self, pairs: Mapping[str, Pair], statuses: Mapping[str, PeerStatus]) -> bool:
+        """Bring the local pair records up to date from the peer's ``statuses``, and mark the pairs as connected.
+
+        Epochs that this array missed are committed in one transaction. The faults, rollbacks and reservations that the
+        peer reports are merged afterwards. Return True if both arrays now have the same committed epochs.
+        The caller has locked and quiesced ``pairs``.
+        """
+        agreed = {name: pair for name, pair in pairs.items() if pair.handshake.try_reconcile(statuses[name])}
+        stays = {name: pair.handshake.stays_rolled_back(statuses[name]) for name, pair in agreed.items()}
+        for name, pair in agreed.items():
+            # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
+            if (
+                statuses[name].committed.superseded == pair.replica.identity.serial
+                and pair.replica.has_unmirrored_writes
+            ):
+                await pair.replica.save_ahead(pair.replica.identity.serial)
+        records, identity = self._replicas.records(agreed), next(iter(self._replicas.values())).identity
+        serials = identity.serial, identity.peer_serial
+        catch_up = plan_catch_up(
+            records, {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}
+        )
+        await self._votes.apply(
+            catch_up.epochs, {name: each.dirty_bitmap for name, each in statuses.items()}, catch_up.aborted
+        )
+        for name, pair in agreed.items():
+            await pair.handshake.merge_faults(statuses[name])
+        swap_resolved = [name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(statuses[name])]
+        await self._replicas.clear_swap_doubt(swap_resolved)
+        for name, pair in agreed.items():
+            await pair.handshake.merge_rollback_flags(statuses[name], stays=stays[name])
+            await pair.handshake.adopt_reservations(statuses[name])
+        for name, pair in agreed.items():
+            pair.handshake.on_connected(statuses[name])
+        if any(pair.handshake.needs_resend for pair in pairs.values()):
+            self.send_status(pairs)
+        # Compare while the locks are held; the peer takes part in every later commit.
+        return all(each.committed == self._replicas[name].record.committed for name, each in statuses.items())
+
+    async def _resolve_in_doubt(self, pairs: Mapping[str, Pair]) -> None:
+        """After a reconnection, send the pair changes and reservation updates that are in doubt to the peer again.
+
+        To avoid a distributed deadlock, this waits for the peer only while holding locks of pairs that this array
+        leads.
+        """
+        for proposal in in_doubt_proposals(self._replicas.records(self._pairs)):
+            if proposal.keys().isdisjoint(pairs) or not proposal.keys() <= self._pairs.keys():
+                continue
+            async with self._replicas.lock_and_quiesce(proposal):
+                replicas = [replica for name, replica in self._replicas.items() if name in proposal]
+                is_still_in_doubt = proposal in in_doubt_proposals(self._replicas.records(proposal))
+                if is_still_in_doubt and all(replica.is_connected and replica.is_leader for replica in replicas):
+                    await self._try_resolve(self._votes.retry_proposal(proposal), proposal)
+        for name, pair in pairs.items():
+            if self._pairs.get(name) is not pair:
+                continue
+            async with self._replicas.lock_and_quiesce([name]):
+                await self._try_resolve(pair.resolve_reservations(), [name])
+
+    async def _try_resolve(self, resolution: Awaitable[None], names: Iterable[str]) -> None:
+        try:
+            await resolution
+        except PairRefused as error:
+            log.warning("pair %s: a prepared change is still in doubt after the handshake: %s", ", ".join(names), error)

@@ -1,0 +1,537 @@
+"""Execution of pair-control requests: validate, then commit as the leader or forward to the leader. [C]
+
+The leader of a pair is the array with its P-VOL or, in SMPL, the array with the lower serial number. It serializes all
+changes of the pair.
+
+There is no distributed deadlock: an array that waits for the peer holds the change locks only of pairs that it leads,
+and an array that answers a proposal never waits for its peer.
+"""
+
+import logging
+from asyncio import Task, create_task, gather, shield
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from storage_model.errors import RemoteProtocolError
+from storage_model.pair.agreement import EpochsByPair, in_doubt_proposals
+from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRecord, PairRefused, suspend_record
+from storage_model.pair.request import (
+    SWAP_VERBS,
+    PairRequest,
+    common_leader,
+    is_swap_in_pair,
+    keeps_ownership,
+    next_epoch,
+    proposed_epochs,
+)
+from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.tiebreak import is_failover_ready, make_forced_epoch, takeover_logs
+from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, FORWARD_MARGIN_SECONDS
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
+from storage_model.protocol.proposal_frames import decode_request, encode_request
+from target.replication.control.messages import decode_refusal, encode_refusal, is_final_refusal
+from target.replication.control.pair import Pair, check_disk_not_stalled, check_not_busy, check_pairable
+from target.replication.control.votes import Votes
+from target.replication.link.interface import LinkDown
+from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
+from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
+
+log = logging.getLogger("pairvol.pair")
+
+
+@dataclass(frozen=True, slots=True)
+class _Change:
+    """A pair-control request, together with the pairs that it may affect.
+
+    ``replica`` belongs to the pair to which the command was sent, and ``scope`` holds it alone or its whole group.
+    ``written_s_vols`` are the pairs whose S-VOL was written since the split. ``precondition`` must return True just
+    before the change is prepared, or the request is refused.
+    """
+
+    replica: Replica
+    request: PairRequest
+    scope: Mapping[str, Replica]
+    written_s_vols: Collection[str] = ()
+    precondition: Callable[[], bool] | None = None
+
+    @property
+    def pair_name(self) -> str:
+        return self.replica.identity.name
+
+    @property
+    def names(self) -> list[str]:
+        """The affected pairs. They can change while the request waits, because pairs join and leave the group."""
+        return [name for name, replica in self.scope.items() if replica is self.replica or self._affects(replica)]
+
+    def _affects(self, other: Replica) -> bool:
+        """Return True if the request applies to another pair of the group. A failover leaves a joining pair behind."""
+        verb = self.request.verb
+        if other.is_member or verb is PairVerb.CREATE:
+            return True
+        if not other.is_joining or verb in (PairVerb.SELECT_ARBITER, PairVerb.HAND_OVER):
+            return False
+        if verb is PairVerb.TAKEOVER or verb in SWAP_VERBS:
+            return self.request.force
+        return verb is PairVerb.DELETE or other.role is self.replica.role
+
+
+class Requests:
+    """Executes the pair-control requests (create, split, resync, swap, delete and others) of one consistency group.
+
+    ``send_status`` sends the status of the group's pairs to the peer.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        pairs: Mapping[str, Pair],
+        replicas: ReplicaGroup,
+        votes: Votes,
+        wait_for: WaitWithTimeout[int],
+        send_status: Callable[[], None],
+    ) -> None:
+        self._name = name
+        self._pairs = pairs
+        self._replicas = replicas
+        self._votes = votes
+        self._wait_for = wait_for
+        self._send_status = send_status
+        self.tasks = BackgroundTasks(name)
+
+    # Local requests
+
+    async def request(
+        self, addressed: str, request: PairRequest, precondition: Callable[[], bool] | None = None
+    ) -> int:
+        """Execute a request for the pair ``addressed`` and return that pair's resulting epoch.
+
+        Raises PairRefused, also on timeout; a prepared request may still commit after that. If this array is the
+        leader, ``precondition`` is evaluated just before the prepare, with host writes quiesced.
+        """
+        replica = self._replicas[addressed]
+        claim = None if request.verb is PairVerb.RELEASE else request.claim
+        if claim is not None and _is_owner_renewal(replica, request):
+            replica.saving.renew_claim(claim)
+            return replica.record.committed.epoch
+        change = replace(self._make_change(replica, request), precondition=precondition)
+        # Refuse locally what the transition table (Figure 4) forbids; that needs no round trip.
+        asked = proposed_epochs(self._name, self._effective_records(change), addressed, request, _check_transition)
+        if claim is not None:
+            replica.saving.renew_claim(claim)
+        if self._is_forced(change) or self._find_leader(asked) == replica.identity.serial:
+            return await self._lead(change)
+        task = create_task(self._forward(change, list(asked)))
+        return await self._wait(task, COMMIT_TIMEOUT_SECONDS + FORWARD_MARGIN_SECONDS, request)
+
+    def _make_change(self, replica: Replica, request: PairRequest, written: Collection[str] = ()) -> _Change:
+        """Determine the pairs that ``request`` affects: the pair of ``replica``, or its whole consistency group.
+
+        The whole group is affected by a group request, and by a swap that claims the group's only quorum volume. So it
+        is by the swap of a failover-ready pair and by the takeover of a stretched pair, because one arbiter decides for
+        the group and its P-VOLs stay together. A takeover that restores a resync image affects all pairs of that image.
+        """
+        quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
+        follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
+        follow = follow or is_swap_in_pair(replica.record, request)
+        follow = follow or (request.verb is PairVerb.TAKEOVER and replica.identity.is_stretched)
+        scope = self._replicas if request.group or follow else {replica.identity.name: replica}
+        images, number = self._replicas.images, replica.record.image
+        if (
+            scope is not self._replicas
+            and images is not None
+            and _may_restore(request)
+            and images.is_restorable(number)
+        ):
+            scope = {each.identity.name: each for each in images.list_holders(number)}
+        return _Change(replica, request, scope, written)
+
+    def _find_leader(self, names: Collection[str]) -> str:
+        identity = next(iter(self._replicas.values())).identity
+        return common_leader(self._replicas.records(names), (identity.serial, identity.peer_serial))
+
+    def _is_forced(self, change: _Change) -> bool:
+        """Return True if ``change`` is committed without the peer's vote.
+
+        That applies to a takeover, and to a forced delete while none of the pairs is connected.
+        """
+        if change.request.verb is PairVerb.TAKEOVER:
+            return True
+        ends = change.request.verb is PairVerb.DELETE and change.request.force
+        return ends and not any(change.scope[name].is_connected for name in change.names)
+
+    def _effective_records(self, change: _Change) -> dict[str, PairRecord]:
+        """Return the pair records against which ``change`` is validated, by pair name.
+
+        For a forced change during a tiebreak, failover-ready pairs are shown in PSUE, although they are still in PAIR.
+        """
+        records = self._replicas.records(change.names)
+        if self._is_forced(change) and self._replicas.is_partitioned:
+            return {
+                name: suspend_record(record, 0) if is_failover_ready(record) else record
+                for name, record in records.items()
+            }
+        return records
+
+    async def _wait(self, task: Task[int], seconds: float, request: PairRequest) -> int:
+        """Wait up to ``seconds`` for the task that executes ``request``, and return the resulting epoch number.
+
+        On a timeout, raise PairRefused and cancel the task. The task keeps running if it has begun to prepare or commit
+        the change, or if the request releases a quorum volume.
+        """
+        self.tasks.add(task)
+        try:
+            return await self._wait_for(task, seconds)
+        except (TimeoutError, PairRefused) as error:
+            if not self._votes.is_irrevocable(task) and request.verb is not PairVerb.RELEASE:
+                task.cancel()  # nothing is prepared, so the request must not commit later
+            if isinstance(error, PairRefused):
+                raise
+            raise PairRefused(Refusal.NO_VOTE, f"timed out after {COMMIT_TIMEOUT_SECONDS:g} s") from None
+
+    # Forwarding between the arrays
+
+    async def _forward(self, change: _Change, names: Sequence[str]) -> int:
+        """Forward a pair-control request to the peer, and return the resulting epoch number.
+
+        The peer is the leader of the pairs ``names``, and only the leader can commit a change.
+        """
+        replica, request, replicas = change.replica, change.request, [self._replicas[name] for name in names]
+        self._check_connected(names)
+        # Quiesce the S-VOLs first: the resync source must not change while the swap is being committed.
+        async with self._replicas.quiesce(names):
+            _check_not_superseded(replica, request)
+            if request.verb in SWAP_VERBS:
+                await self._replicas.save_swap_doubt(names)
+                # Pin the epoch, because the list of written S-VOLs is valid for this epoch only.
+                request = replace(request, expected_epoch=request.expected_epoch or replica.record.committed.epoch)
+            if replica.peer.pair is None:
+                raise PairRefused(Refusal.PEER_UNREACHABLE)
+            written = [
+                each.identity.name for each in replicas if each.role is PairRole.S_VOL and each.has_unsynced_data
+            ]
+            frame = Frame(FrameType.REQUEST, replica.peer.pair.ldev, payload=encode_request(request, written))
+            reply_task = create_task(_send_request(frame, replicas, lambda: self._replicas.clear_swap_doubt(names)))
+            self.tasks.add(reply_task)
+            reply = await shield(reply_task)
+        if reply.flags != Answer.DONE:
+            raise decode_refusal(reply)
+        return reply.epoch
+
+    async def receive(self, addressed: str, frame: Frame) -> Frame:
+        """Execute a REQUEST that the peer has forwarded, and return the reply. Raises RemoteProtocolError."""
+        request, written = decode_request(frame.payload)
+        replica = self._replicas[addressed]
+        if request.serial != replica.identity.peer_serial or request.verb is PairVerb.TAKEOVER:
+            raise RemoteProtocolError(f"invalid forwarded request: {request.verb.value} from array {request.serial}", 0)
+        change = self._make_change(replica, request, written)
+        try:
+            return Frame(FrameType.ANSWER, epoch=await self._lead(change))
+        except PairRefused as error:
+            return encode_refusal(
+                error, vote_is_free=all(change.scope[name].has_nothing_prepared for name in change.names)
+            )
+
+    # Requests that this array leads
+
+    async def _lead(self, change: _Change) -> int:
+        replica, request = change.replica, change.request
+        try:
+            return await self._wait(create_task(self._lock_and_commit(change)), COMMIT_TIMEOUT_SECONDS, request)
+        except PairRefused as error:
+            if replica.is_in_doubt and _is_owner_renewal(replica, request):
+                return replica.record.committed.epoch
+            log.info("pair %s: %s refused: %s", change.pair_name, request.verb.value, error)
+            raise
+
+    async def _lock_and_commit(self, change: _Change) -> int:
+        replica, request = change.replica, change.request
+        if self._is_forced(change):
+            self._replicas.wake_waiters()
+            async with self._replicas.lock_and_quiesce(change.names):
+                return await self._commit_forced(change)
+        wanted = {*change.names, *(name for name, each in change.scope.items() if each.is_joining)}
+        led = [name for name, each in change.scope.items() if name in wanted and each.is_leader]
+        # In-doubt proposals are resolved first, which needs the locks of all their pairs.
+        led += [name for proposal in self._in_doubt_proposals(led) for name in proposal if name not in led]
+        locked = {name: self._replicas.get(name) for name in led}
+        async with self._replicas.lock(led):
+            led = [name for name, each in locked.items() if each is not None and self._replicas.get(name) is each]
+            if not replica.is_leader or self._replicas.get(change.pair_name) is not replica:
+                raise PairRefused(Refusal.BUSY)  # the P-VOL moved, or a reload removed the pair, while this waited
+            _check_not_superseded(replica, request)
+            if replica.is_in_doubt and _is_owner_renewal(replica, request):
+                return replica.record.committed.epoch
+            writes = any(self._replicas[name].host_gate.in_flight for name in led)
+            if writes and not any(self._replicas[name].is_in_doubt for name in led):
+                self._next_epochs(change)  # refuse an invalid request without waiting for the writes to drain
+            async with self._replicas.quiesce(led):
+                return await self._commit(change, led)
+
+    async def _commit(self, change: _Change, led: Collection[str]) -> int:
+        """Commit a pair change as the leader, and return the resulting epoch number of the addressed pair.
+
+        The caller has locked and quiesced the pairs ``led``. If the peer is disconnected, a standalone array deletes
+        alone. Otherwise a disconnected array accepts only a repeated claim by the quorum volume's current owner.
+        """
+        await self._resolve_in_doubt(led)
+        epochs = self._next_epochs(change)
+        if not all(name in led and self._replicas[name].is_leader for name in epochs):
+            self._find_leader(epochs)
+            raise PairRefused(Refusal.BUSY)
+        self._check_not_reserved(change, epochs)
+        if not all(self._replicas[name].is_connected for name in epochs):
+            if change.replica.is_standalone and change.request.verb is PairVerb.DELETE:
+                alone = {name: _standalone_epoch(self._replicas[name], value) for name, value in epochs.items()}
+                with self._votes.make_irrevocable():
+                    await self._votes.apply(alone, {})
+                self._send_status()  # in a split brain the link may be up although the pair is disconnected
+            else:
+                await self._keep_ownership(change, epochs)
+            return change.replica.record.committed.epoch
+        await self._check_new_pairs(epochs, is_forced=change.request.force)
+        await self._votes.commit(epochs, lambda: self._check_before_vote(change, epochs))
+        return epochs[change.pair_name].epoch
+
+    def _next_epochs(self, change: _Change) -> dict[str, PairEpoch]:
+        """Compute the epochs that the change would commit, by pair name. Raises PairRefused if it is not allowed."""
+
+        def value(name: str, record: PairRecord, asked: PairRequest) -> PairEpoch:
+            replica = self._replicas[name]
+            identity = replica.identity
+            if self._replicas.images is not None and self._replicas.images.is_restore_running(replica):
+                raise PairRefused(Refusal.RESTORING)
+            if asked.verb is PairVerb.CREATE:
+                asked = replace(asked, size_bytes=replica.volume.size_bytes)
+            return next_epoch(
+                record,
+                replace(_with_fence_level(replica, asked), s_vol_written=name in change.written_s_vols),
+                other_serial=identity.peer_serial if asked.serial == identity.serial else identity.serial,
+                quorum=identity.is_won_by_claim,
+                p_vol_written=replica.has_unsynced_data,
+                volume_ids=replica.volume_ids,
+                joins_group=identity.is_stretched and any(each.is_member for each in self._replicas.values()),
+            )
+
+        return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)
+
+    async def _resolve_in_doubt(self, led: Collection[str]) -> None:
+        """Resolve in-doubt pair changes and reservation updates before a new change of the pairs ``led``.
+
+        A change can be in doubt even while the link is up, if a disk error kept this array from applying it. Raises
+        PairRefused if one stays in doubt.
+        """
+        for proposal in self._in_doubt_proposals(led):
+            if not all(name in led and self._replicas[name].is_connected for name in proposal):
+                raise PairRefused(Refusal.IN_DOUBT)
+            await self._votes.retry_proposal(proposal)
+        for name in led:
+            if self._replicas[name].is_connected:
+                await self._pairs[name].resolve_reservations()
+
+    def _in_doubt_proposals(self, names: Collection[str]) -> list[dict[str, PairEpoch]]:
+        """Return the in-doubt proposals that include any of the pairs ``names``."""
+        if not any(replica.is_in_doubt for name, replica in self._replicas.items() if name in names):
+            return []
+        proposals = in_doubt_proposals(self._replicas.records(self._replicas))
+        return [proposal for proposal in proposals if not proposal.keys().isdisjoint(names)]
+
+    async def _keep_ownership(self, change: _Change, epochs: EpochsByPair) -> None:
+        """While the peer is disconnected, accept a repeated claim by the quorum volume's current owner.
+
+        Raises PairRefused for any other request. This is safe because no other host can win without this array's vote.
+        The owner's new epoch is saved as prepared, which blocks any other vote, and commits after the reconnection.
+        """
+        committed, request = change.replica.record.committed, change.request
+        if (
+            not committed.is_owned_by(request.serial, request.claim)
+            or epochs[change.pair_name].owner != committed.owner
+        ):
+            self._check_connected(epochs)
+        with self._votes.make_irrevocable():
+            await self._votes.prepare(epochs)
+
+    async def _commit_forced(self, change: _Change) -> int:
+        """Commit a forced takeover or delete at this array alone; the operator's decision replaces the peer's vote."""
+        verb = change.request.verb
+        if not self._is_forced(change):
+            raise PairRefused(Refusal.BUSY, "the peer has reconnected")
+        if verb is PairVerb.TAKEOVER:
+            for name in change.names:
+                self._pairs[name].handshake.check_unreachable()
+        if _may_restore(change.request):
+            change = replace(change, request=replace(change.request, images=self._find_restorable(change.names)))
+        epochs = {name: _forced_epoch(self._replicas[name], value) for name, value in self._next_epochs(change).items()}
+        self._check_not_reserved(change, epochs)
+        for name in epochs if verb is PairVerb.DELETE else ():
+            check_disk_not_stalled(self._replicas[name])
+        log.warning("pair %s: forced %s: committing without the peer", ", ".join(epochs), verb.name.lower())
+        with self._votes.make_irrevocable():
+            await self._votes.apply(epochs, {})
+            for name in epochs:
+                with suppress(PairRefused):  # the change stands; the next reservation command retries
+                    await self._pairs[name].resolve_reservations()
+        if verb is PairVerb.DELETE:
+            self._send_status()  # in a split brain the link may be up although the pair is disconnected
+        return epochs[change.pair_name].epoch
+
+    def _find_restorable(self, names: Collection[str]) -> tuple[int, ...]:
+        """Return the resync images that a takeover of the pairs ``names`` must restore, and can restore as a whole."""
+        if (images := self._replicas.images) is None:
+            return ()
+        return tuple(
+            number
+            for number in sorted({self._replicas[name].record.image for name in names})
+            if images.is_restorable(number) and all(each.identity.name in names for each in images.list_holders(number))
+        )
+
+    # Preconditions
+
+    def _check_before_vote(self, change: _Change, epochs: EpochsByPair) -> None:
+        """Check one last time, just before a pair change is prepared, that it is still wanted and possible.
+
+        Raises PairRefused otherwise. Once the change is prepared, it can no longer be withdrawn.
+        """
+        _check_not_superseded(change.replica, change.request)
+        if change.precondition is not None and not change.precondition():
+            raise PairRefused(Refusal.BUSY, "the precondition of the request no longer holds")
+        if change.request.serial != change.replica.identity.serial:
+            self._check_connected(epochs)  # the peer assumes that requests from a closed connection are void
+        for name, value in epochs.items():
+            is_swap = is_swap_in_pair(self._replicas[name].record, change.request)
+            if self._replicas.is_partitioned and (is_swap or change.request.verb is PairVerb.GROW):
+                raise PairRefused(Refusal.BUSY, "a tiebreak is in progress, so the replicas may differ")
+            if value.state in MIRRORED_STATES:
+                check_not_busy(self._replicas[name])
+            if change.request.verb is PairVerb.SPLIT and self._replicas[name].copy.unreadable.extents:
+                raise PairRefused(Refusal.COPYING, "the split S-VOL would serve old data for the unreadable blocks")
+            if value.role_at(change.replica.identity.serial) is not PairRole.S_VOL:
+                check_disk_not_stalled(self._replicas[name])
+
+    def _check_connected(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._pairs[name].handshake.check_connected()
+
+    def _check_not_reserved(self, change: _Change, names: Iterable[str]) -> None:
+        """Raise PairRefused if registrations or reservations forbid a quorum ownership claim or an unforced delete.
+
+        Ownership amounts to a SCSI-2 RESERVE, which excludes persistent reservations (SPC-2 5.5.1), and a delete would
+        drop the reservations. A claim checks only the addressed pair; the pairs that move with it keep their
+        reservations.
+        """
+        request = change.request
+        claims = request.claim is not None and request.verb is not PairVerb.RELEASE
+        unpairs = request.verb is PairVerb.DELETE and not request.force
+        for name in names if unpairs else [change.pair_name] if claims else ():
+            reservations = self._pairs[name].reservations
+            if reservations is not None and reservations.is_in_use:
+                raise PairRefused(Refusal.RESERVED)
+
+    async def _check_new_pairs(self, epochs: EpochsByPair, *, is_forced: bool) -> None:
+        """Raise PairRefused unless both arrays can pair every volume that is still in SMPL."""
+        names = [name for name in epochs if self._replicas[name].role is PairRole.SMPL]
+        checks = (self._check_can_pair(self._pairs[name], epochs[name], is_forced) for name in names)
+        for name, result in zip(names, await gather(*checks, return_exceptions=True), strict=True):
+            if isinstance(result, PairRefused) and len(epochs) > 1:
+                raise PairRefused(result.refusal, f"pair {name} refused, so no pair of group {self._name} was changed")
+            if result is not None:
+                raise result
+
+    async def _check_can_pair(self, pair: Pair, value: PairEpoch, is_forced: bool) -> None:
+        replica, peer = pair.replica, pair.replica.peer.pair
+        if difference := pair.handshake.volume_mismatch:
+            raise PairRefused(Refusal.VOLUMES_DIFFER, difference)
+        if peer is None:
+            raise PairRefused(Refusal.PEER_UNREACHABLE)
+        p_vol_here, both_are_sources = value.p_serial == replica.identity.serial, value.state is PairState.PAIR
+        check_pairable(replica, is_source=p_vol_here or both_are_sources, is_forced=is_forced)
+        flags = ReadyFlag.IS_SOURCE if both_are_sources or not p_vol_here else ReadyFlag.NONE
+        flags |= ReadyFlag.FORCED if is_forced else ReadyFlag.NONE
+        try:
+            reply = await replica.link.request(Frame(FrameType.READY, peer.ldev, flags=flags))
+        except LinkDown:
+            raise PairRefused(Refusal.PEER_UNREACHABLE) from None
+        if reply.flags != Answer.DONE:
+            raise decode_refusal(reply)
+
+
+def _may_restore(request: PairRequest) -> bool:
+    """Return True for a forced takeover whose operator has not accepted inconsistent data."""
+    return request.verb is PairVerb.TAKEOVER and not request.force
+
+
+def _is_owner_renewal(replica: Replica, request: PairRequest) -> bool:
+    return keeps_ownership(replica.record, request, replica.saving.pending_epoch or replica.record.prepared)
+
+
+def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
+    """Raise PairRefused if a local host's claim or release of a quorum volume has been overtaken while it waited.
+
+    A claim is overtaken by its withdrawal, and a release by a new claim from the same nexus.
+    """
+    if request.claim is None or request.serial != replica.identity.serial:
+        return
+    if (request.claim in replica.saving.withdrawn_claims) is not (request.verb is PairVerb.RELEASE):
+        raise PairRefused(Refusal.BUSY, "request superseded by a later RESERVE or RELEASE from the same I_T nexus")
+
+
+def _forced_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
+    identity, number = replica.identity, replica.next_standalone_epoch
+    serials = identity.serial, identity.peer_serial
+    return make_forced_epoch(replica.record, value, number, serials, stretched=identity.is_stretched)
+
+
+def _standalone_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
+    """Return the delete epoch ``value`` for a standalone array to commit alone. It inherits the pair's takeover logs.
+
+    A forced takeover is written to the witness only while the committed epoch has ``is_forced``, so that flag is kept
+    until then.
+    """
+    committed = replica.record.committed
+    is_unpublished = committed.is_forced and committed.superseded and replica.peer.published_epoch != committed.epoch
+    return replace(value, is_forced=bool(is_unpublished), arbiter=" ".join(takeover_logs(replica.record)))
+
+
+def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
+    """Fill in the configured fence level if a create request names none.
+
+    Raises PairRefused if the arrays are configured with different levels, because the result must not depend on which
+    array received the request.
+    """
+    if request.verb is not PairVerb.CREATE or request.fence is not None:
+        return request
+    own, advertised = replica.identity.fence, replica.peer.pair
+    if advertised is not None and advertised.fence is not own:
+        raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {advertised.fence.name} at the peer")
+    return replace(request, fence=own)
+
+
+def _check_transition(name: str, record: PairRecord, request: PairRequest) -> PairEpoch:
+    """Raise PairRefused if the transition table (Figure 4) forbids the request; else return the current epoch."""
+    outcome = TRANSITIONS[(record.committed.role_at(request.serial), record.state), request.verb]
+    if isinstance(outcome, Refusal) and not is_swap_in_pair(record, request):
+        raise PairRefused(outcome)
+    return record.committed
+
+
+async def _send_request(
+    frame: Frame, replicas: Sequence[Replica], clear_swap_doubt: Callable[[], Awaitable[None]]
+) -> Frame:
+    """Send a pair-control request to the peer and return the reply. Raises PairRefused if the link goes down first.
+
+    If the peer refuses the request for good, ``clear_swap_doubt`` is called to unblock writes to the S-VOLs. Run this
+    as its own task, so that the writes are unblocked even after the requester has timed out.
+    """
+    for replica in replicas:
+        replica.peer.on_request_sent()
+    try:
+        reply = await replicas[0].link.request(frame)
+    except LinkDown as error:
+        raise PairRefused(Refusal.NO_VOTE, str(error)) from None
+    finally:
+        for replica in replicas:
+            replica.peer.on_request_ended()
+    if is_final_refusal(reply):
+        await clear_swap_doubt()
+    return reply

@@ -1,0 +1,130 @@
+"""The pair's part in the replacement of a replica's backing store: safety checks, suspension and resync. [C]"""
+
+from asyncio import create_task
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+from storage_model.errors import UserError
+from storage_model.pair.record import PairRecord, PairRefused
+from storage_model.pair.replica_state import is_copy_target
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
+from target.replication.control.control import PairControl
+from target.replication.replica.replica import Replica
+
+_RETRY_SECONDS = 0.05
+_REBUILD_TIMEOUT_SECONDS = 15.0
+"""The time for which the start of the resync is retried. A pair that was offline must connect first."""
+_TRANSIENT_REFUSALS = (
+    Refusal.BUSY,
+    Refusal.IN_DOUBT,
+    Refusal.NO_VOTE,
+    Refusal.NOT_CONFIGURED,
+    Refusal.MIRRORING,
+    Refusal.PEER_UNREACHABLE,
+    Refusal.COPYING,
+    Refusal.EPOCH_CHANGED,
+)
+
+
+def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
+    """Return why ``replica`` cannot be the source for a new store at the peer, as a predicate, or "" if it can."""
+    record, serial, prepared = replica.record, replica.identity.serial, replica.record.prepared
+    if replica.role is PairRole.SMPL:
+        return "is not paired"
+    if replica.is_rolled_back or is_copy_target(record, replica.role):
+        return "is incomplete or rolled back"
+    if replica.has_lost_writes or serial in record.disk_failed or replica.watched_disk.is_stalled:
+        return "has a failed disk too"
+    if prepared is not None and prepared.state is PairState.COPY and prepared.source is Side.S_VOL:
+        return "has a resync from this site in doubt"
+    is_modified = replica.role is PairRole.S_VOL and record.is_s_vol_writable and replica.has_unmirrored_writes
+    if is_modified and not accepts_stale:
+        return "was modified after the split (--force copies it anyway)"
+    known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not replica.is_connected else record
+    return "is stale" if known.may_lack_data(serial) and not accepts_stale else ""
+
+
+def check_dispensable(record: PairRecord, serial: str, replica: Replica | None) -> None:
+    """Raise UserError if the local replica has acknowledged writes that the peer lacks. It is None while offline."""
+    has_own_writes = serial in record.ahead or (replica is not None and replica.has_unmirrored_writes)
+    if has_own_writes and not (
+        is_copy_target(record, record.committed.role_at(serial)) or serial in record.rolled_back
+    ):
+        raise UserError(
+            "this is the only current replica: it has writes that the other lacks; nothing was changed. Resync the pair"
+            " first (see pairctl health), or add --force to lose those writes"
+        )
+
+
+async def hand_over_p_vol(control: PairControl) -> None:
+    """Move the P-VOLs of a stretched group to the peer, if this array has them in PAIR. Raises UserError."""
+    replica = control.replica
+    if replica.is_active_active and replica.role is PairRole.P_VOL and not await control.group.hand_over():
+        raise UserError(f"pair {replica.identity.name}: the peer could not take over; repeat the command")
+
+
+@asynccontextmanager
+async def locked_for_store_change(control: PairControl, *, force: bool) -> AsyncIterator[None]:
+    """Suspend the pair with the local replica marked as rolled back, and exclude pair changes during the block.
+
+    The caller holds off the local hosts. Raises UserError, or VolumeError if the record cannot be saved.
+    """
+    replica, name = control.replica, control.replica.identity.name
+    acquiring = create_task(replica.change_lock.acquire())
+    try:
+        await control.group.wait_for(acquiring, 2 * COMMIT_TIMEOUT_SECONDS)
+    except BaseException as error:
+        if not acquiring.cancel():
+            replica.change_lock.release()
+        if isinstance(error, TimeoutError):
+            raise UserError(
+                f"pair {name} is busy; repeat the command, or restart the array without that disk"
+            ) from None
+        raise
+    try:
+        check_settled(replica)
+        if replica.is_failover_ready and replica.role is PairRole.P_VOL:
+            raise UserError(f"pair {name}: the P-VOL has returned to this site; repeat the command")
+        if not force:
+            check_dispensable(replica.record, replica.identity.serial, replica)
+        for each in control.group.replicas.values():
+            each.peer.start_grace_period()  # writes that the fence level blocks are retried
+        await replica.save_rolled_back({replica.identity.serial})
+        await control.group.replicas.stop_mirroring(replica, "the backing store is being replaced")
+        await replica.persist()
+        await replica.dirty.reset(marked=True)  # the peer may start a resync before it learns of the change
+        yield
+    finally:
+        replica.change_lock.release()
+
+
+def check_settled(replica: Replica) -> None:
+    """Raise UserError unless the pair is connected and stable, and the local replica is not the source of a copy."""
+    source = PairRole.P_VOL if replica.record.committed.source is Side.P_VOL else PairRole.S_VOL
+    is_source = replica.role is source and not replica.record.was_in_sync
+    if replica.role is PairRole.SMPL or replica.is_in_doubt or not replica.is_connected or is_source:
+        raise UserError(f"pair {replica.identity.name} is disconnected or changing; see pairctl health, then repeat")
+
+
+async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable[None]], *, force: bool) -> None:
+    """Start the full resync to the rolled-back local replica, and resume the rest of its group. Raises UserError."""
+    replica = control.replica
+    deadline = replica.peer.clock() + _REBUILD_TIMEOUT_SECONDS
+    while replica.is_rolled_back:
+        source = Side.S_VOL if replica.role is PairRole.P_VOL else Side.P_VOL
+        epoch = replica.record.committed.epoch  # the source is valid for these roles only
+        try:
+            await control.request(PairRequest(PairVerb.RECOVER, control.serial, epoch, good_side=source, force=force))
+        except PairRefused as refused:
+            if refused.refusal not in _TRANSIENT_REFUSALS or replica.peer.clock() > deadline:
+                raise UserError(
+                    f"pair {replica.identity.name} has its new store, but the resync did not start: {refused}; see"
+                    " pairctl health, then repeat the command"
+                ) from None
+            await sleep(_RETRY_SECONDS)
+    if len(control.group.replicas) > 1:
+        control.group.send_status()  # makes the leader resync the other pairs
+        control.group.start_auto_resync()

@@ -1,0 +1,41 @@
+"""WRITE ATOMIC at the S-VOL: neither a crash nor a concurrent read sees part of the write (SBC-4 4.29). [C]
+
+The logical unit's range lock cannot serve for the peer's writes. A read holds that lock until the peer has confirmed
+it, and the peer confirms only after its write has completed. The lock here covers the local disk access alone.
+"""
+
+from typing import cast
+
+from storage_model.volume import AtomicVolume, Buffer
+from target.replication.replica.replica import Replica
+from target.scsi.unit.block_range_lock import BlockRangeLock
+
+
+class AtomicWrites:
+    """The atomic writes to one S-VOL, and the reads that must not overlap them."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._lock = BlockRangeLock()
+        self.is_in_use = False
+        """True from the first atomic write on. Fast-path reads take no lock, so they must then use :meth:`read`."""
+
+    async def apply(self, offset_bytes: int, data: Buffer) -> None:
+        """Write durably to the local volume, and atomically if it supports that. Raises VolumeError."""
+        replica, self.is_in_use = self._replica, True
+        held = await self._lock.acquire_exclusive(offset_bytes, offset_bytes + len(data))
+        try:
+            if replica.identity.has_atomic_writes:
+                await cast(AtomicVolume, replica.volume).write_atomic(offset_bytes, data)
+            else:
+                await replica.volume.write(offset_bytes, data, fua=True)
+        finally:
+            self._lock.release(held)
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        """Read from the local disk, before or after each overlapping atomic write. Raises VolumeError."""
+        held = await self._lock.acquire_shared(offset_bytes, offset_bytes + length_bytes)
+        try:
+            return await self._replica.watched_disk.read(offset_bytes, length_bytes)
+        finally:
+            self._lock.release(held)

@@ -1,0 +1,216 @@
+"""Linearizable reads of a stretched pair, confirmed by the peer as in Raft's ReadIndex. [C]
+
+An array reads its local replica and then has the peer confirm that it is still in PAIR in the same epoch. This does not
+depend on clocks, which are unreliable on a paused machine. Leases are an optional alternative that does.
+
+A read returns only data that both replicas have. The P-VOL is read under the range lock, and its array confirms a read
+of the S-VOL only after overlapping writes have completed.
+"""
+
+from __future__ import annotations
+
+from asyncio import Future
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS, decode_extents, encode_extents
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, confirm_refusal_frame
+from storage_model.volume import MediumFailure
+from target.replication.link.interface import LinkDown
+
+if TYPE_CHECKING:
+    from target.replication.replica.replica import Replica
+
+_MAX_CONFIRM_ATTEMPTS = 4
+"""How often :func:`check_up_to_date` queries the peer before it fails. It retries if the pair changes meanwhile."""
+_MAX_CONFIRMS_IN_FLIGHT = 32
+"""The maximum number of CONFIRM frames in flight. Further reads wait and are batched, to limit the peer's load."""
+_MIN_READS_TO_SEND_AT_ONCE = 8
+"""The number of reads at which a CONFIRM is sent at once, so that the peer replies while this array parses more."""
+
+T = TypeVar("T")
+
+
+class _Batch:
+    """Reads that share one CONFIRM frame. Each callback receives the peer's reply."""
+
+    def __init__(self) -> None:
+        self.extents: list[tuple[int, int]] = []
+        self.callbacks: list[Callable[[Frame | LinkDown], None]] = []
+
+
+class ConfirmedReads:
+    """Host reads of an active/active replica, which return data only once it is known not to be stale.
+
+    Normally the peer must confirm, after the local read, that it has not taken over.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._unsent: deque[_Batch] = deque()  # batches whose CONFIRM has not been sent yet
+        self._in_flight = 0
+
+    async def read(self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int) -> T | None:
+        """Read a byte range of the local replica by calling ``source``, and check that the result is not stale.
+
+        The check normally asks the peer whether the pair is still in PAIR in the same epoch. Return None if the check
+        fails, because the pair has changed or is changing, the link is lost, or the local disk has lost writes.
+        """
+        replica = self._replica
+        epoch = replica.record.committed.epoch
+        if replica.role is PairRole.S_VOL:
+            data = await source(offset_bytes, length_bytes)
+        else:
+            held = await replica.range_lock.acquire_exclusive(offset_bytes, offset_bytes + length_bytes)
+            try:
+                data = await source(offset_bytes, length_bytes)
+            finally:
+                replica.range_lock.release(held)
+        if replica.has_lost_writes:
+            await replica.handle_disk_error(MediumFailure("the disk has lost acknowledged writes"))
+            return None
+        if replica.group.is_partitioned or replica.record.committed.epoch != epoch:
+            return None  # the data may yet be discarded, or may already have been replaced
+        if self.is_covered_by_lease(offset_bytes, length_bytes):
+            return data
+        if replica.current.wins_by_default:  # even if a write to the range has started since
+            return data
+        future: Future[Frame | LinkDown] = Future()
+        self._queue_confirm([(offset_bytes, length_bytes)], partial(_resolve_future, future))
+        reply = await future
+        if isinstance(reply, LinkDown):
+            await replica.handle_link_loss(str(reply) or "the replication link went down")
+        elif self._is_confirmed(reply, epoch):
+            return data
+        elif reply.flags not in (Answer.DONE, Answer.STALE_EPOCH):
+            await replica.handle_link_loss("the peer is no longer mirroring the pair")
+        return None
+
+    def confirm(self, extents: Sequence[tuple[int, int]], done: Callable[[bool], None]) -> None:
+        """Have the peer confirm data that has just been read. ``done`` receives False if the data may be stale."""
+        epoch = self._replica.record.committed.epoch
+        self._queue_confirm(extents, lambda reply: done(isinstance(reply, Frame) and self._is_confirmed(reply, epoch)))
+        if len(extents) >= _MIN_READS_TO_SEND_AT_ONCE:
+            self._send_queued()
+
+    def _is_confirmed(self, reply: Frame, epoch: int) -> bool:
+        """Return True if data that was read in ``epoch`` is still current, given the peer's ``reply`` to CONFIRM."""
+        replica = self._replica
+        return (
+            reply.flags == Answer.DONE and replica.record.committed.epoch == epoch and not replica.group.is_partitioned
+        )
+
+    def is_covered_by_lease(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return True if data that was just read from this range can go to the host without a round trip to the peer.
+
+        The pair must use read leases, and this array must hold the lease or be one that the peer cannot replace
+        automatically. The range must also have no write in flight. With leases the P-VOL is written first, so it could
+        otherwise return data that the S-VOL does not have yet.
+        """
+        replica, heartbeat = self._replica, self._replica.peer.heartbeat
+        if (
+            not replica.can_read_by_lease
+            or heartbeat is None
+            or not (heartbeat.has_lease or replica.current.wins_by_default)
+            or replica.group.is_partitioned
+        ):
+            return False
+        return not replica.range_lock.exclusive or replica.range_lock.is_free(offset_bytes, offset_bytes + length_bytes)
+
+    def _queue_confirm(self, extents: Sequence[tuple[int, int]], on_reply: Callable[[Frame | LinkDown], None]) -> None:
+        if not self._unsent or len(self._unsent[-1].extents) + len(extents) > MAX_CONFIRM_EXTENTS:
+            self._unsent.append(_Batch())
+            self._replica.link.call_soon(self._send_queued)
+        batch = self._unsent[-1]
+        batch.extents += extents
+        batch.callbacks.append(on_reply)
+
+    def _send_queued(self) -> None:
+        while self._unsent and self._in_flight < _MAX_CONFIRMS_IN_FLIGHT:
+            self._in_flight += 1
+            self._send_batch(self._unsent.popleft())
+
+    def _send_batch(self, batch: _Batch) -> None:
+        replica = self._replica
+        if replica.peer.pair is None:
+            replica.link.call_soon(partial(self._on_reply, batch, LinkDown("the peer is unreachable")))
+            return
+        of_s_vol = replica.role is PairRole.S_VOL
+        payload = encode_extents(batch.extents) if of_s_vol else b""
+        replica.link.send_request(
+            replica.make_frame(FrameType.CONFIRM, payload=payload), partial(self._on_reply, batch)
+        )
+
+    def _on_reply(self, batch: _Batch, reply: Frame | LinkDown) -> None:
+        self._in_flight -= 1
+        for on_reply in batch.callbacks:
+            on_reply(reply)
+        self._send_queued()
+
+
+def _resolve_future(future: Future[Frame | LinkDown], reply: Frame | LinkDown) -> None:
+    if not future.done():  # the reader may have been cancelled
+        future.set_result(reply)
+
+
+async def check_up_to_date(replica: Replica) -> None:
+    """Wait until this array knows every ownership or reservation change that either array has acknowledged.
+
+    Call this before reporting the owner or the reservations to a host: the local copy is stale if the peer has taken
+    over. Returns at once unless the pair is stretched. Raises PairRefused or InTransition.
+    """
+    if not replica.identity.is_stretched:
+        return
+    for _ in range(_MAX_CONFIRM_ATTEMPTS):
+        await replica.group.wait_for_tiebreak()
+        if _is_authoritative(replica):
+            return
+        if replica.is_connected:
+            with suppress(LinkDown):
+                reply = await replica.link.request(replica.make_frame(FrameType.CONFIRM))
+                if reply.flags in (Answer.DONE, Answer.REFUSED) and reply.reservation_seq <= replica.reservation_seq:
+                    return
+                async with replica.change_lock:  # this array may be saving the peer's newer state
+                    continue
+        await replica.handle_link_loss("the peer is unreachable")
+    raise PairRefused(Refusal.BUSY if replica.is_connected else Refusal.PEER_UNREACHABLE)
+
+
+def _is_authoritative(replica: Replica) -> bool:
+    if replica.record.is_restoring:
+        return False
+    if replica.role is not PairRole.P_VOL:
+        return replica.role is PairRole.SMPL
+    return (
+        replica.current.wins_by_default
+        if replica.is_failover_ready
+        else not (replica.is_fenced or replica.is_rolled_back or replica.record.is_role_in_doubt)
+    )
+
+
+async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
+    """Answer the peer's CONFIRM frame, which asks whether the data that the peer has just read is still current.
+
+    The reply is positive if the pair is in PAIR in the frame's epoch and no tiebreak is running. It is built after the
+    writes that overlap the frame's byte ranges have completed. Raises RemoteProtocolError.
+    """
+    if frame.epoch > replica.record.committed.epoch:
+        async with (
+            replica.change_lock
+        ):  # wait until the peer's newer epoch is saved here, or the peer would retry at once
+            pass
+    lock = replica.range_lock
+    for offset, length in decode_extents(frame.payload):
+        if lock.exclusive and not lock.is_free(offset, offset + length):
+            lock.release(await lock.acquire_exclusive(offset, offset + length))
+    # Check the state last, because it may have changed during the waits.
+    if frame.epoch != replica.record.committed.epoch:
+        return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
+    if replica.state is PairState.PAIR and not replica.group.is_partitioned:
+        return Frame(FrameType.ANSWER)
+    return confirm_refusal_frame(replica.reservation_seq)

@@ -1,0 +1,44 @@
+"""The exchange of COPY_REPORT, so that both arrays can show the differences between the replicas. [C]
+
+The P-VOL's array reports the progress of its copy about once a second. Both arrays store the mismatches that a verify
+has found, because either may have the P-VOL when an operator repairs them.
+"""
+
+from storage_model.pair.extents import Extents, cover_extents
+from storage_model.pair.record import PairRecord
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.copy_report import CopyReport
+from storage_model.protocol.link_frames import Frame, FrameType
+from target.replication.replica.replica import Replica
+
+
+def send_report(replica: Replica) -> None:
+    """Send the local copy progress and mismatches to the peer, if it is connected."""
+    if replica.is_connected:
+        report = CopyReport(len(replica.dirty), replica.copy.unreadable.extents, replica.record.mismatches)
+        replica.link.send(replica.make_frame(FrameType.COPY_REPORT, payload=report.encode()))
+
+
+def share_mismatches(replica: Replica) -> None:
+    """Send the stored mismatches, if any, after a handshake or a pair change. The peer may have missed them."""
+    if replica.record.mismatches:
+        send_report(replica)
+
+
+async def handle_report(replica: Replica, frame: Frame) -> None:
+    """Store the peer's report, unless it is from another epoch. Raises RemoteProtocolError."""
+    report = CopyReport.decode(frame.payload)
+    if frame.epoch > replica.record.committed.epoch:
+        async with replica.change_lock:  # this array may be saving that epoch
+            pass
+    replica.peer.note_report(frame.epoch, report)
+
+    def merge(record: PairRecord) -> Extents:
+        if record.committed.epoch != frame.epoch or record.state is PairState.SMPL:
+            return record.mismatches
+        if replica.role is PairRole.S_VOL and record.state is PairState.PAIR:
+            return report.mismatches  # a verify may have found regions equal again
+        return cover_extents([*record.mismatches, *report.mismatches])
+
+    if report.mismatches or replica.record.mismatches:
+        await replica.save_mismatches(merge, must_be_durable=False)

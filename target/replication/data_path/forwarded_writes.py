@@ -1,0 +1,141 @@
+"""Host writes to the S-VOL of a stretched pair, which take one round trip and cross the link once. [C]
+
+1. The S-VOL's array sends a batch of writes to the P-VOL's array (FORWARD_WRITES), and keeps the data.
+2. That array orders the writes, records their write intent and writes the P-VOL. It then replicates them with FORWARDED
+   frames, which refer to the kept data.
+3. The S-VOL's array applies that data. Both replicas now have it, so the hosts get GOOD without a further message.
+
+The answer to FORWARD_WRITES decides only about a batch that did not get this far: because it failed, or because the
+P-VOL's array has executed it without replication.
+
+A batch holds no range lock or write gate at the S-VOL's array, because the replicated writes could deadlock on them.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from storage_model.errors import CheckCondition, RemoteProtocolError
+from storage_model.protocol.forward_frames import BatchPart, ForwardedBatch, ForwardedOutcome
+from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag
+from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import Buffer, InTransition, MediumFailure, NotStarted, SpaceExhausted
+from target.replication.link.inflight_limit import InflightLimit
+from target.replication.link.interface import LinkDown
+from target.replication.replica.replica import Replica
+
+_OUTGOING_LIMITS = 128, 8 << 20
+"""Commands or batches, and data bytes, in flight per pair, so that one slow disk does not block other pairs."""
+_BATCH_NUMBER_MODULUS: Final = 1 << 32
+_DONE, _FUA = int(Answer.DONE), int(WriteFlag.FUA)  # enum operations are slow in Python 3.11
+_FORWARD_WRITES: Final = FrameType.FORWARD_WRITES
+_APPLIED: Final = Frame(FrameType.ANSWER)
+"""The reply that is generated locally once both replicas have all writes of a batch."""
+
+
+@dataclass(slots=True)
+class _KeptBatch:
+    payload: bytes  # not the hosts' buffers, because a write to the S-VOL can outlast its command after a link loss
+    count: int
+    unapplied: int
+    on_reply: Callable[[Frame | LinkDown], None]
+
+
+class ForwardedWrites:
+    """The batches of host writes that the S-VOL's array has sent to the P-VOL's array for execution."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._last_number = 0
+        self._kept: dict[int, _KeptBatch] = {}  # by batch number
+        self.limit = InflightLimit(*_OUTGOING_LIMITS)
+        """The limit on everything that this pair forwards. The fast path never waits for it."""
+
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
+    ) -> bool:
+        """Forward writes that were admitted just now, as one batch (``BatchVolume``)."""
+        replica = self._replica
+        heartbeat = replica.peer.heartbeat
+        if heartbeat is None or replica.peer.pair is None or replica.group.is_partitioned:
+            return False
+        if len(writes) > MAX_WRITES_PER_FRAME:
+            return False
+        size = self.limit.try_acquire(sum([len(data) for _, data in writes]))
+        if size is None:
+            return False
+        self.send(writes, partial(self._on_submitted_done, size, done), fua=fua, beat=heartbeat.last_received)
+        return True
+
+    def _on_submitted_done(self, size: int, done: Callable[[Exception | None], None], reply: Frame | LinkDown) -> None:
+        self.limit.release(size)
+        done(None if reply is _APPLIED else _decode_error(reply))
+
+    def send(
+        self,
+        writes: Sequence[tuple[int, Buffer]],
+        on_reply: Callable[[Frame | LinkDown], None],
+        *,
+        fua: bool,
+        beat: int,
+    ) -> None:
+        """Send a batch that the current epoch and reservation state admit. The caller holds a slot of :attr:`limit`.
+
+        ``beat`` is the number of the peer's heartbeat by which the peer rejects writes that are too old. ``on_reply``
+        is called once, as soon as the result is known.
+        """
+        replica = self._replica
+        self._last_number = number = (self._last_number + 1) % _BATCH_NUMBER_MODULUS
+        payload = ForwardedBatch(number, replica.reservation_seq, writes).encode()
+        self._kept[number] = _KeptBatch(payload, len(writes), len(writes), on_reply)
+        frame = replica.make_frame(_FORWARD_WRITES, beat, len(writes), _FUA if fua else 0, payload)
+        replica.link.send_request(frame, partial(self._on_reply, number))
+
+    def lookup_writes(self, frame: Frame) -> Sequence[tuple[int, Buffer]]:
+        """Return the offset and data of the writes that a FORWARDED frame refers to. Raises RemoteProtocolError."""
+        number, first, count = BatchPart.decode(frame.payload)
+        kept = self._kept.get(number)
+        if kept is None or not first < first + count <= kept.count:
+            raise RemoteProtocolError(f"FORWARDED refers to writes of batch {number} that are not in flight", 0)
+        return ForwardedBatch.decode(kept.payload, kept.count).writes[first : first + count]
+
+    def on_applied(self, frame: Frame) -> None:
+        """Record that the S-VOL has the writes of a FORWARDED frame. Complete their batch if they were its last."""
+        number, _, count = BatchPart.decode(frame.payload)
+        kept = self._kept.get(number)
+        if kept is not None:
+            kept.unapplied -= count
+            if not kept.unapplied:
+                del self._kept[number]
+                kept.on_reply(_APPLIED)
+
+    def _on_reply(self, number: int, reply: Frame | LinkDown) -> None:
+        kept = self._kept.pop(number, None)
+        if kept is not None:
+            kept.on_reply(reply)
+
+
+def _decode_error(reply: Frame | LinkDown) -> Exception | None:
+    """Return the ``BatchVolume`` result for the answer to FORWARD_WRITES."""
+    if isinstance(reply, LinkDown):
+        return InTransition("the link failed during a forwarded write; the host must retry")
+    if reply.flags != _DONE:
+        return NotStarted("the peer does not have the P-VOL")
+    try:
+        outcome = ForwardedOutcome.decode(reply.payload)
+        sense = decode_sense(outcome.sense) if outcome.status is ScsiStatus.CHECK_CONDITION else None
+    except (RemoteProtocolError, ValueError) as error:
+        return InTransition(str(error))
+    if outcome.status is ScsiStatus.GOOD:
+        return None
+    if outcome.was_refused:
+        return NotStarted("the peer rejected a batch of forwarded writes")
+    if sense is None or sense.asc_ascq == AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION:
+        return InTransition("the peer could not complete a forwarded write; the host must retry")
+    if sense.asc_ascq == AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT:
+        return SpaceExhausted("the peer has no space for a forwarded write")
+    if sense.sense_key == SenseKey.MEDIUM_ERROR:
+        return MediumFailure("a forwarded write failed on the peer's disk")
+    return CheckCondition(sense.sense_key, sense.asc_ascq)

@@ -1,0 +1,284 @@
+"""The volume that hosts see for a configured pair. It routes each command by the replica's role. [C]
+
+While the pair is in SMPL, commands go directly to the local volume.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import TypeVar, cast
+
+from storage_model.errors import CheckCondition
+from storage_model.pair.states import PairRole, PairState
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.volume import AtomicVolume, Buffer, DirectVolume, Extent, FileRange, InTransition, VectoredVolume
+from target.replication.data_path.confirmed_reads import ConfirmedReads
+from target.replication.data_path.host_access import check_read, check_write
+from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.data_path.read_batch import ReadBatches
+from target.replication.data_path.s_vol import SecondaryVolume
+from target.replication.replica.replica import Replica
+from target.snapshots.snapshot_volume import has_snapshots
+
+T = TypeVar("T")
+
+
+class PairedVolume:
+    """The volume that hosts read and write. It routes each operation by the replica's role: SMPL, P-VOL or S-VOL.
+
+    It implements ``Volume``, ``BatchVolume`` and ``SlowUnmapVolume``. It also supports the non-blocking I/O of
+    ``DirectVolume`` and ``VectoredVolume``, and the atomic writes of ``AtomicVolume``, if the local volume does.
+    """
+
+    def __init__(self, replica: Replica, primary: PrimaryVolume, secondary: SecondaryVolume) -> None:
+        self._replica = replica
+        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
+        if isinstance(replica.volume, VectoredVolume):
+            self._vectored = replica.volume
+            self.readv_now, self.writev_now = self._readv_now, self._writev_now
+        if replica.identity.has_atomic_writes:
+            self.write_atomic = self._write_atomic
+            self.erase_atomic_journal = cast(AtomicVolume, replica.volume).erase_atomic_journal
+        self._atomic_writes = secondary.atomic_writes
+        self._primary = primary
+        self._secondary = secondary
+        self._confirmed_reads = ConfirmedReads(replica)
+        self._read_batches = ReadBatches(replica, self._confirmed_reads, self._atomic_writes, self._read_again)
+        self.block_length = replica.volume.block_length
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the pair. The local volume may be larger."""
+        return self._replica.size_bytes
+
+    def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        """Read without blocking, in any role. Return None if the data may be stale or would need waiting for."""
+        if self._direct is None or not (self._replica.can_read_locally or self._replica.can_read_by_lease):
+            return None
+        if self._atomic_writes.is_in_use:
+            return None
+        data = self._direct.read_now(offset_bytes, length_bytes)
+        return (
+            data
+            if self._replica.can_read_locally or self._confirmed_reads.is_covered_by_lease(offset_bytes, length_bytes)
+            else None
+        )
+
+    def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
+        """Return a file range for a zero-copy send, or None unless the replica can be read without further checks."""
+        if self._direct is None or not self._replica.can_read_locally or self._atomic_writes.is_in_use:
+            return None
+        return self._direct.file_range_now(offset_bytes, length_bytes)
+
+    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
+        """Return True if this write can be done at once, without blocking, by :meth:`write_now`.
+
+        Only an unpaired (SMPL) volume qualifies. Writes to a paired volume may have to wait for the peer or for a save
+        of the dirty bitmap.
+        """
+        replica = self._replica
+        if (
+            self._direct is None
+            or replica.role is not PairRole.SMPL
+            or replica.host_gate.close_count
+            or not replica.is_stable
+        ):
+            return False
+        return self._direct.can_write_now(offset_bytes, data)
+
+    def write_now(self, offset_bytes: int, data: Buffer) -> None:
+        """Write to the unpaired local volume without blocking. :meth:`can_write_now` must have returned True."""
+        assert self._direct is not None
+        self._replica.host_gate.enter_nowait()
+        try:
+            self._direct.write_now(offset_bytes, data)
+        finally:
+            self._replica.host_gate.leave()
+
+    def _readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
+        """Read into several buffers without blocking. Return False if the read would block or the data may be stale."""
+        replica = self._replica
+        if self._atomic_writes.is_in_use:
+            return False
+        if replica.can_read_locally:
+            return self._vectored.readv_now(offset_bytes, buffers)
+        if not replica.can_read_by_lease or not self._vectored.readv_now(offset_bytes, buffers):
+            return False
+        return self._confirmed_reads.is_covered_by_lease(
+            offset_bytes, len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers))
+        )
+
+    def _writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+        """Write several buffers without blocking. Return False if that is not possible.
+
+        Only an unpaired (SMPL) volume with no pair change in progress can be written this way.
+        """
+        replica = self._replica
+        if replica.role is not PairRole.SMPL or replica.host_gate.close_count or not replica.is_stable:
+            return False
+        replica.host_gate.enter_nowait()
+        try:
+            return self._vectored.writev_now(offset_bytes, parts)
+        finally:
+            replica.host_gate.leave()
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        """Read a byte range in any pair state, waiting for the peer if necessary.
+
+        An active/active pair checks that the peer has not taken over. A P-VOL that is being resynced from the S-VOL
+        first copies the regions that it lacks.
+        """
+        replica = self._replica
+        data = await self._read_confirmed(self._secondary.read_repair.read, offset_bytes, length_bytes)
+        if data is not None:
+            return data
+        if replica.is_stretched_s_vol:
+            raise InTransition("the P-VOL has moved to the peer; the host must retry")
+        if replica.is_fenced or replica.group.is_yielding:
+            check_read(replica)
+        if replica.role is PairRole.P_VOL:
+            return await self._primary.read(offset_bytes, length_bytes)
+        if replica.role is PairRole.S_VOL:
+            return await self._atomic_writes.read(offset_bytes, length_bytes)
+        return await replica.volume.read(offset_bytes, length_bytes)
+
+    async def _read_again(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        """Repeat a fast-path read that the peer has not confirmed."""
+        self._check_wwid_kept()
+        return await self.read(offset_bytes, length_bytes)
+
+    def _check_wwid_kept(self) -> None:
+        """Fail a command that has waited while a delete gave this replica a new WWID. It was meant for the old one."""
+        if self._replica.has_lost_wwid:
+            raise InTransition("the pair was deleted, and the peer has kept the WWID")
+
+    def submit_reads(
+        self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
+    ) -> bool:
+        """Start reads that must wait for the local disk or for the peer's confirmation."""
+        return self._read_batches.submit(extents, done)
+
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
+    ) -> bool:
+        """Start replicated writes: a P-VOL mirrors them to the peer, and a stretched S-VOL forwards them."""
+        replica, length = self._replica, sum([len(data) for _, data in writes])
+        if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(length):
+            return False
+        writer = self._secondary.forwarded_writes if replica.forwards_writes else self._primary
+        if writer.submit_writes(writes, done, fua=fua):
+            return True
+        replica.link.scheduler.cancel_admission(length)  # the general path requests its own admission
+        return False
+
+    def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
+        """Start :meth:`flush`, and pass None or its exception to ``done``."""
+        self._primary.spawn(self._flush_and_report(done))
+        return True
+
+    async def _flush_and_report(self, done: Callable[[Exception | None], None]) -> None:
+        error = None
+        try:
+            await self.flush()
+        except Exception as raised:
+            error = raised
+        self._replica.link.call_soon(partial(done, error))
+
+    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        """Write ``data`` on the general path. While the pair is mirroring, return only when both replicas have it."""
+        await self._write_or_unmap(offset_bytes, len(data), data, fua)
+
+    async def _write_atomic(self, offset_bytes: int, data: Buffer) -> None:
+        """Write ``data`` durably, so that each replica has all of it or none, even after a crash."""
+        await self._write_or_unmap(offset_bytes, len(data), data, True, atomic=True)
+
+    async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
+        """Deallocate a byte range. The operation is mirrored like a write."""
+        await self._write_or_unmap(offset_bytes, length_bytes, None, False)
+
+    def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
+        """Return True if either replica has, or may have, a snapshot. A long unmap would then count as a stalled disk.
+
+        The first piece is always short, because only the reply to it shows whether the peer has a snapshot. The target
+        of a resync has a resync image, and a closed write gate may be the start of a resync.
+        """
+        replica = self._replica
+        if has_snapshots(replica.volume):
+            return True
+        may_resync = replica.state is PairState.COPY or replica.host_gate.close_count > 0
+        return replica.role is PairRole.P_VOL and (is_first_piece or replica.peer.has_snapshots or may_resync)
+
+    async def _write_or_unmap(
+        self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool, *, atomic: bool = False
+    ) -> None:
+        replica = self._replica
+        owner, was_paired = replica.record.committed.owner, replica.role is not PairRole.SMPL
+        if replica.host_gate.close_count:
+            await replica.host_gate.enter()
+        else:
+            replica.host_gate.enter_nowait()
+        try:
+            if replica.record.committed.owner != owner:
+                raise CheckCondition(
+                    SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE
+                )  # the owner changed after the access check, so the host must retry
+            role = replica.role
+            if role is PairRole.P_VOL:
+                await self._primary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic)
+                return
+            if was_paired:
+                self._check_wwid_kept()
+            if replica.is_stretched_s_vol:
+                raise InTransition("the P-VOL has moved to the peer; the host must retry")
+            check_write(replica)
+            if role is PairRole.S_VOL:
+                await self._secondary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic)
+            elif data is None:
+                await replica.volume.unmap(offset_bytes, length_bytes)
+            elif atomic:
+                await cast(AtomicVolume, replica.volume).write_atomic(offset_bytes, data)
+            else:
+                await replica.volume.write(offset_bytes, data, fua=fua)
+        finally:
+            replica.host_gate.leave()
+
+    async def flush(self) -> None:
+        """Flush the local volume and, while the pair is mirroring, the peer's volume."""
+        replica = self._replica
+        await replica.host_gate.enter()  # the peer would reject a flush from a past epoch
+        try:
+            if replica.role is PairRole.P_VOL:
+                await self._primary.flush()
+            elif replica.role is PairRole.S_VOL and not replica.record.is_s_vol_writable:
+                await self._secondary.flush()
+            else:
+                await replica.flush()
+        finally:
+            replica.host_gate.leave()
+
+    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        """Return the allocated and unallocated extents of the local volume. The peer's allocation may differ."""
+        source = self._replica.watched_disk.block_status
+        extents = await self._read_confirmed(source, offset_bytes, length_bytes)
+        return await source(offset_bytes, length_bytes) if extents is None else extents
+
+    async def _read_confirmed(
+        self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int
+    ) -> T | None:
+        """Read a byte range by calling ``source``, and retry until it is certain that the peer has not taken over.
+
+        Return None if the pair is not, or no longer, active/active, so that this check does not apply.
+        """
+        replica = self._replica
+        while replica.is_active_active:
+            found = await self._confirmed_reads.read(source, offset_bytes, length_bytes)
+            if found is not None:
+                return found
+            await replica.group.wait_for_tiebreak()
+            async with replica.change_lock:
+                self._check_wwid_kept()
+                check_read(replica)
+        return None
+
+    async def close(self) -> None:
+        """Close the local volume."""
+        await self._replica.volume.close()

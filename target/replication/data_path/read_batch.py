@@ -1,0 +1,137 @@
+"""Fast-path reads of a replica that wait for the local disk, for the peer's confirmation, or for both. [C]
+
+A batch follows the steps of ``ConfirmedReads.read``, but its reads share one disk request and one confirmation, and
+need no task. If the disk fails or the pair changes meanwhile, the reads are repeated on the general path.
+"""
+
+from asyncio import create_task, gather
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import NamedTuple, cast
+
+from storage_model.pair.replica_state import ReadMode
+from storage_model.pair.states import PairRole
+from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS
+from storage_model.volume import BatchVolume, Buffer, DirectVolume, NotStarted
+from target.replication.data_path.atomic_writes import AtomicWrites
+from target.replication.data_path.confirmed_reads import ConfirmedReads
+from target.replication.replica.replica import Replica
+from target.runtime.background_tasks import BackgroundTasks
+
+
+class _Batch(NamedTuple):
+    """The reads of one ``submit`` call, with the epoch and the read mode in which they began."""
+
+    extents: Sequence[tuple[int, int]]
+    results: list[Buffer | None]
+    done: Callable[[Sequence[Buffer] | Exception], None]
+    epoch: int
+    mode: ReadMode
+
+
+class ReadBatches:
+    """``BatchVolume.submit_reads`` for one replica. The ``read`` callback is the general read path."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        confirmed_reads: ConfirmedReads,
+        atomic_writes: AtomicWrites,
+        read: Callable[[int, int], Awaitable[Buffer]],
+    ) -> None:
+        self._replica = replica
+        self._confirmed_reads = confirmed_reads
+        self._atomic_writes = atomic_writes
+        self._read = read
+        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
+        self._batch_volume = replica.volume if isinstance(replica.volume, BatchVolume) else None
+        self._tasks = BackgroundTasks(replica.identity.name)
+
+    def submit(self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]) -> bool:
+        """Start the reads. Return False if they would have to wait for a write, a resync or a pair change."""
+        replica = self._replica
+        if self._direct is None or len(extents) > MAX_CONFIRM_EXTENTS:
+            return False
+        if not (replica.is_active_active or replica.can_read_locally) or not self._is_disk_readable():
+            return False
+        if self._needs_range_lock() and self._overlaps_write(extents):
+            return False
+        read_now = self._direct.read_now
+        results = [read_now(offset, length) for offset, length in extents]
+        batch = _Batch(extents, results, done, replica.record.committed.epoch, replica.current.read)
+        if missing := [index for index, data in enumerate(results) if data is None]:
+            return self._read_uncached(batch, missing)
+        self._confirm(batch)
+        return True
+
+    def _is_disk_readable(self) -> bool:
+        replica = self._replica
+        return not (replica.group.is_partitioned or replica.has_lost_writes or self._atomic_writes.is_in_use)
+
+    def _needs_range_lock(self) -> bool:
+        """Return True if the local replica can have data that the peer lacks, and that a takeover would discard."""
+        return self._replica.is_active_active and self._replica.role is PairRole.P_VOL
+
+    def _overlaps_write(self, extents: Sequence[tuple[int, int]]) -> bool:
+        lock = self._replica.range_lock
+        return bool(lock.exclusive) and not all(lock.is_free(offset, offset + length) for offset, length in extents)
+
+    def _read_uncached(self, batch: _Batch, missing: list[int]) -> bool:
+        """Start to read the ``missing`` extents from the disk, under the range lock and the disk watchdog."""
+        watchdog, lock = self._replica.watched_disk, self._replica.range_lock
+        extents = [batch.extents[index] for index in missing]
+
+        def finish(result: Sequence[Buffer] | Exception) -> None:
+            for each in held:
+                lock.release(each)
+            self._on_disk_read(batch, missing, result)
+
+        def on_read(result: Sequence[Buffer] | Exception) -> None:
+            watchdog.end_io(io)
+            if not io.has_timed_out:
+                finish(result)
+
+        if self._batch_volume is None or watchdog.is_stalled or not self._batch_volume.submit_reads(extents, on_read):
+            return False
+        io = watchdog.begin_io(finish)
+        locked = extents if self._needs_range_lock() else ()
+        held = [lock.acquire_shared_nowait(offset, offset + length) for offset, length in locked]
+        return True
+
+    def _on_disk_read(self, batch: _Batch, missing: list[int], result: Sequence[Buffer] | Exception) -> None:
+        replica = self._replica
+        is_unchanged = replica.record.committed.epoch == batch.epoch and replica.current.read is batch.mode
+        if not (is_unchanged and self._is_disk_readable()):
+            self._retry(batch)
+        elif isinstance(result, NotStarted):
+            batch.done(result)
+        elif isinstance(result, Exception):
+            self._retry(batch)  # the general path repairs unreadable blocks from the peer
+        else:
+            for index, data in zip(missing, result, strict=True):
+                batch.results[index] = data
+            self._confirm(batch)
+
+    def _confirm(self, batch: _Batch) -> None:
+        """Complete a batch whose data has been read, once it is certain that the peer has not taken over."""
+        replica, reads = self._replica, self._confirmed_reads
+        if replica.can_read_locally or (
+            replica.can_read_by_lease and all(reads.is_covered_by_lease(*extent) for extent in batch.extents)
+        ):
+            replica.link.call_soon(partial(self._on_confirmed, batch, True))
+        else:
+            reads.confirm(batch.extents, partial(self._on_confirmed, batch))
+
+    def _on_confirmed(self, batch: _Batch, is_confirmed: bool) -> None:
+        if is_confirmed:
+            batch.done(cast(list[Buffer], batch.results))
+        else:
+            self._retry(batch)
+
+    def _retry(self, batch: _Batch) -> None:
+        self._tasks.add(create_task(self._read_on_general_path(batch)))
+
+    async def _read_on_general_path(self, batch: _Batch) -> None:
+        results = await gather(*[self._read(*extent) for extent in batch.extents], return_exceptions=True)
+        error = next((result for result in results if isinstance(result, Exception)), None)
+        self._replica.link.call_soon(partial(batch.done, error or cast(list[Buffer], results)))

@@ -1,0 +1,139 @@
+"""Read repair for stretched pairs: blocks that the local disk cannot read are served from the peer. [C]
+
+The blocks are then rewritten, because most disks remap a bad block on a write. If that write fails too, the disk counts
+as failed and the pair continues without it.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from storage_model.pair.states import PairRole
+from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
+from storage_model.volume import Buffer, InTransition, VolumeError
+from target.replication.data_path.write_batch import describe_mirror_failure
+from target.replication.link.interface import LinkDown
+from target.replication.replica.replica import Replica
+
+log = logging.getLogger("pairvol.pair")
+
+_PAGE_OFFSET_MASK: Final = 4095
+"""Only whole 4 KiB pages are repaired, because a partial write would have to read the bad page first."""
+
+
+class ReadRepair:
+    """Read repair for one replica, used while the pair is active/active."""
+
+    def __init__(self, replica: Replica, read_local: Callable[[int, int], Awaitable[Buffer]]) -> None:
+        self._read_local = read_local
+        self._replica = replica
+        self._has_logged = False
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        """Read from the local disk, and fall back to the peer on an error.
+
+        At the P-VOL, the caller holds the range lock.
+        """
+        replica, epoch = self._replica, self._replica.record.committed.epoch
+        try:
+            return await self._read_local(offset_bytes, length_bytes)
+        except VolumeError as error:
+            fault = error
+        data = b"".join(
+            [
+                await self._read_from_peer(start, min(MAX_READ_LENGTH, offset_bytes + length_bytes - start), fault)
+                for start in range(offset_bytes, offset_bytes + length_bytes, MAX_READ_LENGTH)
+            ]
+        )
+        if not replica.watched_disk.is_stalled:
+            self._log(fault, offset_bytes, length_bytes)
+            await self._repair_local(epoch, offset_bytes, data)
+        return data
+
+    async def _read_from_peer(self, offset_bytes: int, length_bytes: int, fault: VolumeError) -> Buffer:
+        replica = self._replica
+        try:
+            reply = await replica.link.request(replica.make_frame(FrameType.READ, offset_bytes, length_bytes))
+        except LinkDown as error:
+            raise InTransition(f"{fault}; the peer is unreachable: {error}") from None
+        if reply.flags == Answer.DONE and len(reply.payload) == length_bytes:
+            return reply.payload
+        if reply.flags == Answer.MEDIUM_FAILURE:
+            raise fault
+        raise InTransition(f"{fault}; the peer failed the request ({reply.answer_name})")
+
+    def _log(self, fault: VolumeError, offset_bytes: int, length_bytes: int) -> None:
+        log.log(
+            logging.DEBUG if self._has_logged else logging.ERROR,
+            "pair %s: local disk cannot read %d bytes at %d (%s); serving the data from array %s and rewriting the"
+            " blocks. Replace the disk if smartctl or dmesg shows more errors",
+            self._replica.identity.name,
+            length_bytes,
+            offset_bytes,
+            fault,
+            self._replica.identity.peer_serial,
+        )
+        self._has_logged = True
+
+    async def _repair_local(self, epoch: int, offset_bytes: int, data: Buffer) -> None:
+        """Write the peer's ``data`` over blocks that the P-VOL could not read, so that the disk remaps them.
+
+        Does nothing at an S-VOL, whose blocks the P-VOL's array rewrites, or if the pair has changed since ``epoch``.
+        """
+        replica = self._replica
+        if (
+            replica.role is not PairRole.P_VOL
+            or replica.host_gate.close_count
+            or not replica.is_active_active
+            or replica.record.committed.epoch != epoch
+        ):
+            return  # the repair is optional, and the data may be stale by now
+        if (offset_bytes | len(data)) & _PAGE_OFFSET_MASK:
+            return
+        replica.host_gate.enter_nowait()
+        try:
+            await replica.watched_disk.write(offset_bytes, data)
+        except VolumeError as error:
+            await replica.handle_disk_error(error)
+        finally:
+            replica.host_gate.leave()
+
+    async def handle_read(self, frame: Frame) -> Frame:
+        """At the P-VOL, serve a READ for blocks that the S-VOL cannot read, and rewrite them on the S-VOL.
+
+        If a pair change is in progress, the request is rejected instead of waiting.
+        """
+        replica, offset, length = self._replica, frame.offset_bytes, frame.length_bytes
+        if (
+            replica.host_gate.close_count
+            or frame.epoch != replica.record.committed.epoch
+            or not replica.is_active_active
+            or replica.group.is_partitioned
+        ):
+            return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
+        if length > MAX_READ_LENGTH or offset + length > replica.size_bytes:
+            return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
+        replica.host_gate.enter_nowait()
+        try:
+            held = await replica.range_lock.acquire_exclusive(offset, offset + length)
+            try:
+                data = await replica.watched_disk.read(offset, length)
+                if not (offset | length) & _PAGE_OFFSET_MASK:
+                    await self._repair_peer(offset, data)
+            finally:
+                replica.range_lock.release(held)
+        except VolumeError:
+            return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
+        finally:
+            replica.host_gate.leave()
+        return Frame(FrameType.ANSWER, payload=data)
+
+    async def _repair_peer(self, offset_bytes: int, data: Buffer) -> None:
+        replica = self._replica
+        try:
+            reply = await replica.link.request(replica.make_frame(FrameType.WRITE, offset_bytes, len(data), 0, data))
+        except LinkDown:
+            return  # the link-loss handler suspends the pair
+        if fault := describe_mirror_failure(reply):
+            replica.peer.note_rejection(reply)
+            await replica.suspend(fault)

@@ -1,0 +1,403 @@
+"""The S-VOL's data path: applies and acknowledges the frames that the P-VOL's array sends. [C]"""
+
+import logging
+from asyncio import Lock
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+
+from storage_model.errors import RemoteProtocolError
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import MIRRORED_STATES
+from storage_model.pair.states import PairRole, PairState, Side
+from storage_model.pair.zeros import find_zero_mask, omit_zeros
+from storage_model.protocol.copy_report import CopyReport
+from storage_model.protocol.link_frames import (
+    MAX_READ_LENGTH,
+    Answer,
+    Frame,
+    FrameType,
+    StateFlag,
+    WriteFlag,
+    decode_writes,
+)
+from storage_model.volume import Buffer, DirectVolume, InTransition, MediumFailure, SpaceExhausted, VolumeError
+from target.replication.data_path.atomic_writes import AtomicWrites
+from target.replication.data_path.comparison import answer_digests
+from target.replication.data_path.forwarded_writes import ForwardedWrites
+from target.replication.data_path.holes import answer_holes, is_hole
+from target.replication.data_path.host_access import write_rejection
+from target.replication.data_path.in_doubt_writes import AwaitedWrites
+from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES, MAX_FLUSH_GROUP_SIZE
+from target.replication.data_path.read_repair import ReadRepair
+from target.replication.link.interface import LinkDown
+from target.replication.replica.replica import Replica
+from target.runtime.background_tasks import gather_all
+from target.runtime.batching import Batcher
+from target.snapshots.snapshot_volume import has_snapshots
+
+log = logging.getLogger("pairvol.pair")
+
+# Enum operations are slow in Python 3.11, and would dominate the cost of a write.
+_ZEROS, _FUA, _OF_FORWARDED_COMMAND = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(WriteFlag.FORWARDED)
+_WRITES, _FORWARDED = FrameType.WRITES, FrameType.FORWARDED
+
+_GROWTH, _ATOMIC = int(WriteFlag.GROWTH), int(WriteFlag.ATOMIC)
+_PROBED_STATES = (PairState.PSUE,)
+_GROWING_STATES = (PairState.PAIR, PairState.PSUS)
+_MAX_INLINE_WRITE_BYTES = 256 << 10
+"""The largest write that a volume performs in the event loop instead of in a worker thread.
+
+Larger replicated writes are split into pieces of this size, because a thread handoff costs as much as writing a piece.
+"""
+
+
+class SecondaryVolume:
+    """The handler of the peer's data-path frames, and of host writes and flushes while the replica is the S-VOL."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._source_flush_lock = Lock()
+        self._flushed_epoch = -1
+        self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES)
+        self.is_stalled = False
+        """True from the time a replicated write is reported to the peer as stalled until all such I/O has completed."""
+        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
+        self.forwarded_writes = ForwardedWrites(replica)
+        self.awaited_writes = AwaitedWrites(replica)
+        self.atomic_writes = AtomicWrites(replica)
+        self.read_repair = ReadRepair(replica, self.atomic_writes.read)
+
+    def try_apply_write(self, frame: Frame) -> bool:
+        """Apply the peer's write frame to the S-VOL without blocking, and return True on success.
+
+        After False, pass the frame to :meth:`receive`, which repeats it; part of it may already have been written.
+        """
+        replica, direct = self._replica, self._direct
+        if (
+            direct is None
+            or frame.flags
+            or replica.saving.clean.may_be_set
+            or replica.watched_disk.is_stalled
+            or not replica.is_mirror_target
+            or replica.peer_gate.close_count
+            or frame.epoch != replica.record.committed.epoch
+        ):
+            return False
+        replica.peer_gate.enter_nowait()
+        replica.saving.clean.begin_write()
+        try:
+            for write in self._decode_writes(frame):
+                for piece in _split_write(*write):
+                    if not direct.can_write_now(*piece):
+                        return False
+                    direct.write_now(*piece)
+            if frame.type is _FORWARDED:
+                self.forwarded_writes.on_applied(frame)
+        except (VolumeError, RemoteProtocolError):
+            return False  # the general path repeats the write and reports the error
+        finally:
+            replica.saving.clean.end_write()
+            self._leave_gate()
+        return True
+
+    def on_write_stalled(self) -> None:
+        """Record that a replicated write from the peer has timed out on the local disk.
+
+        If all of the peer's I/O has completed by now, send the pair status instead, so that the peer can resync.
+        """
+        replica = self._replica
+        if not replica.peer_gate.in_flight:
+            replica.send_status()
+        elif not self.is_stalled:
+            self.is_stalled = True
+            log.info(
+                "pair %s: local disk is stalled; replicated writes from the peer are waiting", replica.identity.name
+            )
+
+    def _leave_gate(self) -> None:
+        replica = self._replica
+        replica.peer_gate.leave()
+        if self.is_stalled and not replica.peer_gate.in_flight:
+            self.is_stalled = False
+            log.info("pair %s: local disk recovered; stalled replicated writes have completed", replica.identity.name)
+            replica.send_status()  # lets the peer start a resync
+
+    def _decode_writes(self, frame: Frame) -> Sequence[tuple[int, Buffer]]:
+        """Return the offset and data of each write in a WRITE, WRITES or FORWARDED frame.
+
+        Raises MediumFailure if a write is empty, has the wrong length or extends beyond the volume.
+        """
+        payload, size_bytes = frame.payload, self._replica.volume.size_bytes
+        writes: Sequence[tuple[int, Buffer]]
+        if frame.type is _WRITES:
+            writes = decode_writes(frame)
+        elif frame.type is _FORWARDED:
+            writes = self.forwarded_writes.lookup_writes(frame)
+        elif len(payload) == frame.length_bytes:
+            writes = ((frame.offset_bytes, payload),)
+        else:
+            raise MediumFailure(
+                f"WRITE of {frame.length_bytes} bytes is malformed: its payload has {len(payload)} bytes"
+            )
+        for offset, data in writes:
+            if not len(data) or offset + len(data) > size_bytes:
+                raise MediumFailure(
+                    f"{frame.type.name} of {len(data)} bytes at offset {offset} is empty or out of range: the volume"
+                    f" has {size_bytes} bytes"
+                )
+        return writes
+
+    async def receive(self, frame: Frame) -> Frame:
+        """Execute a data-path frame on the general path and return the reply. The caller sets its request number.
+
+        A frame from any epoch other than the committed one is rejected, because its sender may no longer have the
+        P-VOL.
+        """
+        replica = self._replica
+        if frame.type is FrameType.FLUSH and replica.role is PairRole.P_VOL:
+            return await self._flush_p_vol(frame)
+        if frame.type is FrameType.READ and replica.role is PairRole.P_VOL:
+            return await self.read_repair.handle_read(frame)
+        if frame.type is FrameType.DISK_PROBE and replica.peer_gate.in_flight:
+            return Frame(FrameType.ANSWER, flags=Answer.DISK_STALLED)  # an earlier write or probe is still pending
+        reply = await self._replicate(frame)
+        if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE:
+            # Take the change lock outside the gate, because a pair change holds that lock while it drains the gate.
+            async with replica.change_lock:  # orders this save with a concurrent forced takeover
+                if frame.epoch == replica.record.committed.epoch and replica.role is PairRole.S_VOL:
+                    await replica.save_ahead(replica.identity.peer_serial)
+        return reply
+
+    async def _replicate(self, frame: Frame) -> Frame:
+        replica = self._replica
+        await replica.peer_gate.enter()
+        try:
+            if frame.epoch != replica.record.committed.epoch or replica.role is not PairRole.S_VOL:
+                return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
+            if frame.type is not FrameType.STATE:
+                states = _GROWING_STATES if frame.flags & _GROWTH else MIRRORED_STATES
+                if replica.state not in (_PROBED_STATES if frame.type is FrameType.DISK_PROBE else states):
+                    return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
+                replica.watched_disk.check_not_stalled()  # an abandoned write could overwrite this one
+            return await self._execute(frame)
+        except VolumeError as error:
+            if replica.has_lost_writes:
+                await replica.handle_disk_error(error)
+            full = isinstance(error, SpaceExhausted)
+            return Frame(FrameType.ANSWER, flags=Answer.SPACE_EXHAUSTED if full else Answer.MEDIUM_FAILURE)
+        except (RemoteProtocolError, ValueError):
+            return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
+        finally:
+            self._leave_gate()
+
+    async def _flush_p_vol(self, frame: Frame) -> Frame:
+        """At the P-VOL's array, handle a FLUSH frame that the peer sends for a host that flushed the S-VOL.
+
+        During a pair change the frame is rejected. Waiting would deadlock, because the change waits for that flush.
+        """
+        replica = self._replica
+        # A stretched P-VOL has the writes of the hosts at both arrays, even just after mirroring has stopped.
+        has_all = replica.state in MIRRORED_STATES or (
+            replica.identity.is_stretched and not (replica.is_fenced or replica.is_fetching)
+        )
+        if replica.host_gate.close_count or frame.epoch != replica.record.committed.epoch or not has_all:
+            return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
+        try:
+            await replica.flush()
+        except VolumeError:
+            return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
+        return Frame(FrameType.ANSWER)
+
+    async def _execute(self, frame: Frame) -> Frame:
+        replica = self._replica
+        if frame.type is FrameType.STATE:
+            if frame.pair_state == PairState.COPY:
+                replica.peer.note_report(frame.epoch, CopyReport(frame.regions_left))
+            self.awaited_writes.on_resync()
+            followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
+            return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
+        if frame.type is FrameType.DISK_PROBE:
+            await self._probe_disk(frame)
+            return Frame(FrameType.ANSWER)
+        if frame.type is FrameType.FLUSH:
+            await replica.saving.clean.flush(replica.record, replica.volume.flush)
+            return Frame(FrameType.ANSWER)
+        if frame.type is FrameType.READ:
+            return await self._read(frame)
+        if frame.type in (FrameType.DIGEST, FrameType.HOLES):
+            if replica.state is PairState.COPY and replica.record.committed.source is Side.S_VOL:
+                await self._flush_source_once(frame.epoch)
+            if frame.type is FrameType.DIGEST:
+                return await answer_digests(replica, frame)
+            return await answer_holes(replica.volume, frame)
+        if frame.flags & _GROWTH and frame.offset_bytes < replica.size_bytes:
+            raise MediumFailure(f"a write for the pair's growth, at offset {frame.offset_bytes}, is inside the pair")
+        is_awaited = frame.type is FrameType.WRITE and frame.flags & _OF_FORWARDED_COMMAND
+        replica.saving.clean.begin_write()
+        try:
+            with self.awaited_writes.applying(frame.offset_bytes, frame.length_bytes) if is_awaited else nullcontext():
+                if replica.saving.clean.may_be_set:
+                    await replica.saving.clean.clear()
+                await self._apply_write(frame)
+        finally:
+            replica.saving.clean.end_write()
+        return Frame(FrameType.ANSWER, offset_bytes=int(frame.flags & _ZEROS and has_snapshots(replica.volume)))
+
+    async def _apply_write(self, frame: Frame) -> None:
+        volume, fua = self._replica.volume, frame.flags & _FUA != 0
+        if frame.type is FrameType.WRITE and frame.flags & _ATOMIC:
+            await self.atomic_writes.apply(*self._decode_writes(frame)[0])
+            return
+        if frame.type in (_WRITES, _FORWARDED) or (frame.type is FrameType.WRITE and not frame.flags & _ZEROS):
+            await gather_all(self._write(offset, data, fua=fua) for offset, data in self._decode_writes(frame))
+            if frame.type is _FORWARDED:
+                # BatchVolume callbacks must run outside any task.
+                self._replica.link.call_soon(partial(self.forwarded_writes.on_applied, frame))
+            return
+        self._check_range(frame)
+        await volume.unmap(frame.offset_bytes, frame.length_bytes)
+        if fua:
+            await volume.flush()
+
+    def _check_range(self, frame: Frame) -> None:
+        if frame.offset_bytes + frame.length_bytes > self._replica.volume.size_bytes:
+            raise MediumFailure(f"{frame.type.name} beyond the end of the volume")
+
+    async def _read(self, frame: Frame) -> Frame:
+        """Answer a READ frame."""
+        replica = self._replica
+        self._check_range(frame)
+        if frame.length_bytes > MAX_READ_LENGTH:
+            raise MediumFailure(f"READ of {frame.length_bytes} bytes exceeds the limit of {MAX_READ_LENGTH} bytes")
+        if frame.flags & _ZEROS:  # set for a fetch; other reads are of data that both replicas have
+            await self._flush_source_once(frame.epoch)
+            if await is_hole(replica.volume, frame.offset_bytes, frame.length_bytes):
+                return Frame(FrameType.ANSWER, offset_bytes=(1 << -(-frame.length_bytes // REGION_BYTES)) - 1)
+        try:
+            data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
+        except MediumFailure:
+            if not frame.flags & _ZEROS or replica.has_lost_writes:
+                raise
+            return Frame(FrameType.ANSWER, flags=Answer.UNREADABLE)
+        await replica.rewrite_if_lost(frame.offset_bytes, data)
+        mask = find_zero_mask(data) if frame.flags & _ZEROS else 0
+        return Frame(FrameType.ANSWER, offset_bytes=mask, payload=omit_zeros(data, mask))
+
+    async def _probe_disk(self, frame: Frame) -> None:
+        """Rewrite one region of the suspended S-VOL with its own data, or flush it. Raises VolumeError.
+
+        A disk that has lost writes is not tested, because rewriting its stale data would count as a repair. Nor is a
+        region that is unreadable. Only the resync can repair either.
+        """
+        replica = self._replica
+        if replica.has_lost_writes or replica.record.is_s_vol_writable:
+            return
+        if frame.flags & _FUA:
+            await replica.volume.flush()
+            return
+        length = min(REGION_BYTES, replica.size_bytes - frame.offset_bytes)
+        if length <= 0 or frame.offset_bytes % REGION_BYTES:
+            raise MediumFailure(f"DISK_PROBE at offset {frame.offset_bytes} is not at a region of the volume")
+        try:
+            data = await replica.volume.read(frame.offset_bytes, length)
+        except MediumFailure:
+            return
+        await replica.volume.write(frame.offset_bytes, data)
+
+    async def _flush_source_once(self, epoch: int) -> None:
+        """Flush the S-VOL once per ``epoch``, before the P-VOL first copies data from it in a resync from the S-VOL.
+
+        Data that hosts read through the P-VOL then survives a power loss. One flush is enough, because later writes are
+        mirrored with FUA until the resync ends.
+        """
+        async with self._source_flush_lock:
+            if self._flushed_epoch != epoch:
+                await self._replica.volume.flush()
+                self._flushed_epoch = epoch
+
+    async def _write(self, offset_bytes: int, data: Buffer, *, fua: bool) -> None:
+        if fua or len(data) <= _MAX_INLINE_WRITE_BYTES:
+            await self._replica.volume.write(offset_bytes, data, fua=fua)
+            return
+        for start, piece in _split_write(offset_bytes, data):
+            await self._replica.volume.write(start, piece)
+
+    async def _apply_state(self, state: PairState, epoch: int) -> bool:
+        """Change the S-VOL to the pair state that the P-VOL's array has announced: COPY, PAIR or PSUE.
+
+        Return False if ``state`` is PAIR but the S-VOL cannot enter it, for example because a fault has suspended it.
+        """
+        replica = self._replica
+        if state is PairState.PSUE:
+            await replica.suspend("the peer has suspended the pair")
+            await replica.persist()  # the reply lets the peer continue alone, so a restart must not undo this
+        elif state is PairState.COPY:
+            if replica.state is PairState.COPY:  # False if this array has restarted since it voted
+                replica.dirty.set_cache_lost(is_lost=False)
+            await replica.dirty.reset(marked=False)  # the P-VOL has merged these bits and tracks the copy
+        elif state is PairState.PAIR:
+            if replica.has_lost_writes:  # nothing was copied, or a flush would have reported the loss
+                await replica.flush()
+            if not await replica.save_copy_done(epoch):
+                return False
+            await replica.dirty.reset(marked=False)
+        return True
+
+    async def flush(self) -> None:
+        """Handle a host's flush at an S-VOL that is not writable locally. While mirroring, flush both replicas.
+
+        The host's writes through its P-VOL path may still be in that array's cache. If the P-VOL cannot be flushed from
+        here, a stretched pair raises InTransition, and a host with a path to the P-VOL gets CheckCondition so that it
+        switches paths. A host without such a path has not written, so its flush succeeds.
+
+        Waiting flushes share one FLUSH frame and one local flush (group commit).
+        """
+        await self._flushes.submit(None)
+
+    async def _flush_group(self, group: Sequence[None]) -> Sequence[None]:
+        replica = self._replica
+        peer_flush = (
+            replica.link.request(replica.make_frame(FrameType.FLUSH)) if replica.state in MIRRORED_STATES else None
+        )
+        try:
+            await replica.flush()
+        except VolumeError:
+            if not replica.identity.is_stretched:
+                raise  # a stretched S-VOL is now suspended, and the P-VOL has all of the host's writes
+        if peer_flush is not None:
+            with suppress(LinkDown):
+                if (await peer_flush).flags == Answer.DONE:
+                    return group
+        if replica.identity.is_stretched:  # the host may have written through this array too
+            raise InTransition("the peer cannot flush the P-VOL at the moment")
+        if replica.hooks.has_peer_paths():
+            raise write_rejection(replica)
+        return group
+
+    async def write(
+        self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool, atomic: bool = False
+    ) -> None:
+        """Apply a host's write to an S-VOL that was split read-write, and mark the written regions out of sync.
+
+        If ``data`` is None, the range is unmapped.
+        """
+        replica = self._replica
+        await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
+        if data is None:
+            await replica.volume.unmap(offset_bytes, length_bytes)
+        elif atomic:
+            await self.atomic_writes.apply(offset_bytes, data)
+        else:
+            await replica.volume.write(offset_bytes, data, fua=fua)
+
+
+def _split_write(offset_bytes: int, data: Buffer) -> Iterable[tuple[int, Buffer]]:
+    """Split a write into pieces of at most ``_MAX_INLINE_WRITE_BYTES``, and return the offset and data of each."""
+    if len(data) <= _MAX_INLINE_WRITE_BYTES:
+        return ((offset_bytes, data),)
+    view = memoryview(data)
+    return (
+        (offset_bytes + at, view[at : at + _MAX_INLINE_WRITE_BYTES])
+        for at in range(0, len(view), _MAX_INLINE_WRITE_BYTES)
+    )

@@ -1,0 +1,144 @@
+"""The REPORT PAIR STATUS data of a replica. [C]"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypedDict
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.extents import count_bytes
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import Arbiter, PairRole, PairState, Side
+from storage_model.protocol.copy_report import CopyReport
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
+from target.replication.data_path.host_access import ACCESS_TABLE, Verdict, classify_access
+
+if TYPE_CHECKING:
+    from target.replication.replica.replica import Replica
+
+
+class _ProgressFields(TypedDict, total=False):
+    """The fields of PairStatus that describe a copy or a verification."""
+
+    bytes_per_second: int
+    verify: VerifyState
+    verified_bytes: int
+    verify_differing_bytes: int
+    verify_busy_bytes: int
+
+
+def build_pair_status(replica: Replica, of_group: Protection | None = None) -> PairStatus:
+    """Return the data that REPORT PAIR STATUS reports for ``replica``. ``of_group`` is its group's protection."""
+    identity, committed, owner = replica.identity, replica.record.committed, replica.quorum_owner
+    flags = StatusFlag.CONFIGURED
+    broken = replica.state in (PairState.PSUS, PairState.PSUE) and not committed.superseded
+    for flag, holds in (
+        (StatusFlag.QUORUM, identity.is_quorum),
+        (StatusFlag.LINK_UP, replica.is_connected),
+        (StatusFlag.S_VOL_WRITABLE, committed.s_vol_writable),
+        (StatusFlag.IN_DOUBT, replica.is_in_doubt or replica.record.swap_in_doubt),
+        (StatusFlag.SUPERSEDED, committed.superseded == identity.serial),
+        (StatusFlag.PEER_SUPERSEDED, committed.superseded == identity.peer_serial),
+        (StatusFlag.SPLIT_BRAIN, replica.is_split_brain or replica.has_superseded_writes),
+        (StatusFlag.ROLLED_BACK, replica.is_rolled_back),
+        (StatusFlag.PEER_ROLLED_BACK, identity.peer_serial in replica.record.rolled_back),
+        (StatusFlag.P_VOL_INCONSISTENT, replica.record.inconsistent_side is Side.P_VOL),
+        (StatusFlag.S_VOL_INCONSISTENT, replica.record.inconsistent_side is Side.S_VOL),
+        (StatusFlag.DISK_FAILED, replica.state is PairState.PSUE and identity.serial in replica.record.disk_failed),
+        (
+            StatusFlag.PEER_DISK_FAILED,
+            replica.state is PairState.PSUE and identity.peer_serial in replica.record.disk_failed,
+        ),
+        (StatusFlag.STALE, broken and replica.record.is_known_stale(identity.serial)),
+        (StatusFlag.PEER_STALE, broken and replica.record.is_stale(identity.peer_serial)),
+    ):
+        if holds:
+            flags |= flag
+    size, report = replica.size_bytes, _find_differences(replica)
+    differing = size
+    if report is not None:
+        differing = min(size, report.regions_left * REGION_BYTES + count_bytes(replica.record.mismatches))
+    return PairStatus(
+        role=replica.role,
+        state=_reported_state(replica),
+        fence=identity.fence if replica.role is PairRole.SMPL else committed.effective_fence,
+        flags=flags,
+        copy_percent=100 * (size - differing) // size,
+        epoch=committed.epoch,
+        ldev=identity.ldev,
+        peer_ldev=replica.peer.pair.ldev if replica.peer.pair is not None else 0,
+        differing_bytes=differing,
+        size_bytes=size,
+        serial=identity.serial,
+        peer_serial=identity.peer_serial,
+        owner_serial=owner.serial if owner else "",
+        owner=owner.nexus if owner else None,
+        pair_name=identity.name,
+        group_name=identity.group,
+        volume_name=identity.volume_name,
+        suspended_at=replica.record.suspended_at,
+        copy_rate=replica.copy.throttle.bytes_per_second,
+        arbiter=replica.current.arbiter if committed.arbiter else Arbiter.NONE,  # not one that is only prepared
+        protection=replica.protection if of_group is None else replica.derive_protection(of_group),
+        is_stretched=identity.is_stretched,
+        host_service=get_host_service(replica),
+        is_isolated=replica.group.is_isolated,
+        is_progress_known=report is not None,
+        unreadable=() if report is None else report.unreadable,
+        mismatches=replica.record.mismatches,
+        image=replica.group.describe_image(replica),
+        **_progress_fields(replica),
+    )
+
+
+def get_host_service(replica: Replica) -> HostService:
+    """Return the I/O that ``replica`` serves now."""
+    rule = ACCESS_TABLE[classify_access(replica)]
+    if rule.reads is not Verdict.ALLOW:
+        return HostService.NONE
+    if replica.is_failover_ready and replica.group.is_partitioned:
+        return HostService.HELD
+    return HostService.READ_WRITE if rule.writes is Verdict.ALLOW else HostService.READ_ONLY
+
+
+def _find_differences(replica: Replica) -> CopyReport | None:
+    """Return the regions that are left to copy and the unreadable blocks, or None if this array cannot know them.
+
+    Only a P-VOL that serves hosts sees all writes. The S-VOL's array depends on its reports during a copy.
+    """
+    if replica.role is PairRole.SMPL:
+        return CopyReport(0)
+    if replica.role is PairRole.P_VOL:
+        is_serving = not (replica.is_fenced or replica.is_rolled_back)
+        return CopyReport(len(replica.dirty), replica.copy.unreadable.extents) if is_serving else None
+    if replica.state is PairState.COPY:
+        return replica.peer.find_report(replica.record.committed.epoch)
+    return CopyReport(0) if replica.state is PairState.PAIR else None
+
+
+def _reported_state(replica: Replica) -> PairState:
+    """Return the pair state for operators. A stretched pair shows COPY until its first arbiter is committed.
+
+    Operators and scripts take PAIR as the signal that an array may be stopped or restarted.
+    """
+    is_pending = replica.identity.is_stretched and replica.is_connected and not replica.record.committed.arbiter
+    return PairState.COPY if is_pending and replica.state is PairState.PAIR else replica.state
+
+
+def _progress_fields(replica: Replica) -> _ProgressFields:
+    """Return the speed of the running copy or verification, and the result of the latest verification."""
+    verified, copied, now = replica.copy.verify_progress, replica.copy.progress, replica.copy.throttle.clock()
+    status = _ProgressFields(bytes_per_second=0)
+    if replica.state is PairState.COPY and copied is not None:
+        status["bytes_per_second"] = int(copied.speed.per_second(now))
+    if verified is None:
+        return status
+    if not verified.is_done:
+        status["verify"] = VerifyState.RUNNING
+        status["bytes_per_second"] = int(verified.speed.per_second(now))
+    else:
+        status["verify"] = VerifyState.ABORTED if verified.abort_reason else VerifyState.ENDED
+    size = replica.size_bytes
+    status["verified_bytes"] = min(size, verified.compared * REGION_BYTES)
+    status["verify_differing_bytes"] = min(size, verified.differing * REGION_BYTES)
+    status["verify_busy_bytes"] = min(size, verified.busy * REGION_BYTES)
+    return status

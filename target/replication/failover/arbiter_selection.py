@@ -1,0 +1,166 @@
+"""Arbiter selection: the arrays of a stretched group agree in advance on how to break a tie. [C]
+
+The arbiter is either a fresh register at the witness or the P-VOL's array. It is part of the pair's epoch, so it
+changes only by two-phase commit while the pairs are in PAIR. An array never chooses the arbiter on its own during a
+partition.
+
+A pair that is added to an existing group (``PairEpoch.is_joining``) adopts the group's arbiter once it is in PAIR. The
+commits for that involve only the new pair, so the members' I/O does not pause.
+"""
+
+import logging
+from asyncio import create_task
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.tiebreak import is_p_vol_arbiter, p_vol_arbiter
+from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS, ARBITER_POLL_SECONDS
+from storage_model.volume import VolumeError
+from target.replication.control.requests import Requests
+from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
+
+log = logging.getLogger("pairvol.pair")
+
+
+class WitnessHealth(Protocol):
+    """The state of the witness as seen by each array."""
+
+    @property
+    def is_usable(self) -> bool:
+        """True if this array reaches the witness and has not detected a rollback."""
+        ...
+
+    @property
+    def is_usable_by_peer(self) -> bool:
+        """True if the peer reported in its last heartbeat that it can use the witness."""
+        ...
+
+    def new_register(self) -> str:
+        """Return a register name that has never been used."""
+        ...
+
+
+class ArbiterSelection:
+    """The loop that decides in advance whether the witness or the P-VOL's array breaks a tie for one group.
+
+    Only the P-VOL's array proposes a change, and both arrays commit it.
+    """
+
+    def __init__(
+        self,
+        replicas: ReplicaGroup,
+        requests: Requests,
+        witness: WitnessHealth,
+        sleep: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._replicas = replicas
+        self._requests = requests
+        self._witness = witness
+        self._sleep = sleep
+        self._failed_polls = 0
+        self._is_selecting = False
+
+    async def watch(self) -> None:
+        """Switch the group's arbiter between the witness and the P-VOL's array as the witness comes and goes.
+
+        Runs until cancelled.
+        """
+        while True:
+            await self._select()
+            await self._sleep(ARBITER_POLL_SECONDS)
+
+    def select_first_arbiter(self) -> None:
+        """Select the witness without waiting for the next poll, if the pairs have just reached PAIR."""
+        voters = self._find_voters()
+        is_due = bool(voters) and all(each.state is PairState.PAIR and not each.is_failover_ready for each in voters)
+        is_due = is_due and self._witness.is_usable and self._witness.is_usable_by_peer
+        if not self._is_selecting and (is_due or (self._find_joining() and self._find_shared_arbiter())):
+            self._requests.tasks.add(create_task(self._select()))
+
+    async def _select(self) -> None:
+        if self._is_selecting:
+            return
+        self._is_selecting = True
+        try:
+            if arbiter := self._choose_arbiter():
+                voters = self._find_voters()
+                await self._request(voters[0], PairVerb.SELECT_ARBITER, arbiter, is_for_group=len(self._replicas) > 1)
+            for replica in self._find_joining():
+                while replica in self._find_joining() and await self._advance_join(replica):
+                    pass
+        finally:
+            self._is_selecting = False
+
+    def _find_voters(self) -> list[Replica]:
+        """Return the members of the group or, if all have been deleted, the first of the pairs that were joining."""
+        return self._replicas.members or [each for each in self._replicas.values() if each.is_joining][:1]
+
+    def _find_joining(self) -> list[Replica]:
+        """Return the new pairs that are ready to become members."""
+        joining = (each for each in self._replicas.values() if each.record.committed.is_joining)
+        return [each for each in joining if each.state is PairState.PAIR and each.is_connected]
+
+    def _find_shared_arbiter(self) -> str:
+        """Return the arbiter of all members if this array has their P-VOLs and none is changing; otherwise ""."""
+        members = self._replicas.members
+        arbiters = {each.record.committed.arbiter for each in members}
+        is_settled = all(each.is_leader and each.is_failover_ready and each.has_nothing_prepared for each in members)
+        return arbiters.pop() if is_settled and len(arbiters) == 1 and not self._replicas.is_partitioned else ""
+
+    async def _advance_join(self, replica: Replica) -> bool:
+        """Move the P-VOL of a joining pair to the members' array, or else give it their arbiter. True if committed."""
+        arbiter = self._find_shared_arbiter()
+        if arbiter and not replica.is_leader:
+            return await self._request(replica, PairVerb.SWAP_RESYNC)
+        return bool(arbiter) and await self._request(
+            replica, PairVerb.SELECT_ARBITER, arbiter, precondition=lambda: self._find_shared_arbiter() == arbiter
+        )
+
+    def _choose_arbiter(self) -> str:
+        """Return the new arbiter for the group's tiebreaks, or "" if no change is due.
+
+        The witness is chosen if both arrays can use it, and is kept until neither can. Otherwise the P-VOL's array is
+        chosen.
+        """
+        replicas = self._find_voters()
+        ready = (replica.is_leader and replica.state is PairState.PAIR and replica.is_connected for replica in replicas)
+        if self._replicas.is_partitioned or not (replicas and all(ready)):
+            return ""
+        current = replicas[0].record.committed.arbiter
+        is_uniform = all(replica.record.committed.arbiter == current for replica in replicas)
+        usable_here, usable_by_peer = self._witness.is_usable, self._witness.is_usable_by_peer
+        if not current and not (usable_here and usable_by_peer) and self._failed_polls < ARBITER_MAX_FAILED_POLLS:
+            # Wait for both arrays to reach the witness: an array that has not could not win a tiebreak there.
+            self._failed_polls += 1
+            return ""
+        self._failed_polls = 0
+        # Hysteresis: the witness becomes the arbiter when both arrays reach it, and remains so until neither does.
+        if (
+            current
+            and is_uniform
+            and (not (usable_here and usable_by_peer) if is_p_vol_arbiter(current) else usable_here or usable_by_peer)
+        ):
+            return ""
+        register = self._witness.new_register()
+        return register if usable_here and usable_by_peer else p_vol_arbiter(register)
+
+    async def _request(
+        self,
+        replica: Replica,
+        verb: PairVerb,
+        arbiter: str = "",
+        *,
+        is_for_group: bool = False,
+        precondition: Callable[[], bool] | None = None,
+    ) -> bool:
+        request = PairRequest(verb, replica.identity.serial, arbiter=arbiter, group=is_for_group)
+        try:
+            await self._requests.request(replica.identity.name, request, precondition)
+        except (PairRefused, VolumeError) as error:
+            log.debug("pair %s: %s failed: %s; retrying", replica.identity.name, verb.value, error)
+            return False
+        return True

@@ -1,0 +1,263 @@
+"""Failover monitor: starts and owns the tasks that let a stretched pair survive the loss of one array. [C]
+
+A failover, from the missed heartbeat to the first write (the constants are in ``storage_model.pair.timeouts``):
+
+0. While the pair is in PAIR, ``ArbiterSelection`` commits an *arbiter* at both arrays: a fresh write-once register at
+   the witness or, if the witness is unreachable, the P-VOL's array. The pair is then *failover-ready*: neither array
+   may acknowledge a write alone without the arbiter's decision.
+1. Heartbeats and all other frames from the peer stop. After ``STRETCHED_PEER_TIMEOUT_SECONDS`` the link closes, and
+   ``Peer`` calls ``PairControl.on_link_down``, which reaches ``Tiebreak.start`` through the ``ReplicaGroup``.
+2. The group is now *partitioned*. Host commands that need the peer are held for up to ``MAX_IO_HOLD_SECONDS``.
+3. The tiebreak waits for ``LINK_FLAP_SECONDS``, at the S-VOL's array also for ``P_VOL_HEAD_START_SECONDS``, and until
+   any read lease granted to the peer has expired. If the arrays reconnect first, they resync and there is no failover.
+   If a stretched quorum volume has an owner, the owner's array gets the head start instead.
+4. The array writes its serial number to the register by compare-and-set. The first value written wins.
+   ``PartitionClaims`` does so in one transaction for all groups whose P-VOLs are at the same array.
+5. The loser, if it is alive, self-fences: it records durably that it is stale and rejects host I/O. If the winner has
+   the P-VOL, it suspends the pair (PAIR -> PSUE). If it has the S-VOL, it commits a takeover epoch on its own, which
+   makes its replica the P-VOL, in PSUE.
+6. Held commands resume, or fail with NOT READY, ALUA transition (2/04/0A) and are retried by their hosts. The first
+   write sets its dirty bit, goes to the local disk only, and is acknowledged.
+
+When the peer returns, ``AutoResync`` copies the dirty regions to it, and step 0 selects a new register.
+
+Invariant: without a forced takeover, at most one array acknowledges writes alone. Safety rests on the register, not on
+the delays above; only read leases and the age limit of forwarded commands depend on clocks.
+
+=============================  =========  ==================================================================
+task                           one per    purpose
+=============================  =========  ==================================================================
+heartbeat loop                 array      sends heartbeats; ticks the disk watchdogs
+``SelfFencing``                array      isolates the array while it cannot write to its state directory
+``WitnessRegisters`` polling   array      checks that the witness is reachable and has not been rolled back
+``ArbiterSelection.watch``     group      step 0
+``Tiebreak``                   group      steps 2 to 5; runs only during a partition
+``ForcedTakeover.watch``       group      exchanges forced takeovers with the peer through the witness
+``AutoResync.retry_forever``   group      retries the resync of suspended pairs
+``flush_when_idle``            group      records idle replicas as clean, so that they survive a power loss
+=============================  =========  ==================================================================
+
+A group's tasks end with ``PairGroup.stop``, because a reload can remove its last pair while the array runs.
+"""
+
+from asyncio import Task, create_task, gather
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from types import MappingProxyType
+from typing import Protocol
+
+from storage_model.pair.protection import Protection
+from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
+from storage_model.protocol.link_frames import Frame, HeartbeatFlag, heartbeat_frame
+from target.replication.control.control import PairControl
+from target.replication.control.group import PairGroup
+from target.replication.control.pair import Pair
+from target.replication.failover.arbiter_selection import ArbiterSelection, WitnessHealth
+from target.replication.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
+from target.replication.failover.partition import PartitionClaims
+from target.replication.failover.power_loss import fence_unless_clean, flush_when_idle
+from target.replication.failover.protection import assess_protection
+from target.replication.failover.self_fencing import SelfFencing
+from target.replication.failover.tiebreak import Tiebreak, Witness
+from target.replication.link.heartbeat import Heartbeat
+from target.replication.link.interface import ReplicationLink
+from target.replication.replica.replica import Replica
+from target.replication.witness.registers import WitnessRegisters
+from target.runtime.background_tasks import BackgroundTasks
+
+
+class StretchedWitness(Witness, WitnessHealth, TakeoverRegisters, Protocol):
+    """All witness operations that the failover tasks of a group use."""
+
+
+class FailoverMonitor:
+    """The failover tasks of one array. Only ``SelfFencing`` runs until :meth:`watch` finds a stretched pair.
+
+    ``controls`` is the live mapping of all pairs, by name. ``has_lost_power`` returns True if the machine crashed or
+    lost power during the previous run, until ``record_startup`` has been called.
+    """
+
+    def __init__(
+        self,
+        controls: Mapping[str, PairControl],
+        link: ReplicationLink,
+        witness: WitnessRegisters,
+        heartbeat: Heartbeat,
+        self_fencing: SelfFencing,
+        has_lost_power: Callable[[], bool],
+        record_startup: Callable[[], None],
+        sleep: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._controls = controls
+        self._link = link
+        self._witness = witness
+        self._claims = PartitionClaims(witness, controls, link, sleep)
+        self._heartbeat = heartbeat
+        self._has_lost_power = has_lost_power
+        self._record_startup = record_startup
+        self._sleep = sleep
+        self._self_fencing = self_fencing
+        self._is_witness_responding_at_peer = False
+        self._tasks: tuple[Task[None], ...] = ()
+        self._self_fencing_tasks = BackgroundTasks("self-fencing")
+
+    def start(self) -> None:
+        """Start watching the state directory, which all pairs depend on, whether or not they are stretched."""
+        self._self_fencing_tasks.add(create_task(self._self_fencing.detect_faults()))
+        self._self_fencing_tasks.add(create_task(self._self_fencing.recover()))
+
+    async def watch(self, groups: Iterable[PairGroup], peer_serial: str) -> None:
+        """Start the failover tasks of each stretched group in ``groups`` that does not have them yet.
+
+        Call this after the pairs have been added to their groups and before they are started. If the machine crashed or
+        lost power, groups that had unflushed writes also stop serving hosts (self-fence).
+        """
+        is_first_call, has_lost_power = not self._tasks, False
+        for group in groups:
+            if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
+                group.replicas.set_isolated(bool(self._self_fencing.reason))
+                selection = enable_failover(
+                    group,
+                    self._witness,
+                    self._heartbeat,
+                    self._sleep,
+                    self._can_save,
+                    self._controls,
+                    claims=self._claims,
+                )
+                group.replicas.on_saved = selection.select_first_arbiter
+                group.replicas.get_protection = partial(self._assess_protection, group)
+                if not self._tasks:
+                    self._tasks = create_task(self._witness.poll_forever()), create_task(self._heartbeat_loop())
+                    has_lost_power = self._has_lost_power()
+                if has_lost_power:
+                    await fence_unless_clean(group.replicas, peer_serial)
+        if is_first_call and self._tasks:
+            self._record_startup()  # last, so that a start that ends before the fences are durable is repeated
+
+    def _can_save(self) -> bool:
+        return self._self_fencing.is_state_directory_usable
+
+    def _assess_protection(self, group: PairGroup) -> Protection:
+        return assess_protection(
+            group, has_witness=self._witness.is_responding, has_peer_witness=self._is_witness_responding_at_peer
+        )
+
+    async def _heartbeat_loop(self) -> None:
+        while True:
+            self.send_heartbeat()
+            for control in list(self._controls.values()):
+                control.replica.watched_disk.tick()
+            await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
+
+    def send_heartbeat(self) -> None:
+        """Send a heartbeat to the peer.
+
+        It acknowledges the peer's latest heartbeat, which grants the peer a read lease.
+
+        No heartbeat is sent if there are no stretched pairs, because the peer may not know the frame type. None is sent
+        while the link is down either, because the lease grant would only delay a takeover by this array.
+        """
+        if self._tasks and self._link.is_up:
+            sequence, acknowledged = self._heartbeat.next_sequence(), self._heartbeat.last_received
+            flags = HeartbeatFlag.WITNESS_REACHABLE if self._witness.is_usable else HeartbeatFlag.NONE
+            if self._witness.is_responding:
+                flags |= HeartbeatFlag.WITNESS_RESPONDING
+            self._link.send(heartbeat_frame(sequence, acknowledged, self._witness.generation, flags))
+
+    def on_heartbeat(self, frame: Frame) -> None:
+        """Record the peer's witness state, sequence number and acknowledgement from a HEARTBEAT frame."""
+        self._witness.on_peer_heartbeat(
+            frame.witness_generation, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
+        )
+        self._is_witness_responding_at_peer = bool(frame.flags & HeartbeatFlag.WITNESS_RESPONDING)
+        self._heartbeat.last_received = frame.epoch
+        self._heartbeat.on_ack(frame.heartbeat_ack)
+
+    def on_link_down(self) -> None:
+        """End this array's read lease. A lease granted to the peer stays valid until it expires."""
+        self._heartbeat.on_disconnected()
+        self._claims.on_link_down()
+        self._is_witness_responding_at_peer = False
+
+    async def stop(self, groups: Iterable[PairGroup]) -> None:
+        """Stop the failover tasks for a planned shutdown, and let the peer take over ``groups``.
+
+        Call this while the link is still up. If a handover fails, the peer runs the tiebreak, as after a crash.
+        """
+        await gather(*map(_leave, groups))
+        for task in self._tasks:
+            task.cancel()
+        await self._claims.stop()
+        await self._self_fencing_tasks.stop()
+
+
+async def _leave(group: PairGroup) -> None:
+    if group.tiebreak is not None:
+        was_partitioned = group.replicas.is_partitioned
+        await group.tiebreak.stop()
+        if not was_partitioned:  # otherwise the peer may no longer be in sync
+            await group.hand_over()
+
+
+def enable_failover(
+    group: PairGroup,
+    witness: StretchedWitness,
+    heartbeat: Heartbeat,
+    sleep: Callable[[float], Awaitable[None]],
+    can_save: Callable[[], bool] = lambda: True,
+    controls: Mapping[str, PairControl] = MappingProxyType({}),
+    claims: Witness | None = None,
+) -> ArbiterSelection:
+    """Give a stretched group its tiebreak and start its polling loops.
+
+    ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
+    ``controls`` is the live mapping of the array's pairs. A group without a quorum owner follows those of the others.
+    ``claims``, if given, is the tiebreak's access to the witness.
+    """
+
+    def prepare_pair(pair: Pair) -> None:
+        pair.replica.peer.use_heartbeat(heartbeat)
+        pair.replica.saving.clean.enable()
+        if pair.replica.identity.is_quorum and pair.reserve_holder is not None:
+            pair.reserve_holder.allow_defence(sleep)
+
+    group.for_each_pair(prepare_pair)
+
+    def must_wait() -> bool:
+        return (
+            (heartbeat.has_granted_lease and any(each.identity.uses_leases for each in group.replicas.values()))
+            or not can_save()
+            or any(pair.s_vol.is_stalled for pair in group.pairs.values())
+        )
+
+    def preferred_serial() -> str:
+        return _quorum_site(group.replicas.values()) or _quorum_site(each.replica for each in controls.values())
+
+    group.attach_tiebreak(
+        Tiebreak(
+            group.replicas,
+            group.votes,
+            claims or witness,
+            sleep,
+            group.wait_for,
+            group.start_auto_resync,
+            group.hand_over,
+            must_wait=must_wait,
+            preferred_serial=preferred_serial,
+        )
+    )
+    tasks = group.requests.tasks
+    selection = ArbiterSelection(group.replicas, group.requests, witness, sleep)
+    tasks.add(create_task(selection.watch()))
+    tasks.add(create_task(ForcedTakeover(group.replicas, witness, sleep).watch()))
+    tasks.add(create_task(flush_when_idle(group.replicas, sleep)))
+    if group.auto_resync is not None:
+        tasks.add(create_task(group.auto_resync.retry_forever()))
+    return selection
+
+
+def _quorum_site(replicas: Iterable[Replica]) -> str:
+    """Return the serial number of the array that has the owners of all owned stretched quorum volumes; else ""."""
+    sites = {each.quorum_owner.serial for each in replicas if each.identity.is_stretched and each.quorum_owner}
+    return sites.pop() if len(sites) == 1 else ""

@@ -1,0 +1,350 @@
+"""The tiebreak: decides which array of a stretched group continues when the two lose contact. [C]
+
+Each array tries to write its serial number to the group's write-once register at the witness (compare-and-set). The
+array named in the register takes over; the other self-fences. The array of a quorum volume's owner, or else the P-VOL's
+array, has a head start, so it normally wins if both are alive. If the agreed arbiter is the P-VOL's array, that array
+wins without the witness.
+
+Invariants:
+
+- While the tiebreak is undecided, neither array acknowledges a write that the other lacks.
+- An array must win every arbiter that the peer may rely on: that of the committed epoch and that of an in-doubt one.
+- The loser records its defeat durably before its held commands fail.
+"""
+
+import logging
+from asyncio import Event, Task, create_task
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import Any, Protocol
+
+from storage_model.pair.record import PairEpoch, PairRefused, is_handover
+from storage_model.pair.states import PairRole
+from storage_model.pair.tiebreak import make_standalone_epoch, registers_to_win
+from storage_model.pair.timeouts import (
+    FAILED_DISK_DELAY_SECONDS,
+    HANDSHAKE_TIMEOUT_SECONDS,
+    LINK_FLAP_SECONDS,
+    MAX_IO_HOLD_SECONDS,
+    P_VOL_HEAD_START_SECONDS,
+    STARTUP_GRACE_SECONDS,
+    TIEBREAK_RETRY_SECONDS,
+)
+from storage_model.volume import HoldTimedOut, InTransition, VolumeError
+from target.replication.control.votes import Votes
+from target.replication.data_path.host_access import check_read
+from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ClosedGates, ReplicaGroup
+from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
+
+log = logging.getLogger("pairvol.pair")
+
+
+class Witness(Protocol):
+    """Write-once registers at the witness, each holding the serial number of the array that won a tiebreak."""
+
+    async def set_if_absent(self, register: str, value: str) -> str | None:
+        """Write the serial number ``value`` if the register is empty. Return the winner, or None if unknown."""
+        ...
+
+    async def read(self, register: str) -> str | None:
+        """Return the winner, an empty string if there is none yet, or None if the witness is unusable."""
+        ...
+
+
+class Tiebreak:
+    """Decides which array keeps serving a stretched group after the two lose contact. One tiebreak runs at a time.
+
+    If the arrays reconnect before either has taken over, the P-VOL's array suspends the pairs and calls
+    ``on_reconnected`` to resync the writes that were in flight. If its disk has failed, it calls ``hand_over``
+    instead. ``must_wait`` returns True while this array must not take over, for example while the peer may still hold
+    a read lease. It is consulted only while the link is down. ``preferred_serial`` returns the array that gets the head
+    start, or "" for the P-VOL's array.
+    """
+
+    def __init__(
+        self,
+        replicas: ReplicaGroup,
+        votes: Votes,
+        witness: Witness,
+        sleep: Callable[[float], Awaitable[None]],
+        wait_for: WaitWithTimeout[Any],
+        on_reconnected: Callable[[], None],
+        hand_over: Callable[[], Awaitable[bool]],
+        *,
+        must_wait: Callable[[], bool] = lambda: False,
+        preferred_serial: Callable[[], str] = lambda: "",
+    ) -> None:
+        self._replicas = replicas
+        self._votes = votes
+        self._witness = witness
+        self._sleep = sleep
+        self._wait_for = wait_for
+        self._on_reconnected = on_reconnected
+        self._hand_over = hand_over
+        self._must_wait = must_wait
+        self._preferred_serial = preferred_serial
+        self._task: Task[None] | None = None
+        self._resolved = Event()  # wakes the held commands that are inside the write gate
+        self._released = Event()  # wakes the other held commands
+        self._is_stopping = False
+        self._result_text = ""
+        self._tasks = BackgroundTasks(", ".join(replicas))
+        self._grace_seconds = STARTUP_GRACE_SECONDS if self._ready_replicas() else LINK_FLAP_SECONDS
+
+    @property
+    def problem(self) -> str:
+        """The progress or result of the tiebreak, for the operator. Empty once the result no longer applies."""
+        if self._replicas.is_partitioned and self._replicas.is_isolated:
+            return "host I/O is rejected until the state directory works again; do not force a takeover here"
+        if self._replicas.is_partitioned:
+            return "host I/O is held until the witness decides the tiebreak or the peer reconnects"
+        is_obsolete = any(
+            replica.is_connected or replica.record.committed.is_forced for replica in self._replicas.members
+        )
+        return "" if is_obsolete or not self._replicas.members else self._result_text
+
+    @property
+    def claimable_registers(self) -> Sequence[str]:
+        """The registers that this array needs for a takeover; none if it should leave the group to the peer."""
+        ready = self._ready_replicas()
+        if self._is_stopping or self._replicas.has_disk_fault or not self._can_take_over(ready):
+            return ()
+        return () if any(replica.watched_disk.is_stalled for replica in ready) else _required_registers(ready) or ()
+
+    def on_connected(self) -> None:
+        """Clear the last tiebreak's status message, because the arrays have connected.
+
+        From now on, a link loss gets the short link-flap delay before a tiebreak, not the longer delay used at startup.
+        """
+        self._result_text, self._grace_seconds = "", LINK_FLAP_SECONDS
+
+    def start(self, reason: str) -> None:
+        """Mark the group as partitioned and start the tiebreak, unless one is running or the array is stopping."""
+        if self._task is None and not self._is_stopping:
+            self._resolved, self._replicas.is_partitioned = Event(), True
+            self._task = create_task(self._run(reason))
+            self._tasks.add(self._task)
+
+    async def stop(self) -> None:
+        """Cancel a running tiebreak and start no new one."""
+        self._is_stopping = True
+        await self._tasks.stop()
+
+    def wake_waiters(self) -> None:
+        """Fail the host commands that are waiting for the tiebreak result while they hold the write gate.
+
+        They get a retryable error, which lets a pair change close the gate. If the array is isolated, all held commands
+        fail.
+        """
+        self._resolved.set()
+        if self._replicas.is_isolated:
+            self._release_waiters()
+
+    def _release_waiters(self) -> None:
+        self._released.set()
+        self._released = Event()
+
+    async def wait_for_result(self, *, inside: bool) -> None:
+        """Hold a host command until the running tiebreak ends, for at most ``MAX_IO_HOLD_SECONDS``.
+
+        Raises InTransition if the result is still unknown. ``inside`` is True if the command holds the write gate. It
+        then does not wait during a handshake with the peer, which must close that gate. It also gets InTransition
+        whenever the pairs are still failover-ready, because this array may not act alone in that state. An isolated
+        array does not wait, and raises a path failure.
+        """
+        task = self._task
+        in_handshake = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.members)
+        if task is not None and not (inside and in_handshake) and not self._replicas.is_isolated:
+            waiting = create_task((self._resolved if inside else self._released).wait())
+            try:
+                await self._wait_for(waiting, MAX_IO_HOLD_SECONDS)
+            except TimeoutError:
+                waiting.cancel()
+                if self._ready_replicas():  # Linux would retry InTransition on this path for minutes
+                    raise HoldTimedOut("this array reaches neither the peer nor the witness") from None
+        ready = self._ready_replicas()
+        if ready and self._replicas.is_isolated:
+            check_read(ready[0])  # a path failure, because the peer is taking over
+        if ready and (inside or self._is_stopping or (task is not None and self._task is task)):
+            raise InTransition("the tiebreak between the arrays is not decided yet")
+
+    async def _run(self, reason: str) -> None:
+        """Run the tiebreak, retrying until this array has won or lost it, or the arrays have reconnected."""
+        log.warning(
+            "pair %s: tiebreak started: %s; host I/O is held until it is decided", ", ".join(self._replicas), reason
+        )
+        grace_seconds, self._grace_seconds = self._grace_seconds, LINK_FLAP_SECONDS
+        head_start = 0.0 if self._is_preferred() else P_VOL_HEAD_START_SECONDS
+        disconnected_seconds = 0.0
+        try:
+            while ready := self._ready_replicas():
+                connected = all(replica.is_connected for replica in ready)
+                linked = any(replica.link.is_up for replica in ready)
+                # If the link is up, lease grants continue for other pairs; an unconnected pair cannot use them.
+                delay = (HANDSHAKE_TIMEOUT_SECONDS if linked else grace_seconds) + head_start
+                is_waiting = disconnected_seconds < delay or (not linked and self._must_wait())
+                try:
+                    if connected and await self._resolve_with_peer(ready, reason):
+                        return
+                    is_overdue = disconnected_seconds >= delay + FAILED_DISK_DELAY_SECONDS
+                    if not (connected or is_waiting) and await self._try_to_win(ready, reason, is_overdue=is_overdue):
+                        return
+                except VolumeError as error:  # the result could not be saved, so retry
+                    log.warning(
+                        "pair %s: cannot save the tiebreak result: %s; retrying", ", ".join(self._replicas), error
+                    )
+                await self._sleep(TIEBREAK_RETRY_SECONDS)
+                disconnected_seconds = 0.0 if connected else disconnected_seconds + TIEBREAK_RETRY_SECONDS
+        finally:
+            self._task, self._replicas.is_partitioned = None, False
+            self._resolved.set()
+            self._release_waiters()
+
+    def _is_preferred(self) -> bool:
+        """Return True if this array should win the tiebreak if both arrays are alive."""
+        preferred = self._preferred_serial()
+        return all(
+            (preferred or each.record.committed.p_serial) == each.identity.serial for each in self._ready_replicas()
+        )
+
+    def _ready_replicas(self) -> list[Replica]:
+        return [replica for replica in self._replicas.values() if replica.is_failover_ready]
+
+    async def _try_to_win(self, ready: Sequence[Replica], reason: str, *, is_overdue: bool) -> bool:
+        """Make one attempt at the tiebreak. Return True if this array has taken over or self-fenced, False to retry.
+
+        An array with a bad disk only reads the register, so that the peer wins. It competes once a stalled disk has
+        recovered or, if the disk returns errors, once the peer's claim ``is_overdue``.
+        """
+        registers = _required_registers(ready)
+        serial, p_vols = ready[0].identity.serial, any(replica.role is PairRole.P_VOL for replica in ready)
+        if not self._can_take_over(ready) or (registers is None and not p_vols):
+            await self._replicas.self_fence(ready[0].identity.peer_serial)
+            return True
+        if registers is None:
+            return False
+        is_passive = any(replica.watched_disk.is_stalled for replica in ready) or (
+            self._replicas.has_disk_fault and bool(registers) and not is_overdue
+        )
+        for register in registers:
+            request = self._witness.read(register) if is_passive else self._witness.set_if_absent(register, serial)
+            winner = await request
+            if winner is None or not self._is_unchanged(ready, registers):
+                return False
+            if winner not in (serial, ""):
+                await self._replicas.self_fence(winner, register)
+                self._result_text = f"array {winner} won the tiebreak at the witness; this array is fenced"
+                if any(replica.is_connected for replica in ready):
+                    ready[0].send_status()  # the peer reconnected during the tiebreak
+                return True
+        return not is_passive and await self._take_over(ready, registers, reason)
+
+    def _is_unchanged(self, ready: Sequence[Replica], registers: Collection[str]) -> bool:
+        """Return True if the witness's reply still applies after the wait for it.
+
+        It applies if the same replicas (``ready``) still need the same ``registers``, and the peer has not reconnected.
+        """
+        return (
+            self._ready_replicas() == ready
+            and _required_registers(ready) == registers
+            and not all(replica.is_connected for replica in ready)
+        )
+
+    def _can_take_over(self, ready: Sequence[Replica]) -> bool:
+        """Return True if this array has the data to take over the failover-ready replicas ``ready``.
+
+        It does not if a replica was rolled back, has lost writes or is being handed over. Nor may it take over an S-VOL
+        if only part of the group is failover-ready. It must then concede, because winning would only block the peer.
+        """
+        is_complete = len(ready) == len(self._replicas.members) or all(
+            replica.role is PairRole.P_VOL for replica in ready
+        )
+        return is_complete and not any(
+            replica.is_rolled_back or replica.identity.serial in replica.record.disk_failed or _is_handing_over(replica)
+            for replica in ready
+        )
+
+    async def _resolve_with_peer(self, ready: Sequence[Replica], reason: str) -> bool:
+        """End the tiebreak without the witness, because the link is back. Return True if it is over, False to retry.
+
+        The P-VOL's array suspends the pairs at the peer, then locally, and starts a resync. The S-VOL's array only
+        checks that the peer still has the pairs in PAIR in the same epoch. That happens if it noticed the link loss
+        late, or if the resync has already finished.
+        """
+        p_vols = [replica for replica in ready if replica.role is PairRole.P_VOL]
+        if self._replicas.has_disk_fault and await self._can_peer_take_over():
+            return await self._hand_over()
+        for replica in p_vols or ready:
+            if not await (replica.send_suspended() if p_vols else replica.confirm_epoch()):
+                return False
+        if p_vols:
+            await self._replicas.stop_mirroring(p_vols[0], reason)
+            self._on_reconnected()
+        return len(p_vols) in (0, len(ready))  # with P-VOLs at both arrays, each array suspends its own
+
+    async def _can_peer_take_over(self) -> bool:
+        """Return True if this array has the P-VOLs of the whole group, and the peer confirms that all are in PAIR."""
+        for replica in self._replicas.members:
+            is_eligible = replica.is_mirror_source and replica.record.can_hand_over(replica.identity.serial)
+            if not (is_eligible and await replica.confirm_epoch()):
+                return False
+        return True
+
+    async def _take_over(self, ready: Sequence[Replica], registers: Collection[str], reason: str) -> bool:
+        """Start serving the replicas ``ready`` without the peer, after winning the tiebreak. Return False to retry.
+
+        ``registers`` are the witness registers that this array has won. A P-VOL is only suspended. An S-VOL, or a pair
+        with a change in doubt, also needs a new epoch, which is committed without the peer.
+        """
+        names = [replica.identity.name for replica in ready]
+        p_vols = all(replica.role is PairRole.P_VOL for replica in ready)
+        if p_vols:  # first, because held writes must finish before the gates can drain for an epoch change
+            await self._replicas.stop_mirroring(ready[0], f"{reason}; this array won the tiebreak")
+            self._resolved.set()
+        if not p_vols or any(replica.is_in_doubt for replica in ready):
+            # Drain the peer's frames before the check: one may be suspending an S-VOL, which lets the peer continue.
+            async with self._replicas.lock_and_quiesce(names), ClosedGates([replica.peer_gate for replica in ready]):
+                if not p_vols and (
+                    any(replica.is_connected for replica in ready) or not self._is_unchanged(ready, registers)
+                ):
+                    return False
+                try:
+                    await self._votes.apply(self._standalone_epochs(ready), {})
+                except PairRefused as refused:
+                    log.error(
+                        "pair %s: won the tiebreak, but cannot take over: %s; retrying", ", ".join(names), refused
+                    )
+                    return False
+            if any(replica.is_connected for replica in ready):
+                ready[0].send_status()  # the peer has reconnected and does not know the new epoch
+        cause = "it won the tiebreak at the witness" if registers else "it was the agreed arbiter (no witness)"
+        self._result_text = f"this array is standalone: {cause}"
+        log.warning("pair %s: %s", ", ".join(names), self._result_text)
+        return True
+
+    def _standalone_epochs(self, ready: Sequence[Replica]) -> Mapping[str, PairEpoch]:
+        return {
+            replica.identity.name: make_standalone_epoch(
+                replica.record, replica.identity.serial, replica.identity.peer_serial, replica.next_standalone_epoch
+            )
+            for replica in ready
+        }
+
+
+def _is_handing_over(replica: Replica) -> bool:
+    prepared = replica.record.prepared
+    return prepared is not None and is_handover(replica.record.committed, prepared)
+
+
+def _required_registers(ready: Sequence[Replica]) -> list[str] | None:
+    """Return the witness registers that this array must win to take over the replicas ``ready``.
+
+    Return None if it cannot win, because the arrays may have agreed that the peer wins without the witness.
+    """
+    needed: dict[str, None] = {}
+    for replica in ready:
+        registers = registers_to_win(replica.record, replica.identity.serial)
+        if registers is None:
+            return None
+        needed |= dict.fromkeys(registers)
+    return list(needed)

@@ -1,0 +1,580 @@
+"""One TCP connection of the replication link: socket I/O, TLS and timers around ``LinkProtocol``. [IO]"""
+
+import asyncio
+import itertools
+import os
+import socket
+import ssl
+import time
+from asyncio.trsock import TransportSocket
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from math import inf
+from typing import Protocol, cast
+
+from storage_model.options.secret import Secret
+from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
+from storage_model.protocol.hello_frames import Hello
+from storage_model.protocol.link_frames import HEADER_LENGTH, TAG_LENGTH, Frame, FrameType
+from storage_model.volume import Buffer
+from target.replication.link.backpressure import AnswerBacklog
+from target.replication.link.interface import LinkDown
+from target.replication.link.probe import LinkProbe
+from target.replication.link.protocol import LinkEvent, LinkOpened, LinkProtocol, RequestsDone
+from target.replication.link.scheduler import LinkScheduler
+from target.replication.link.send_window import SendWindow
+from target.replication.link.tls import LinkTls, certificate_mismatch, detach_unless_tls
+from target.runtime.loop_handoff import HandoffLoop, noop
+from target.runtime.socket_writing import send_now
+
+RECEIVE_BUFFER_BYTES = 256 << 10
+_MAX_HANDLERS = 1024
+"""Number of running frame handlers above which reading from the connection pauses."""
+_MAX_HANDLER_BYTES = 64 << 20
+"""Payload bytes held by handlers above which reading pauses. One handler may hold up to MAX_PAYLOAD_LENGTH."""
+_MAX_READS_PER_WAKEUP = 8
+_MAX_FRAMES_PER_SEND = 8
+"""Queued frames that trigger a flush. Small batches let the peer start work while this array prepares more."""
+_LARGE_PAYLOAD_BYTES = 64 << 10
+"""A request with a larger payload than this is sent immediately instead of being batched."""
+# Module-level aliases, because an enum attribute lookup costs more than the rest of the line that uses it.
+_ANSWER = FrameType.ANSWER
+_PROGRESS_FRAMES = (FrameType.PING, FrameType.DELAY_PROBE, FrameType.DELAY_REPLY)
+_PROBE_FRAMES = (FrameType.PROBE_REQUEST, FrameType.PROBE_RESULT)
+_WRITE_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED)
+_HOST_COMMAND_FRAMES = (FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM)
+"""Requests that carry host commands and have no link timeout: a slow command does not mean that the peer failed."""
+_UNTIMED_FRAMES = (*_HOST_COMMAND_FRAMES, FrameType.READ)
+"""The answer to a READ may wait long for a full link. The peer itself times out a READ that waits for its disk."""
+_TRANSPORT_CHUNK_BYTES = 64 << 10
+"""Maximum bytes passed to the asyncio transport at once when the socket is full. The transport copies them."""
+_HOUSEKEEPING_SECONDS = 0.4
+"""Minimum interval at which an unused send window shrinks and reservations for unsent data expire."""
+
+
+class ConnectionOwner(Protocol):
+    """The state and services that all connections of a link share. ``LinkTransport`` implements and documents them."""
+
+    hello: Hello
+    key: Secret | None
+    second_key: Secret | None
+    tls: LinkTls | None
+    receive_buffer: memoryview
+    scheduler: LinkScheduler
+    probe: LinkProbe
+    connections: "dict[LinkConnection, str]"
+    tasks: dict[asyncio.Task[None], int]
+    handler_bytes: int
+    get_peer_identity: Callable[[], str | None]
+    on_identity_refused: Callable[[Hello], None]
+    on_other_protocol: Callable[[socket.socket], None] | None
+    write_now: Callable[[Frame], bool]
+    on_frame: Callable[[Frame], Awaitable[None]]
+
+    @property
+    def is_dialer(self) -> bool: ...
+    def make_hello(self, *, is_probe: bool) -> Hello: ...
+    def admit(self, connection: "LinkConnection", address: str) -> None: ...
+    def on_established(self, connection: "LinkConnection", hello: Hello) -> None: ...
+    def on_handshake_failed(self, reason: str) -> None: ...
+    def on_closed(self, connection: "LinkConnection", reason: str) -> None: ...
+    def track_request(self, connection: "LinkConnection", frame: Frame) -> int: ...
+    def untrack_request(self, number: int) -> None: ...
+    def time_out_stalled(self, connection: "LinkConnection", now: float) -> None: ...
+    def spawn(
+        self, coroutine: Awaitable[None], connection: "LinkConnection", payload_bytes: int, *, at_once: bool
+    ) -> None: ...
+
+
+class LinkConnection(asyncio.BufferedProtocol):
+    """The asyncio protocol for one replication link connection, with or without TLS.
+
+    With ``is_probe``, the connection only tests the link's settings (``target.replication.link.probe``).
+    """
+
+    def __init__(
+        self, owner: ConnectionOwner, dialed_address: tuple[str, int] = ("", 0), *, is_probe: bool = False
+    ) -> None:
+        self._owner = owner
+        self.dialed_address = dialed_address
+        self._is_probe = is_probe
+        self._loop = asyncio.get_running_loop()  # cached because each lookup costs a system call
+        self._transport: asyncio.Transport | None = None
+        self._socket: TransportSocket | None = None  # None with TLS, which must go through the transport
+        self._descriptor = -1
+        self._unsent: list[Buffer] = []  # data to send once the transport's buffer has drained
+        self._backlog = AnswerBacklog()
+        self.window = SendWindow()
+        self._housekeeping_at = 0.0
+        self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
+        self._expects_large = False  # the last payload was large, so the next one probably is too
+        self.hello = owner.make_hello(is_probe=is_probe)
+        self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.key, owner.second_key)
+        self._tls = owner.tls
+        self._tls_task: asyncio.Task[None] | None = None
+        self._early_data = bytearray()  # decrypted in the loop iteration that completed the TLS handshake
+        self._has_started_tls = False
+        self._has_received = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_deadline = 0.0
+        self._is_flush_pending = False
+        self._pending_events: Iterator[LinkEvent] = iter(())
+        self._current_write: Frame | None = None
+        self._stalled_requests: dict[int, int] = {}  # writes stalled on the disk: the peer's request ID -> local ID
+        self._queued_frames = 0
+        self._request_ids = itertools.count()
+        self._in_flight: dict[int, tuple[Callable[[Frame | LinkDown], None], float]] = {}
+        # (request ID, bytes received) at the last check: of a request at the peer, and of an answer at this array.
+        self._request_progress = self._answer_progress = (0, 0)
+        self._close_reason = "the peer closed the connection"
+        self.is_established = False
+        self.peer_certificate = b""
+        """The certificate that the peer has presented, in DER format; empty without TLS."""
+        self.is_congested = False
+        """Whether data is queued because the socket's send buffer is full."""
+        self.closed: asyncio.Future[bool] = self._loop.create_future()
+        """Resolved when the connection closes, with whether the handshake had succeeded."""
+
+    @property
+    def close_reason(self) -> str:
+        """The reason why the connection was closed."""
+        return self._close_reason
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self._transport = transport
+        address = transport.get_extra_info("peername")
+        self._owner.admit(self, str(address[0]) if address else "")
+        if self._tls is not None:
+            # Start TLS only now, so that the connection limit and handshake timeout also cover the TLS handshake.
+            self._tls_task = asyncio.create_task(self._start_tls(transport, self._tls))
+        else:
+            transport.set_write_buffer_limits(0)
+            self._socket = cast(TransportSocket, transport.get_extra_info("socket"))
+            self._descriptor = self._socket.fileno()
+        self._flush()
+
+    async def _start_tls(self, transport: asyncio.Transport, tls: LinkTls) -> None:
+        self._has_started_tls = True  # from here on, received bytes come through TLS
+        loop = asyncio.get_running_loop()
+        is_dialer = self._owner.is_dialer
+        try:
+            if (accept := self._owner.on_other_protocol) and (other := await detach_unless_tls(transport)):
+                accept(other)
+                self._tls_task, self._is_probe = None, True  # not a failed handshake
+                self.disconnect("the client uses another protocol")
+                return
+            secured = await loop.start_tls(
+                transport,
+                self,
+                tls.context(is_dialer=is_dialer),
+                server_side=not is_dialer,
+                ssl_handshake_timeout=PEER_TIMEOUT_SECONDS,
+                ssl_shutdown_timeout=1.0,
+            )
+        except (OSError, ValueError) as error:
+            self._tls_task = None
+            self.disconnect(_describe_tls_error(error))
+            return
+        self._tls_task = None
+        if secured is None or self.closed.done():
+            transport.abort()
+            return
+        self._transport = secured
+        self._tls = None
+        peer = secured.get_extra_info("ssl_object")
+        mismatch = certificate_mismatch(peer, self._owner.hello.peer_serial)
+        if mismatch is not None:
+            self.reject(mismatch)
+            return
+        self.peer_certificate = peer.getpeercert(binary_form=True)
+        self._link.channel_binding = tls.channel_binding(peer, is_dialer=is_dialer)
+        early, self._early_data = self._early_data, bytearray()
+        self._has_received = self._has_received or bool(early)
+        self._process_events(self._link.receive_data(early, time.monotonic()))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._shared_buffer() if self._payload_buffer is None else self._payload_buffer
+
+    def _shared_buffer(self) -> memoryview:
+        """Return the receive buffer that all connections share.
+
+        If a large payload is likely to come next, return only enough space for a MAC tag and a frame header. The
+        payload can then be received into a buffer of its own, without a copy.
+        """
+        buffer = self._owner.receive_buffer
+        return buffer[: TAG_LENGTH + HEADER_LENGTH] if self._expects_large else buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._tls is not None:
+            self._early_data += self._owner.receive_buffer[:nbytes]
+            if not self._has_started_tls:
+                self.disconnect("data before TLS was started")
+            return
+        self._has_received = True
+        if self._process_bytes(nbytes) != 1 and self._socket is not None:
+            self._drain_socket()
+
+    def _process_bytes(self, nbytes: int) -> int:
+        """Parse and handle ``nbytes`` newly received bytes. Return the number of link events that they produced.
+
+        If a large frame is being received, the first bytes are in its payload buffer. The rest are in the shared
+        receive buffer.
+        """
+        now = time.monotonic()
+        payload_buffer = self._payload_buffer
+        self._expects_large = payload_buffer is not None
+        if payload_buffer is None:
+            events = self._link.receive_data(self._owner.receive_buffer[:nbytes], now)
+        else:
+            events = self._link.payload_received(min(nbytes, len(payload_buffer)), now)
+            if nbytes > len(payload_buffer):
+                events += self._link.receive_data(self._owner.receive_buffer[: nbytes - len(payload_buffer)], now)
+        self._process_events(events)
+        self._payload_buffer = self._link.payload_buffer()  # prepared now, to keep it off the next receive's latency
+        return len(events)
+
+    def _process_events(self, events: list[LinkEvent]) -> None:
+        self._is_flush_pending = True  # immediate answers are sent together by _handle_pending
+        self._pending_events = iter(events)
+        self._handle_pending()
+
+    def _handle_pending(self) -> None:
+        self._handle(self._pending_events)
+        if isinstance(self._loop, HandoffLoop):
+            self._loop.on_handoff = noop
+        self._flush()
+
+    def _resume_after_handoff(self) -> None:
+        """Continue handling received frames while the handler of one frame is blocked in disk I/O.
+
+        Called after the event loop has moved to a new thread.
+        """
+        if self._current_write is not None:  # track the write so that time_out_stalled can answer it
+            self._stalled_requests[self._current_write.request] = self._owner.track_request(self, self._current_write)
+            self._current_write = None
+        self._payload_buffer = self._link.payload_buffer()
+        self._handle_pending()
+
+    def _drain_socket(self) -> None:
+        """Read more data directly, saving an event-loop iteration. The number of reads is limited for fairness.
+
+        This is not called after a single frame, when an extra read would usually find no data.
+        """
+        transport, buffer = self._transport, self._owner.receive_buffer
+        assert transport is not None
+        for _ in range(_MAX_READS_PER_WAKEUP - 1):
+            if transport.is_closing() or not transport.is_reading():
+                return
+            # After a large payload, read only the next header, because another large payload may follow it.
+            buffers = (
+                (self._shared_buffer(),)
+                if self._payload_buffer is None
+                else (self._payload_buffer, buffer[: TAG_LENGTH + HEADER_LENGTH])
+            )
+            try:
+                nbytes = os.readv(self._descriptor, buffers)
+            except OSError:  # no data, or a socket error that the transport will report
+                return
+            if not nbytes:
+                return
+            self._process_bytes(nbytes)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if error is not None:
+            self._close_reason = describe_network_error(error)
+        elif self._owner.tls is not None and not self._has_received:
+            # TLS 1.3 verifies the client certificate last, and some Python versions do not send the resulting alert.
+            self._close_reason = "TLS: the peer closed the connection; check its log for a certificate error"
+        if self._owner.is_dialer and self._owner.tls is None and not self._has_received:
+            self._close_reason += "; no data received: check that remote_copy.peer is the peer's remote_copy.listen"
+        self._on_closed()
+
+    def _handle(self, events: Iterable[LinkEvent]) -> None:
+        for event in events:
+            if self.closed.done():
+                return
+            if isinstance(event, Frame):
+                self._dispatch_frame(event)
+            elif isinstance(event, RequestsDone):
+                self._complete_requests(event.requests, Frame(FrameType.ANSWER))
+            elif isinstance(event, LinkOpened):
+                self.is_established = True
+                self._send_delay_probe()
+                self._owner.on_established(self, event.hello)
+            else:
+                if event.peer is not None:
+                    self._owner.on_identity_refused(event.peer)
+                self.disconnect(event.reason)
+
+    def _dispatch_frame(self, frame: Frame) -> None:
+        if frame.type is _ANSWER:
+            self._complete_requests((frame.request,), frame)
+            return
+        writes = frame.type in _WRITE_FRAMES
+        at_once = writes or frame.type in _HOST_COMMAND_FRAMES
+        if at_once and isinstance(self._loop, HandoffLoop):
+            self._current_write, self._loop.on_handoff = frame if writes else None, self._resume_after_handoff
+        if writes and not self.is_congested:
+            done = self._owner.write_now(frame)
+            if self._stalled_requests:
+                self._owner.untrack_request(self._stalled_requests.pop(frame.request, 0))
+            if done:
+                self._link.acknowledge(frame.request)
+                self._schedule_flush()
+                return
+        if frame.type in _PROGRESS_FRAMES:
+            self._on_progress_frame(frame)
+            return
+        if frame.type in _PROBE_FRAMES:
+            self._owner.probe.receive(frame)
+            return
+        self._current_write = None  # from here on the owner tracks the request
+        if frame.request:
+            frame.request = self._owner.track_request(self, frame)
+        owner = self._owner
+        owner.spawn(owner.on_frame(frame), self, len(frame.payload), at_once=at_once)
+        is_overloaded = len(owner.tasks) > _MAX_HANDLERS or owner.handler_bytes > _MAX_HANDLER_BYTES
+        if is_overloaded and self._transport is not None:
+            self._transport.pause_reading()
+
+    def _complete_requests(self, requests: tuple[int, ...], frame: Frame) -> None:
+        for request in requests:
+            waiting = self._in_flight.pop(request, None)
+            if waiting is not None:
+                waiting[0](frame)
+
+    def _on_progress_frame(self, frame: Frame) -> None:
+        if frame.type is FrameType.DELAY_PROBE:
+            reply = Frame(FrameType.DELAY_REPLY, offset_bytes=int(time.monotonic() * 1e6))
+            if self.is_congested:
+                self.add_to_backlog(reply)
+            self.send(reply)
+        elif frame.type is FrameType.DELAY_REPLY:
+            if self.window.on_probe_answered(frame.arrival_microseconds / 1e6, time.monotonic()):
+                self._send_delay_probe()
+            self._owner.scheduler.admit_waiting()
+        else:
+            self._on_progress_ping(frame)
+
+    def _send_delay_probe(self) -> None:
+        self.window.on_probe_sent(time.monotonic())
+        self.send(Frame(FrameType.DELAY_PROBE))
+
+    def _count_payload(self, length_bytes: int) -> None:
+        self._owner.scheduler.on_sent(length_bytes)
+        if self.window.on_sent(length_bytes):
+            self._send_delay_probe()
+
+    def _on_progress_ping(self, ping: Frame) -> None:
+        """Restart request timeouts if a PING shows that the peer is still receiving a request over a slow link."""
+        arriving, before = (ping.request, ping.received_bytes), self._request_progress
+        self._request_progress = arriving
+        if arriving != before and ping.request in self._in_flight:
+            self._restart_timeouts(ping.request)
+
+    def _restart_timeouts(self, first: int) -> None:
+        """Restart the timeout of request ``first`` and of all later requests."""
+        now, later = time.monotonic(), False
+        for request, (on_reply, sent_at) in self._in_flight.items():
+            later = later or request == first
+            if later:
+                self._in_flight[request] = on_reply, max(sent_at, now)
+
+    def _check_timeouts(self, now: float) -> None:
+        progress, before = self._link.answer_progress(), self._answer_progress
+        self._answer_progress = progress
+        if progress[0] and progress[0] == before[0] and progress[1] > before[1]:
+            self._restart_timeouts(next(iter(self._in_flight), 0))  # a long answer on a slow link delays all others
+        if now - min((sent_at for _, sent_at in self._in_flight.values()), default=now) > LINK_REQUEST_TIMEOUT_SECONDS:
+            self.disconnect(f"a request was not answered for {LINK_REQUEST_TIMEOUT_SECONDS:g} s")
+
+    def send_request(
+        self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None], *, at_once: bool = False
+    ) -> None:
+        """Send a request and assign its ID. ``on_reply`` is called with the ANSWER or with LinkDown."""
+        frame.request = next(self._request_ids) % 0xFFFFFFFF + 1  # 0 marks frames that need no answer
+        is_only_request = not self._in_flight
+        self._link.send(frame)  # first, so that a request that fails to encode is not left in flight
+        self._in_flight[frame.request] = on_reply, inf if frame.type in _UNTIMED_FRAMES else time.monotonic()
+        self._count_payload(len(frame.payload))
+        if at_once or is_only_request or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
+            self._flush()  # let the peer work in parallel with the local I/O
+        else:
+            self._schedule_flush()
+
+    def next_request_id(self) -> int:
+        """Allocate a request ID without sending a request, to detect whether the link is idle.
+
+        Two calls return consecutive IDs only if no request was sent in between.
+        """
+        return next(self._request_ids)
+
+    def set_stretched(self, has_stretched_pairs: bool) -> None:
+        """Select the timeouts for a link with or without stretched pairs, after a reload has changed the pairs."""
+        self._link.has_stretched_pairs = has_stretched_pairs
+
+    def send(self, frame: Frame) -> None:
+        self._link.send(frame)
+        if frame.payload:
+            self._count_payload(len(frame.payload))
+        self._schedule_flush()
+
+    def _schedule_flush(self) -> None:
+        """Flush at the end of this event-loop iteration, or immediately once ``_MAX_FRAMES_PER_SEND`` are queued."""
+        self._queued_frames += 1
+        if self._queued_frames >= _MAX_FRAMES_PER_SEND:
+            self._flush()
+        elif not self._is_flush_pending:
+            self._is_flush_pending = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_flush_pending = False
+        self._queued_frames = 0
+        if self._transport is None or self._transport.is_closing():
+            return
+        data = [] if self._tls is not None else self._link.data_to_send(time.monotonic())
+        if data:
+            self._send(self._transport, data)
+        self._schedule_timer()
+
+    def maybe_resume_reading(self) -> None:
+        """Resume reading if the handler count and their payload bytes have fallen below half of their limits."""
+        transport, owner = self._transport, self._owner
+        if self._tls is not None or transport is None or transport.is_reading() or transport.is_closing():
+            return
+        if len(owner.tasks) < _MAX_HANDLERS // 2 and owner.handler_bytes < _MAX_HANDLER_BYTES // 2:
+            transport.resume_reading()
+
+    def _send(self, transport: asyncio.Transport, data: list[Buffer]) -> None:
+        """Write ``data`` directly to the socket if possible, because the transport would copy all unsent bytes."""
+        if self._socket is None:
+            transport.writelines(data)
+            self._backlog.on_queued(sum(map(len, data)))
+            return
+        if self._unsent or transport.get_write_buffer_size():
+            self._unsent += data
+            self._backlog.on_queued(sum(map(len, data)))
+            return
+        rest = send_now(self._socket, self._descriptor, data)
+        while rest and not transport.is_closing():
+            transport.write(b"".join(_pop_chunk(rest)))  # writelines skips flow control in Python 3.12.0 to 3.12.8
+            if transport.get_write_buffer_size():
+                self._unsent = rest
+                return
+            rest = send_now(self._socket, self._descriptor, rest)
+
+    def pause_writing(self) -> None:
+        self.is_congested = True
+
+    def resume_writing(self) -> None:
+        self._loop.call_soon(self._send_unsent)  # deferred: an error here would close the transport twice
+
+    def _send_unsent(self) -> None:
+        self.is_congested = False
+        if self._unsent and self._transport is not None and not self._transport.is_closing():
+            data, self._unsent = self._unsent, []
+            self._send(self._transport, data)
+        self._backlog.set_unsent_bytes(self._unsent_bytes() if self.is_congested else 0)
+
+    def _unsent_bytes(self) -> int:
+        assert self._transport is not None
+        return sum(map(len, self._unsent)) + self._transport.get_write_buffer_size()
+
+    def add_to_backlog(self, frame: Frame) -> None:
+        """Count a frame that is queued behind a full socket. Disconnect if the peer leaves too many answers unread."""
+        self._backlog.add(frame)
+        if not self._backlog.is_over_limit or self.closed.done():
+            return
+        self._backlog.set_unsent_bytes(self._unsent_bytes())
+        if self._backlog.is_over_limit and self._transport is not None:
+            self._transport.abort()  # the peer would not read a REFUSED frame either
+            self.disconnect("the peer sends requests but does not read the answers")
+
+    def _schedule_timer(self) -> None:
+        deadline = self._link.next_deadline()
+        if deadline is None or (self._timer is not None and self._timer_deadline <= deadline):
+            return
+        if self._timer is not None:
+            self._timer.cancel()  # once the link is open, the first PING is due before the handshake timeout
+        self._timer_deadline = deadline
+        delay = max(0.0, deadline - time.monotonic())
+        self._timer = self._loop.call_later(delay, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        now = time.monotonic()
+        self._handle(self._link.handle_deadline(now))
+        self._owner.time_out_stalled(self, now)
+        self._check_timeouts(now)
+        if self.is_established and now >= self._housekeeping_at:
+            self._housekeeping_at = now + _HOUSEKEEPING_SECONDS
+            if self.window.decay():
+                self._send_delay_probe()
+            self._owner.scheduler.expire_unsent()
+        self._flush()
+
+    def reject(self, reason: str) -> None:
+        """Send ``reason`` to the peer in a REFUSED frame and disconnect."""
+        self._link.reject(reason)
+        self.disconnect(reason)
+
+    def disconnect(self, reason: str) -> None:
+        """Send the queued data and close the connection. Requests in flight fail with LinkDown."""
+        self._close_reason = reason
+        if self._transport is not None and not self._transport.is_closing():
+            if self._tls is None:
+                unsent, self._unsent = self._unsent, []
+                self._transport.write(b"".join(unsent + self._link.data_to_send(time.monotonic())))
+            self._transport.close()
+            if self._transport.get_write_buffer_size():  # otherwise a peer that never reads keeps the socket open
+                self._loop.call_later(PEER_TIMEOUT_SECONDS, self._transport.abort)
+        self._on_closed()
+
+    def _on_closed(self) -> None:
+        if self.closed.done():
+            return
+        self.closed.set_result(self.is_established)
+        self._owner.connections.pop(self, None)
+        if self._tls_task is not None:
+            self._tls_task.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        waiting, self._in_flight = self._in_flight, {}
+        for on_reply, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
+            self._loop.call_soon(on_reply, LinkDown(self._close_reason))
+        if not (self.is_established or self._is_probe):
+            self._owner.on_handshake_failed(self._close_reason)
+        self._owner.on_closed(self, self._close_reason)
+
+
+def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
+    """Remove and return up to ``_TRANSPORT_CHUNK_BYTES`` bytes from the front of ``buffers``."""
+    left, taken = _TRANSPORT_CHUNK_BYTES, list[Buffer]()
+    while buffers and left:
+        first = buffers.pop(0)
+        if len(first) > left:
+            view = memoryview(first)
+            buffers.insert(0, view[left:])
+            first = view[:left]
+        taken.append(first)
+        left -= len(first)
+    return taken
+
+
+def describe_network_error(error: Exception) -> str:
+    """Return the cause of a failed or lost connection in words, without an error number."""
+    if isinstance(error, ssl.SSLError):
+        return _describe_tls_error(error)
+    if isinstance(error, OSError) and error.errno:
+        return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)  # resolver errors are negative
+    return str(error) or "timeout"
+
+
+def _describe_tls_error(error: Exception) -> str:
+    """Format an OpenSSL or asyncio error as one line for the log."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"TLS: the peer's certificate was rejected: {error.verify_message}"
+    if isinstance(error, ssl.SSLError) and error.reason:
+        return f"TLS: {error.reason.replace('_', ' ').lower()}"
+    return f"TLS: {error or type(error).__name__}"

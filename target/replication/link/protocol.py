@@ -1,0 +1,344 @@
+"""Sans-IO state machine of the replication link, identical at both ends.
+
+It performs the handshake (peer identity, protocol version, advertised pairs, shared-key authentication), sends
+keepalive PINGs and detects a dead peer. It passes pair-related frames on without interpreting them.
+"""
+
+import hmac
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from storage_model.errors import RemoteProtocolError
+from storage_model.options.secret import Secret
+from storage_model.pair.timeouts import (
+    PEER_TIMEOUT_SECONDS,
+    PING_INTERVAL_SECONDS,
+    STRETCHED_PEER_TIMEOUT_SECONDS,
+    STRETCHED_PING_INTERVAL_SECONDS,
+)
+from storage_model.protocol.hello_frames import (
+    FEATURES,
+    KEY_FEATURE,
+    MAX_HELLO_LENGTH,
+    STRETCHED_FEATURE,
+    Hello,
+    negotiate_version,
+)
+from storage_model.protocol.link_frames import (
+    MAX_PAYLOAD_LENGTH,
+    Frame,
+    FrameMac,
+    FrameStream,
+    FrameType,
+    answers_frame,
+    decode_numbers,
+)
+from storage_model.site_names import PEER_REFUSES
+from storage_model.volume import Buffer
+from target.replication.link.authentication import ConnectionKeys, derive_connection_keys
+
+_MAX_REASON_LENGTH = 300
+_MIN_HELLO_BYTES = 32 << 10
+"""HELLO is padded to this length, so that the link does not come up on a path that drops full-size packets."""
+_FAST_PATH_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED, FrameType.FORWARD_WRITES, FrameType.ANSWER)
+_NONCE = re.compile("[0-9a-f]{64}")
+
+
+@dataclass(frozen=True, slots=True)
+class LinkOpened:
+    """Event: both arrays have accepted each other's HELLO. ``hello`` is the peer's HELLO."""
+
+    hello: Hello
+
+
+@dataclass(slots=True)  # not frozen, which would more than double the cost of an event
+class RequestsDone:
+    """Event: the peer answered all of ``requests`` with DONE and no payload."""
+
+    requests: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class LinkFailed:
+    """Event: the link has failed. Send the remaining data, then close. ``reason`` is one line for the log."""
+
+    reason: str
+    peer: Hello | None = None
+    """The authenticated peer's HELLO, if either array refuses the identity of the other."""
+
+
+LinkEvent = LinkOpened | Frame | RequestsDone | LinkFailed
+"""An event from ``LinkProtocol``. A ``Frame`` is a request, answer or notification for the caller to handle."""
+
+
+class LinkProtocol:
+    """The protocol state of one connection. ``hello`` is the local HELLO and ``now`` the connect time in seconds.
+
+    ``peer_identity`` is the identity that the peer must present, or None if no pairs are shared yet. With a ``key``,
+    ``hello`` needs a nonce and the peer must have the same key. With TLS, set ``channel_binding`` before the first byte
+    is received; frames then need no MAC tags. The listening array also accepts a peer that has ``second_key``.
+    """
+
+    def __init__(
+        self,
+        hello: Hello,
+        now: float,
+        peer_identity: str | None = None,
+        key: Secret | None = None,
+        second_key: Secret | None = None,
+    ) -> None:
+        assert (KEY_FEATURE in hello.required) == bool(hello.nonce) == (key is not None)
+        self.channel_binding = b""
+        self.version = 0
+        self.has_stretched_pairs = STRETCHED_FEATURE in hello.required
+        """Selects the shorter timeouts. A reload can change it."""
+        self._hello = hello = replace(hello, peer_identity=peer_identity)
+        self._key = key
+        self._second_key = None if self._is_dialer else second_key
+        self._candidates: list[ConnectionKeys] = []  # one for each shared key
+        self._peer: Hello | None = None
+        self._stream = FrameStream(MAX_HELLO_LENGTH, can_preallocate=False)
+        self._send_mac: FrameMac | None = None
+        first = hello.to_frame()
+        self._hello_payload = first.payload = bytes(first.payload).ljust(_MIN_HELLO_BYTES)
+        self._outgoing: list[Buffer] = first.encode()
+        self._pending_acks: list[int] = []  # IDs of peer requests to answer with DONE in one frame
+        self._has_sent_hello = False
+        self._is_established = False
+        self._has_failed = False
+        self._last_received = now
+        self._last_sent = now
+
+    @property
+    def _ping_interval(self) -> float:
+        return STRETCHED_PING_INTERVAL_SECONDS if self.has_stretched_pairs else PING_INTERVAL_SECONDS
+
+    @property
+    def _peer_timeout(self) -> float:
+        return STRETCHED_PEER_TIMEOUT_SECONDS if self.has_stretched_pairs else PEER_TIMEOUT_SECONDS
+
+    @property
+    def _is_dialer(self) -> bool:
+        return self._hello.serial < self._hello.peer_serial
+
+    def receive_data(self, data: Buffer, now: float) -> list[LinkEvent]:
+        """Process received bytes and return the resulting events, which keep no reference to ``data``."""
+        return self._receive(self._stream.frames(data), now)
+
+    def payload_buffer(self) -> memoryview | None:
+        """Return the buffer for the rest of a large payload, or None. Fill it and call :meth:`payload_received`."""
+        return None if self._has_failed else self._stream.payload_buffer()
+
+    def payload_received(self, count: int, now: float) -> list[LinkEvent]:
+        """Process ``count`` bytes that were received into the buffer from :meth:`payload_buffer`."""
+        return self._receive(self._stream.payload_received(count), now)
+
+    def _receive(self, frames: Iterable[Frame], now: float) -> list[LinkEvent]:
+        if self._has_failed:
+            return []
+        events: list[LinkEvent] = []
+        try:
+            for frame in frames:
+                if frame.type in _FAST_PATH_FRAMES and self._is_established:
+                    events.append(frame)
+                    continue
+                events += self._receive_frame(frame)
+                if self._has_failed:
+                    return events
+        except RemoteProtocolError as error:
+            return [self._fail(str(error))]
+        if self._is_established:
+            self._last_received = now  # not during the handshake, which a slow sender must not be able to prolong
+        return events
+
+    def _receive_frame(self, frame: Frame) -> list[LinkEvent]:
+        if frame.type is FrameType.REFUSED:
+            self._has_failed = True
+            reason = bytes(frame.payload[: 4 * _MAX_REASON_LENGTH]).decode(errors="replace")
+            return [LinkFailed(PEER_REFUSES + sanitize_reason(reason))]
+        if self._peer is None:
+            return self._receive_hello(frame)
+        if not self._is_established:
+            return self._receive_authenticate(frame, self._peer)
+        if frame.type in (FrameType.HELLO, FrameType.AUTHENTICATE):
+            raise RemoteProtocolError(f"a second {frame.type.name} after the handshake", 0)
+        if frame.type is FrameType.ANSWERS:
+            return [RequestsDone(decode_numbers(frame))]
+        return [] if frame.type is FrameType.PING and not frame.request else [frame]
+
+    def _receive_hello(self, frame: Frame) -> list[LinkEvent]:
+        if frame.type is not FrameType.HELLO:
+            raise RemoteProtocolError(f"{frame.type.name} before HELLO", 0)
+        peer = Hello.decode(frame.payload)
+        self._check_identity(peer)
+        self._check_features(peer)
+        self._peer = peer
+        if self._key is None:
+            self.send(Frame(FrameType.AUTHENTICATE))
+            return []
+        payloads = self._hello_payload, bytes(frame.payload)
+        self._candidates = [
+            derive_connection_keys(
+                key, *payloads, is_dialer=self._is_dialer, version=self.version, binding=self.channel_binding
+            )
+            for key in filter(None, (self._key, self._second_key))
+        ]
+        if self._is_dialer:  # the dialer goes first, so the listener reveals no proof to unauthenticated clients
+            self._send_authenticate(self._candidates[0])
+        return []
+
+    def _check_identity(self, peer: Hello) -> None:
+        if peer.serial != self._hello.peer_serial:
+            raise RemoteProtocolError(
+                f"array {peer.serial} is at the other end, but array {self._hello.peer_serial} is the configured peer",
+                0,
+            )
+        if peer.peer_serial != self._hello.serial:
+            raise RemoteProtocolError(
+                f"array {peer.serial} expects array {peer.peer_serial}, this is array {self._hello.serial}",
+                0,
+            )
+
+    def _check_features(self, peer: Hello) -> None:
+        self.version = negotiate_version(self._hello.versions, peer.versions)
+        unknown = sorted(set(peer.required) - FEATURES)
+        if unknown:
+            raise RemoteProtocolError(
+                f"array {peer.serial} requires features that this array does not support: {unknown}", 0
+            )
+        if (KEY_FEATURE in peer.required) != (self._key is not None):
+            has, has_not = (peer, self._hello) if self._key is None else (self._hello, peer)
+            raise RemoteProtocolError(f"array {has.serial} has a link key, array {has_not.serial} has none", 0)
+        if self._key is not None and (not _NONCE.fullmatch(peer.nonce) or peer.nonce == self._hello.nonce):
+            raise RemoteProtocolError(
+                "the nonce in the peer's HELLO is not 32 fresh bytes: it is malformed or repeats this array's nonce", 0
+            )
+
+    def _receive_authenticate(self, frame: Frame, peer: Hello) -> list[LinkEvent]:
+        if frame.type is not FrameType.AUTHENTICATE:
+            raise RemoteProtocolError(f"{frame.type.name} before AUTHENTICATE", 0)
+        if not self._candidates:
+            return [self._open(peer)]
+        proof = bytes(frame.payload)
+        keys = next((keys for keys in self._candidates if hmac.compare_digest(keys.expected_proof, proof)), None)
+        if keys is None:
+            raise RemoteProtocolError(
+                f"array {peer.serial} does not prove that it has the key of array {self._hello.serial}", 0
+            )
+        if not self.channel_binding:
+            self._stream.mac = FrameMac(keys.receive_key)
+        if not self._is_dialer:
+            self._send_authenticate(keys)
+        return [self._open(peer)]
+
+    def _send_authenticate(self, keys: ConnectionKeys) -> None:
+        self.send(Frame(FrameType.AUTHENTICATE, payload=keys.proof))
+        if not self.channel_binding:
+            self._send_mac = FrameMac(keys.send_key)
+
+    def _open(self, peer: Hello) -> LinkOpened | LinkFailed:
+        """Complete the handshake, unless one array is not the one that the other shares pairs with.
+
+        Such an array lacks the votes that the original one persisted, so an epoch could be committed twice. It is
+        refused only after authentication, so that it can trust the peer's list of pairs.
+        """
+        for refusing, refused in ((self._hello, peer), (peer, self._hello)):
+            if not refusing.accepts(refused):
+                self._has_sent_hello = True  # do not discard it
+                reason = self._fail(_describe_refusal(refusing, refused)).reason
+                return LinkFailed(PEER_REFUSES + reason if refusing is peer else reason, peer)
+        self._is_established = True
+        self._stream.max_payload_length = MAX_PAYLOAD_LENGTH
+        self._stream.can_preallocate = True  # before the handshake, an announced length allocates no memory
+        return LinkOpened(peer)
+
+    def send(self, frame: Frame) -> None:
+        """Queue a frame for the next :meth:`data_to_send`."""
+        if self._pending_acks:
+            self._flush_acks()
+        parts = frame.encode()
+        if self._send_mac is not None:
+            parts.append(self._send_mac.next_tag(parts[0], parts[1] if len(parts) > 1 else b""))
+        self._outgoing += parts
+
+    def acknowledge(self, request: int) -> None:
+        """Queue a DONE answer without payload. Consecutive ones are combined into one ANSWERS frame."""
+        self._pending_acks.append(request)
+
+    def _flush_acks(self) -> None:
+        done, self._pending_acks = self._pending_acks, []
+        self.send(answers_frame(done))
+
+    def reject(self, reason: str) -> None:
+        """Queue a REFUSED frame with the ``reason`` why this array is about to disconnect.
+
+        A HELLO that has not been sent yet is discarded. Otherwise the peer would report the link as up, only to lose
+        it.
+        """
+        if not self._has_sent_hello:
+            self._outgoing.clear()
+        self.send(Frame(FrameType.REFUSED, payload=sanitize_reason(reason).encode()))
+
+    def data_to_send(self, now: float) -> list[Buffer]:
+        """Remove and return all queued buffers, in order."""
+        if self._pending_acks:
+            self._flush_acks()
+        outgoing, self._outgoing = self._outgoing, []
+        if outgoing:
+            self._has_sent_hello = True
+            self._last_sent = now
+        return outgoing
+
+    def next_deadline(self) -> float | None:
+        """Return the time at which :meth:`handle_deadline` is due, or None if the link has failed."""
+        if self._has_failed:
+            return None
+        peer_deadline = self._last_received + self._peer_timeout
+        return min(self._last_sent + self._ping_interval, peer_deadline) if self._is_established else peer_deadline
+
+    def handle_deadline(self, now: float) -> list[LinkEvent]:
+        """Fail the link if the peer has timed out. Otherwise send a keepalive or progress PING if one is due."""
+        if self._has_failed:
+            return []
+        limit = self._peer_timeout
+        if now >= self._last_received + limit:
+            missing = "no HELLO" if self._peer is None else "no AUTHENTICATE"
+            cause = "no data received from the peer" if self._is_established else f"{missing} from the other end"
+            hint = "" if self._is_established else "; if the peer is running, check the MTU of the network"
+            return [self._fail(f"{cause} for {limit:g} s{hint}")]
+        kind, request, length = self._stream.partial_frame()
+        requested = self._is_established and request and kind is not FrameType.ANSWER
+        if requested:
+            self.send(Frame(FrameType.PING, request=request, length_bytes=length))
+        elif self._is_established and now >= self._last_sent + self._ping_interval:
+            self.send(Frame(FrameType.PING))
+        return []
+
+    def answer_progress(self) -> tuple[int, int]:
+        """Return (request ID, bytes received) of a partially received ANSWER, or (0, 0) if there is none."""
+        kind, request, length = self._stream.partial_frame()
+        return (request, length) if kind is FrameType.ANSWER else (0, 0)
+
+    def _fail(self, reason: str) -> LinkFailed:
+        self._has_failed = True
+        self.reject(reason)
+        return LinkFailed(sanitize_reason(reason))
+
+
+def _describe_refusal(refusing: Hello, refused: Hello) -> str:
+    """Return the reason why the sender of ``refusing`` does not accept the identity of the sender of ``refused``."""
+    problem = f"array {refused.serial} is not the one that array {refusing.serial} shares pairs with"
+    if refused.identity in refusing.retired_peers:
+        return f"{problem}: it was replaced. Stop it, or start it with an empty state directory"
+    if not refused.is_blank:
+        return f"{problem}: it has other pair records. Stop it, or start it with an empty state directory"
+    return (
+        f"{problem}: its state directory was lost or replaced, or a second array has its serial number. If it was lost,"
+        f" run the resync command that pairctl status shows at array {refusing.serial}"
+    )
+
+
+def sanitize_reason(reason: str) -> str:
+    """Truncate ``reason`` and replace unprintable characters, because it may contain text from the peer."""
+    return "".join(char if char.isprintable() else "?" for char in reason[:_MAX_REASON_LENGTH])

@@ -1,0 +1,99 @@
+"""Remote procedure calls between the two arrays, which carry the steps of management commands. [IO]
+
+A call and its reply are one RPC frame each. Unlike the link's requests they have no timeout that closes the link,
+because a step may take long. A call fails when its connection ends.
+"""
+
+import asyncio
+import json
+import logging
+import uuid
+from collections.abc import Awaitable, Callable
+
+from storage_model.errors import UserError
+from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.protocol.management import JsonObject, decode_object
+from target.replication.link.interface import LinkDown
+
+log = logging.getLogger("pairvol.link")
+
+MAX_RUNNING_CALLS = 256
+"""The limit for calls with a reply. Notifications have twice this limit, because their sender cannot repeat them."""
+
+RpcHandler = Callable[["RpcConnection", str, JsonObject], Awaitable[JsonObject]]
+"""A function that executes the peer's call of a method with its arguments. A UserError is returned to the caller."""
+
+
+async def reject_call(connection: "RpcConnection", method: str, arguments: JsonObject) -> JsonObject:
+    """The handler of an array that has no management service."""
+    raise UserError("management commands are not available at the peer")
+
+
+class RpcConnection:
+    """The calls in both directions on one connection of the replication link."""
+
+    def __init__(self, send: Callable[[Frame], None], handler: RpcHandler) -> None:
+        self._send = send
+        self._handler = handler
+        self._replies: dict[str, asyncio.Future[JsonObject | None]] = {}  # by call ID; None if the connection ended
+        self._running: set[asyncio.Task[None]] = set()
+        self.closed = asyncio.Event()
+
+    async def call(self, method: str, arguments: JsonObject) -> JsonObject:
+        """Call ``method`` at the peer and return its result. Raises the peer's UserError, or LinkDown."""
+        if self.closed.is_set():
+            raise LinkDown
+        call_id = uuid.uuid4().hex
+        self._replies[call_id] = asyncio.get_running_loop().create_future()
+        try:
+            self._send_message(id=call_id, method=method, arguments=arguments)
+            reply = await self._replies[call_id]
+        finally:
+            del self._replies[call_id]
+        match reply:
+            case None:
+                raise LinkDown
+            case {"result": dict(result)}:
+                return result
+        raise UserError(str(reply.get("error")))
+
+    def notify(self, method: str, arguments: JsonObject) -> None:
+        """Call ``method`` at the peer without waiting for the result."""
+        self._send_message(id="", method=method, arguments=arguments)
+
+    def receive(self, frame: Frame) -> None:
+        """Start a call of the peer, or complete a call of this array."""
+        try:
+            message = decode_object(frame.payload)
+        except ValueError as error:
+            log.warning("replication link: ignored a malformed RPC frame: %s", error)
+            return
+        match message:
+            case {"id": str(call_id), "method": str()} if not self._can_run(call_id):
+                self._send_message(id=call_id, error="too many commands are running at the peer; try again later")
+            case {"id": str(call_id), "method": str(method), "arguments": dict(arguments)}:
+                task = asyncio.create_task(self._execute(call_id, method, arguments))
+                self._running.add(task)
+                task.add_done_callback(self._running.discard)
+            case {"id": str(call_id)} if call_id in self._replies and not self._replies[call_id].done():
+                self._replies[call_id].set_result(message)
+
+    def close(self) -> None:
+        """Fail the calls of this array. Running calls of the peer continue, but their replies are dropped."""
+        self.closed.set()
+        for reply in self._replies.values():
+            if not reply.done():
+                reply.set_result(None)
+
+    def _can_run(self, call_id: str) -> bool:
+        return len(self._running) < MAX_RUNNING_CALLS * (1 if call_id else 2)
+
+    async def _execute(self, call_id: str, method: str, arguments: JsonObject) -> None:
+        try:
+            self._send_message(id=call_id, result=await self._handler(self, method, arguments))
+        except UserError as error:
+            self._send_message(id=call_id, error=str(error))
+
+    def _send_message(self, **message: object) -> None:
+        if not self.closed.is_set():
+            self._send(Frame(FrameType.RPC, payload=json.dumps(message).encode()))

@@ -1,0 +1,659 @@
+"""The replication link over TCP: connects or listens, reconnects automatically, and routes answers. [IO]
+
+The array with the lower serial number connects and its peer listens, so there is only one connection. A newly
+established connection replaces an older one, because the peer reconnects only if it considers the old one dead.
+"""
+
+import asyncio
+import itertools
+import logging
+import os
+import random
+import socket
+import time
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from storage_model.errors import RemoteProtocolError, UserError
+from storage_model.options.address import format_address, is_loopback
+from storage_model.options.secret import Secret
+from storage_model.pair.generation import Generation
+from storage_model.pair.timeouts import (
+    LINK_CONNECT_TIMEOUT_SECONDS,
+    LINK_RECONNECT_BACKOFF_SECONDS,
+    LINK_STABLE_SECONDS,
+    PEER_REQUEST_STALL_SECONDS,
+    STRETCHED_PEER_REQUEST_STALL_SECONDS,
+)
+from storage_model.process.accepting import ACCEPT_BATCH_SIZE, start_accepting
+from storage_model.process.loopback_tcp import disable_loopback_pacing, disable_tcp_pacing
+from storage_model.protocol.hello_frames import (
+    KEY_FEATURE,
+    PROBE_FEATURE,
+    STRETCHED_FEATURE,
+    AdvertisedPair,
+    Hello,
+    pairs_frame,
+)
+from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
+from storage_model.volume import VolumeError
+from target.replication.link.backpressure import MAX_INFLIGHT_READS
+from target.replication.link.connection import RECEIVE_BUFFER_BYTES, LinkConnection, describe_network_error
+from target.replication.link.inflight_limit import InflightLimit
+from target.replication.link.interface import LinkDown
+from target.replication.link.probe import LinkProbe
+from target.replication.link.scheduler import LinkScheduler
+from target.replication.link.tls import LinkTls
+from target.runtime import eager
+
+log = logging.getLogger("pairvol.link")
+
+_MAX_UNAUTHENTICATED = 16
+"""Maximum number of connections in the handshake at once. Beyond this, an old one is evicted."""
+_REJECT_LOG_BURST = 64
+_REJECT_LOG_INTERVAL_SECONDS = 10.0
+"""Token bucket for handshake failure warnings: a burst of ``_REJECT_LOG_BURST``, then one per interval."""
+_FORWARD_INFLIGHT_LIMITS = 512, 32 << 20
+"""Limits on the host commands in flight that this array has forwarded to the peer: (count, bytes).
+
+The peer stops reading from the link when it has too many requests in progress. It would then also miss the answers that
+those requests are waiting for. These limits are half of that threshold.
+"""
+_DISK_IO_FRAMES = frozenset(
+    (
+        FrameType.WRITE,
+        FrameType.WRITES,
+        FrameType.FORWARDED,
+        FrameType.READ,
+        FrameType.FLUSH,
+        FrameType.DIGEST,
+        FrameType.HOLES,
+        FrameType.DISK_PROBE,
+    )
+)
+
+
+class _PeerRequest(NamedTuple):
+    """A request from the peer that this array has not answered yet.
+
+    ``request`` is the ID that the peer gave it. ``pair`` is the LDEV number if the request needs disk I/O, else None.
+    """
+
+    connection: LinkConnection
+    request: int
+    pair: int | None
+    is_flush: bool
+    received_at: float
+
+
+class _RejectionLog:
+    """The rate limit for warnings about failed handshakes. ``reasons`` has those that were logged recently."""
+
+    def __init__(self) -> None:
+        self.reasons: deque[str] = deque(maxlen=4)  # one refusal can end in several ways
+        self._tokens = float(_REJECT_LOG_BURST)
+        self._rejected_at = time.monotonic()
+
+    def should_warn(self, reason: str) -> bool:
+        now = time.monotonic()
+        self._tokens = min(self._tokens + (now - self._rejected_at) / _REJECT_LOG_INTERVAL_SECONDS, _REJECT_LOG_BURST)
+        self._rejected_at = now
+        if reason in self.reasons or self._tokens < 1:
+            return False
+        self._tokens -= 1
+        self.reasons.append(reason)
+        return True
+
+
+class LinkTransport:
+    """The ``ReplicationLink`` implementation, with at most one established connection.
+
+    ``on_connected`` receives the peer's HELLO and ``on_disconnected`` the reason. ``write_now`` may apply a write frame
+    synchronously and return True to acknowledge it; ``on_frame`` receives all other requests and notifications.
+    ``on_disk_stall`` receives the LDEV of a pair whose disk delays a peer request for too long; the timeout is shorter
+    if ``is_dispensable``, which means that the peer can continue without this replica. ``get_peer_identity`` returns
+    the identity that the peer must have, if known.
+    ``get_generation`` and ``get_pairs`` supply the contents of HELLO.
+
+    Without ``key`` or ``tls``, any client that can reach the port and knows the serial numbers can impersonate the
+    peer.
+    """
+
+    on_other_protocol: Callable[[socket.socket], None] | None = None
+    """If set, receives the socket of each client of a TLS listener that does not begin with a TLS handshake."""
+
+    def __init__(
+        self,
+        hello: Hello,
+        on_connected: Callable[[Hello], None],
+        on_disconnected: Callable[[str], Awaitable[None]],
+        on_frame: Callable[[Frame], Awaitable[None]],
+        get_peer_identity: Callable[[], str | None] = lambda: None,
+        *,
+        write_now: Callable[[Frame], bool] = lambda frame: False,
+        on_disk_stall: Callable[[int], None] = lambda pair: None,
+        is_dispensable: Callable[[int], bool] = lambda pair: False,
+        get_generation: Callable[[], Generation] = Generation,
+        get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
+        key: Secret | None = None,
+        second_key: Secret | None = None,
+        tls: LinkTls | None = None,
+    ) -> None:
+        self.hello = hello
+        self.key = key
+        self.second_key = second_key
+        self.tls = tls
+        self.peer_certificate = b""
+        """The certificate that the peer presented in the latest handshake, in DER format; empty without TLS."""
+        self.probe = LinkProbe(self._open_probe if self.is_dialer else None, self.send)
+        self._peer_addresses: Sequence[tuple[str, int]] = ()
+        self.reached_address = ("", 0)
+        """The address at which the connecting array has last completed a handshake with its peer."""
+        self._bound_address: tuple[str, int] | None = None
+        self._outdated: set[LinkConnection] = set()  # opened before the settings last changed
+        self.on_connected = on_connected
+        self.on_disconnected = on_disconnected
+        self.on_frame = on_frame
+        self.write_now = write_now
+        self.on_disk_stall = on_disk_stall
+        self.is_dispensable = is_dispensable
+        self.get_peer_identity = get_peer_identity
+        self.add_history: Callable[[Hello], Hello] = lambda hello: hello
+        """Fills in the fields of a HELLO that describe this array's pair records and former peers."""
+        self.on_identity_refused: Callable[[Hello], None] = lambda hello: None
+        """Receives the authenticated peer's HELLO if either array refuses the identity of the other."""
+        self._get_generation = get_generation
+        self._get_pairs = get_pairs
+        self.scheduler = LinkScheduler()
+        self._connection: LinkConnection | None = None
+        self._server: asyncio.Server | None = None
+        self._dialer: asyncio.Task[None] | None = None
+        self._disconnect_task: asyncio.Task[None] | None = None
+        self._rejections = _RejectionLog()
+        self.down_reason = ""
+        """The most recent reason why a connection ended or could not be established."""
+        self._disabled_reason = ""  # why the link is held offline; empty if it is enabled
+        self._enabled = asyncio.Event()  # set while the link is enabled
+        self._enabled.set()
+        self._peer_requests: dict[int, _PeerRequest] = {}  # by local request ID
+        self._local_ids = itertools.count(1)
+        forwarded = InflightLimit(*_FORWARD_INFLIGHT_LIMITS)
+        self._limits = {
+            FrameType.READ: InflightLimit(MAX_INFLIGHT_READS, MAX_INFLIGHT_READS * MAX_READ_LENGTH),
+            FrameType.FORWARD: forwarded,
+            FrameType.FORWARD_WRITES: forwarded,
+        }
+        # Not counted as handlers, because they need reading to continue.
+        self._queued_requests: set[asyncio.Task[None]] = set()
+        self.connections: dict[LinkConnection, str] = {}  # connection -> remote address, oldest first
+        self.tasks: dict[asyncio.Task[None], int] = {}
+        """The running frame handlers, each with the number of payload bytes that it holds."""
+        self.handler_bytes = 0
+        """The total payload bytes held by running handlers."""
+        self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
+        """The receive buffer shared by all connections. Its contents are processed before the next receive."""
+
+    @property
+    def is_up(self) -> bool:
+        """Whether a connection has completed the handshake and has not failed since."""
+        return self._connection is not None
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the established connection uses TLS. That can differ from the settings for the next connection."""
+        return self._connection is not None and bool(self._connection.peer_certificate)
+
+    @property
+    def is_authenticated(self) -> bool:
+        """Whether the established connection was authenticated, by TLS or by a shared key."""
+        return self.is_encrypted or (self._connection is not None and KEY_FEATURE in self._connection.hello.required)
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the established connection was authenticated, or has its other end on this machine's loopback."""
+        if self._connection is None:
+            return False
+        return self.is_authenticated or is_loopback(self.connections.get(self._connection, ""))
+
+    @property
+    def is_dialer(self) -> bool:
+        """Whether this array initiates the connection, which it does if it has the lower serial number."""
+        return self.hello.serial < self.hello.peer_serial
+
+    @property
+    def listen_address(self) -> tuple[str, int]:
+        """The bound host and port. Valid only on the listening array, after :meth:`start`."""
+        assert self._server is not None
+        host, port = self._server.sockets[0].getsockname()[:2]
+        return host, port
+
+    def advertise_pairs(self, changed: Iterable[str]) -> None:
+        """Send the current pair list, and the names of the added, removed or modified pairs, if the link is up."""
+        if self._connection is not None:
+            pairs = self._get_pairs()
+            self._connection.set_stretched(any(pair.stretched for pair in pairs))
+            self._connection.send(pairs_frame(pairs, changed))
+
+    async def start(self, listen: tuple[str, int], *peers: tuple[str, int]) -> None:
+        """Start listening on ``listen``, or connecting to each of ``peers`` in turn. Raises UserError."""
+        await self.bind(listen)
+        self._peer_addresses = peers
+        self._warn_if_unauthenticated()
+        if self._server is not None:
+            await start_accepting(self._server)
+        else:
+            log.info(
+                "connecting to array %s at %s:%d (the lower serial number connects)", self.hello.peer_serial, *peers[0]
+            )
+            self._dialer = asyncio.create_task(self._dial())
+
+    async def bind(self, listen: tuple[str, int]) -> None:
+        """Bind the listening array to ``listen``, instead of any previous address. Raises UserError.
+
+        The socket does not accept connections yet.
+        """
+        if self.is_dialer or listen == self._bound_address:
+            return
+        if self._server is not None:
+            self._server.close()  # first, because the addresses may overlap; accepted connections stay open
+        self._server = self._bound_address = None
+        try:
+            self._server = await asyncio.get_running_loop().create_server(
+                lambda: LinkConnection(self),
+                *listen,
+                reuse_address=True,
+                backlog=ACCEPT_BATCH_SIZE,
+                start_serving=False,
+            )
+        except OSError as error:
+            raise UserError(f"remote_copy.listen {listen[0]}:{listen[1]}: {error.strerror}") from None
+        self._bound_address = listen
+        disable_loopback_pacing(self._server)
+
+    async def listen(self, address: tuple[str, int]) -> None:
+        """Move the listener of a started link to ``address``. Raises UserError, and then does not listen at all."""
+        await self.bind(address)
+        if self._server is not None:
+            await start_accepting(self._server)
+
+    def reconfigure(
+        self, peers: Sequence[tuple[str, int]], key: Secret | None, second_key: Secret | None, tls: LinkTls | None
+    ) -> None:
+        """Use these settings for all further connections, and test them. The established connection stays up."""
+        self._peer_addresses, self.key, self.second_key, self.tls = peers, key, second_key, tls
+        self._outdated = set(self.connections)
+        self._warn_if_unauthenticated()
+        if self.is_up and ((tls is not None and not self.is_encrypted) or (key and not self.is_authenticated)):
+            log.warning(
+                "replication link: the new protection starts with the next connection; run pairctl link reconnect"
+            )
+        self.probe.request()
+
+    def reconnect(self, reason: str) -> None:
+        """Close the established connection, so that the next one uses the current settings."""
+        if self._connection is not None:
+            self._connection.reject(reason)
+
+    def _warn_if_unauthenticated(self) -> None:
+        host, _ = self._bound_address or self._peer_addresses[0]
+        if self.key is None and self.tls is None and host != "localhost" and not is_loopback(host):
+            log.warning(
+                "replication link: not authenticated: any client that can reach %s can impersonate the peer; set"
+                " remote_copy.key_file or remote_copy.certificate_file on both arrays",
+                host,
+            )
+
+    def set_offline(self, reason: str) -> None:
+        """Close all connections and keep the link down for ``reason``. An empty reason enables the link again."""
+        self._disabled_reason = reason
+        if reason:
+            self._enabled.clear()
+        else:
+            self._enabled.set()
+        for connection in list(self.connections) if reason else ():
+            connection.reject(reason)
+
+    def close(self) -> None:
+        """Close all connections without sending a reason, and stop listening and reconnecting."""
+        if self._dialer is not None:
+            self._dialer.cancel()
+        if self._server is not None:
+            self._server.close()
+        for connection in list(self.connections):
+            connection.disconnect("this array is shutting down")
+
+    async def stop(self) -> None:
+        """Close the link, and wait for the running handlers."""
+        await self.probe.stop()
+        if self._dialer is not None:
+            self._dialer.cancel()
+            await asyncio.gather(self._dialer, return_exceptions=True)
+        self.close()
+        await asyncio.gather(*self.tasks, *self._queued_requests, return_exceptions=True)
+
+    def request(self, frame: Frame) -> Awaitable[Frame]:
+        """Send a request, subject to its in-flight limit. Awaiting the result returns the ANSWER or raises LinkDown."""
+        connection = self._connection
+        if connection is None:
+            refused: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
+            _resolve_future(refused, _link_down_error())
+            return refused
+        limit = self._limits.get(frame.type)
+        return _request_future(connection, frame) if limit is None else self._request_limited(limit, connection, frame)
+
+    def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
+        """Send a request, subject to its in-flight limit. ``on_reply`` is called once with the ANSWER or LinkDown."""
+        connection, limit = self._connection, self._limits.get(frame.type)
+        if connection is None:
+            asyncio.get_running_loop().call_soon(on_reply, _link_down_error())
+        elif limit is None:
+            connection.send_request(frame, on_reply, at_once=True)
+        elif (size := limit.try_acquire(len(frame.payload))) is not None:
+            connection.send_request(frame, partial(_release_and_notify, limit, size, on_reply), at_once=True)
+        else:
+            task = asyncio.create_task(
+                self._run_handler(self._send_request_limited(limit, connection, frame, on_reply), connection)
+            )
+            self._queued_requests.add(task)
+            task.add_done_callback(self._queued_requests.discard)
+
+    def call_soon(self, call: Callable[[], None]) -> None:
+        """Schedule ``call`` to run after the current event-loop iteration."""
+        asyncio.get_running_loop().call_soon(call)
+
+    async def _request_limited(self, limit: InflightLimit, connection: LinkConnection, frame: Frame) -> Frame:
+        size = await limit.acquire(len(frame.payload) + frame.length_bytes)
+        try:
+            if self._connection is not connection:
+                raise LinkDown("the replication link went down")
+            return await _request_future(connection, frame)
+        finally:
+            limit.release(size)
+
+    async def _send_request_limited(
+        self,
+        limit: InflightLimit,
+        connection: LinkConnection,
+        frame: Frame,
+        on_reply: Callable[[Frame | LinkDown], None],
+    ) -> None:
+        try:
+            on_reply(await self._request_limited(limit, connection, frame))
+        except LinkDown as error:
+            on_reply(error)
+
+    def send(self, frame: Frame) -> None:
+        """Send an answer or notification to the peer, or drop it if the link is down.
+
+        An answer is also dropped if its request arrived on an earlier connection or has already been answered.
+        """
+        connection = self._connection
+        if frame.type is FrameType.ANSWER:
+            pending = self._peer_requests.pop(frame.request, None)
+            if pending is None or pending.connection is not connection:
+                return  # on another connection, the same ID could belong to a different request
+            frame.request = pending.request
+        if connection is not None:
+            if connection.is_congested:
+                connection.add_to_backlog(frame)
+            connection.send(frame)
+
+    def track_request(self, connection: LinkConnection, frame: Frame) -> int:
+        """Record a request from the peer as unanswered, and return a local ID to use in its answer.
+
+        :meth:`send` uses that ID to find the request's connection and the ID that the peer gave it.
+        """
+        local_id = next(self._local_ids)
+        pair = frame.pair if frame.type in _DISK_IO_FRAMES else None
+        is_flush = frame.type is FrameType.FLUSH or (frame.type is FrameType.DISK_PROBE and frame.flags != 0)
+        self._peer_requests[local_id] = _PeerRequest(connection, frame.request, pair, is_flush, time.monotonic())
+        return local_id
+
+    def untrack_request(self, number: int) -> None:
+        """Forget the peer request with local ID ``number``, because it is answered without :meth:`send`."""
+        self._peer_requests.pop(number, None)
+
+    def on_answer_ready(self, request: int) -> None:
+        """Stop the disk timeout of the peer's ``request``, because its answer now waits only for the link."""
+        if pending := self._peer_requests.get(request):
+            self._peer_requests[request] = pending._replace(pair=None)
+
+    def time_out_stalled(self, connection: LinkConnection, now: float) -> None:
+        """Answer DISK_STALLED to peer requests whose disk I/O has timed out. Their eventual answers are dropped."""
+        for local_id, pending in list(self._peer_requests.items()):
+            age = now - pending.received_at
+            if age < STRETCHED_PEER_REQUEST_STALL_SECONDS:
+                break
+            if pending.connection is not connection or pending.pair is None:
+                continue
+            if age >= PEER_REQUEST_STALL_SECONDS or (self.is_dispensable(pending.pair) and not pending.is_flush):
+                del self._peer_requests[local_id]
+                self.on_disk_stall(pending.pair)
+                connection.send(Frame(FrameType.ANSWER, request=pending.request, flags=Answer.DISK_STALLED))
+
+    async def _dial(self) -> None:
+        attempt = short_lived = failures = 0
+        while True:
+            peer = self._peer_addresses[failures % len(self._peer_addresses)]
+            failures += 1
+            try:
+                # Not wait_for, which may swallow the cancellation by stop().
+                async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
+                    _, connection = await self._connect(peer)
+                connected_at = time.monotonic()
+                if await asyncio.shield(connection.closed):  # shielded: it must outlive a cancelled _dial
+                    short_lived = short_lived + 1 if time.monotonic() - connected_at < LINK_STABLE_SECONDS else 0
+                    attempt, failures = max(0, short_lived - 1), 0
+            except (OSError, TimeoutError) as error:
+                self.down_reason = _describe_unreachable(peer, error)
+                if not attempt:
+                    log.warning(
+                        "replication link: peer array %s at %s; retrying", self.hello.peer_serial, self.down_reason
+                    )
+            # Add jitter so that many arrays do not reconnect in lockstep after a network failure.
+            pause = LINK_RECONNECT_BACKOFF_SECONDS[min(attempt, len(LINK_RECONNECT_BACKOFF_SECONDS) - 1)]
+            await asyncio.sleep(pause * random.uniform(0.75, 1.25))  # noqa: S311 - it is no secret
+            if self._disconnect_task is not None:
+                await asyncio.wait([self._disconnect_task])
+            await self._enabled.wait()
+            attempt += 1
+
+    async def _open_probe(self) -> str:
+        """Open a connection that ends after its handshake. Return why it failed at the first address, or ""."""
+        errors = []
+        for peer in self._peer_addresses:
+            errors.append(await self._probe_address(peer))
+            if not errors[-1]:
+                return ""
+        return errors[0]
+
+    async def _probe_address(self, peer: tuple[str, int]) -> str:
+        try:
+            async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
+                _, connection = await self._connect(peer, is_probe=True)
+        except (OSError, TimeoutError) as error:
+            return _describe_unreachable(peer, error)
+        return "" if await asyncio.shield(connection.closed) else connection.close_reason
+
+    async def _connect(
+        self, peer: tuple[str, int], *, is_probe: bool = False
+    ) -> tuple[asyncio.Transport, LinkConnection]:
+        loop, factory = asyncio.get_running_loop(), partial(LinkConnection, self, peer, is_probe=is_probe)
+        if not is_loopback(peer[0]):
+            return await loop.create_connection(factory, *peer)
+        family = socket.AF_INET6 if ":" in peer[0] else socket.AF_INET
+        # Asyncio needs the explicit protocol to treat the socket as TCP.
+        sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+        try:
+            sock.setblocking(False)
+            disable_tcp_pacing(sock)
+            await loop.sock_connect(sock, peer)
+            return await loop.create_connection(factory, sock=sock)
+        except BaseException:
+            sock.close()
+            raise
+
+    def admit(self, connection: LinkConnection, address: str) -> None:
+        """Register a new connection. If too many are in the handshake, evict the oldest from the busiest address."""
+        self.connections[connection] = address
+        if self._disabled_reason:
+            asyncio.get_running_loop().call_soon(connection.reject, self._disabled_reason)
+        waiting = {other: host for other, host in self.connections.items() if not other.is_established}
+        if len(waiting) > _MAX_UNAUTHENTICATED:
+            (busiest, _), *_ = Counter(waiting.values()).most_common(1)
+            next(other for other, host in waiting.items() if host == busiest).reject("too many connections")
+
+    def make_hello(self, *, is_probe: bool = False) -> Hello:
+        """Build a connection's HELLO with the current generation numbers and pairs, and a new nonce if a key is set."""
+        hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
+        hello = self.add_history(hello)
+        if any(pair.stretched for pair in hello.pairs):
+            hello = replace(hello, required=(STRETCHED_FEATURE,))
+        if is_probe:
+            hello = replace(hello, required=(PROBE_FEATURE, *hello.required))
+        if self.key is None:
+            return hello
+        return replace(hello, nonce=os.urandom(32).hex(), required=(KEY_FEATURE, *hello.required))
+
+    def next_request_id(self) -> int:
+        """Allocate a request ID without sending a request. Return 0 if the link is down.
+
+        ``GenerationExchange`` compares two such IDs to detect whether any request was sent in between.
+        """
+        return 0 if self._connection is None else self._connection.next_request_id()
+
+    def on_established(self, connection: LinkConnection, hello: Hello) -> None:
+        """Make a connection the active one after its handshake, replacing any previous connection."""
+        self.peer_certificate, self.reached_address = connection.peer_certificate, connection.dialed_address
+        if PROBE_FEATURE in (*hello.required, *connection.hello.required):
+            connection.disconnect("the probe has succeeded")
+            return
+        if connection in self._outdated:
+            connection.reject("the link settings changed during the handshake; retry")
+            return
+        if not replace(self.add_history(self.hello), peer_identity=self.get_peer_identity()).accepts(hello):
+            connection.reject("the expected peer has changed during the handshake; retry")
+            return
+        if self._connection is not None:
+            self._connection.disconnect("replaced by a new connection from the peer")
+        if self._disconnect_task is not None and not self._disconnect_task.done():
+            # Pairs must finish handling the old link's loss first, or they would treat the new link as lost too.
+            connection.reject("still handling the loss of the previous connection; retry")
+            return
+        self._connection = connection
+        self.scheduler.set_window(connection.window)
+        self.down_reason = ""
+        self._rejections.reasons.clear()
+        self.probe.on_link_changed(is_up=True)
+        log.info("link to array %s is up", hello.serial)
+        pairs = self._get_pairs()
+        if changed := {*connection.hello.pairs} ^ {*pairs}:  # pairs changed during the handshake
+            groups = {pair.group for pair in changed}  # the peer blocks a whole group if the HELLO lacks a member
+            self.advertise_pairs({pair.name for pair in (*changed, *pairs) if pair.group in groups})
+        self.on_connected(hello)
+
+    def on_closed(self, connection: LinkConnection, reason: str) -> None:
+        """Discard a closed connection's peer requests and, if it was the active one, report link loss."""
+        unanswered = [pending.pair for pending in self._peer_requests.values() if pending.connection is connection]
+        self._peer_requests = {
+            local_id: pending
+            for local_id, pending in self._peer_requests.items()
+            if pending.connection is not connection
+        }
+        if self._connection is connection:
+            self._connection, self.down_reason = None, reason
+            self.probe.on_link_changed(is_up=False)
+            log.warning("link to array %s is down: %s", self.hello.peer_serial, reason)
+            self._disconnect_task = self._start_handler(self.on_disconnected(reason), connection)
+            self.scheduler.set_window(None)  # last, so that the pairs learn of the loss before waiting writes resume
+        for pair in unanswered:
+            if pair is not None:
+                self.on_disk_stall(pair)  # the disk I/O may still be pending when the link comes back
+
+    def on_handshake_failed(self, reason: str) -> None:
+        """Log a failed handshake. Repeats of the same reason, and failures over the rate limit, are logged at DEBUG."""
+        level = logging.WARNING if self._rejections.should_warn(reason) else logging.DEBUG
+        log.log(level, "link to array %s refused: %s", self.hello.peer_serial, reason)
+        self.down_reason = reason
+
+    def spawn(
+        self, coroutine: Awaitable[None], connection: LinkConnection, payload_bytes: int, *, at_once: bool
+    ) -> None:
+        """Run the coroutine that handles a received frame. ``payload_bytes`` counts towards the handlers' memory limit.
+
+        With ``at_once``, the coroutine starts immediately and gets an asyncio Task only if it suspends.
+        """
+        run = self._run_handler(coroutine, connection)
+        if not at_once:
+            _ = self._track_handler(asyncio.create_task(run), payload_bytes)
+        elif (task := eager.start(run, _ignore_result)) is not None:
+            _ = self._track_handler(task, payload_bytes)
+
+    def _start_handler(self, coroutine: Awaitable[None], connection: LinkConnection) -> asyncio.Task[None]:
+        return self._track_handler(asyncio.create_task(self._run_handler(coroutine, connection)))
+
+    def _track_handler(self, task: asyncio.Task[None], payload_bytes: int = 0) -> asyncio.Task[None]:
+        self.tasks[task] = payload_bytes
+        self.handler_bytes += payload_bytes
+        task.add_done_callback(self._on_handler_done)
+        return task
+
+    def _on_handler_done(self, task: asyncio.Task[None]) -> None:
+        self.handler_bytes -= self.tasks.pop(task)
+        if self._connection is not None:
+            self._connection.maybe_resume_reading()
+
+    async def _run_handler(self, coroutine: Awaitable[None], connection: LinkConnection) -> None:
+        try:
+            await coroutine
+        except RemoteProtocolError as error:
+            connection.reject(str(error))
+        # The peer will never get its answer. Drop the link rather than let the pair hang.
+        except VolumeError as error:
+            log.error(
+                "request from array %s failed on a local disk: %s; dropping the link", self.hello.peer_serial, error
+            )
+            connection.reject("disk failure while handling a request; see the log of the failing array")
+        except Exception:
+            log.exception(
+                "frame from array %s could not be handled: internal error; dropping the link", self.hello.peer_serial
+            )
+            connection.reject("internal error while handling a frame; see the log of the failing array")
+
+
+def _describe_unreachable(peer: tuple[str, int], error: Exception) -> str:
+    return f"{format_address(peer)} cannot be reached: {describe_network_error(error)}"
+
+
+def _link_down_error() -> LinkDown:
+    return LinkDown("the replication link is down")
+
+
+def _release_and_notify(
+    limit: InflightLimit, size: int, on_reply: Callable[[Frame | LinkDown], None], reply: Frame | LinkDown
+) -> None:
+    limit.release(size)
+    on_reply(reply)
+
+
+def _request_future(connection: LinkConnection, frame: Frame) -> "asyncio.Future[Frame]":
+    future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
+    connection.send_request(frame, partial(_resolve_future, future))
+    return future
+
+
+def _resolve_future(future: "asyncio.Future[Frame]", reply: Frame | LinkDown) -> None:
+    if future.done():  # cancelled
+        return
+    if isinstance(reply, Frame):
+        future.set_result(reply)
+    else:
+        future.set_exception(reply)
+        future.exception()  # mark it as retrieved, because the caller may have failed before awaiting it
+
+
+def _ignore_result(result: None) -> None:
+    pass

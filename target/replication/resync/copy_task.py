@@ -1,0 +1,505 @@
+"""The background copy that brings the replicas in sync while hosts keep running. [C]
+
+The P-VOL's array always drives the copy. Depending on the epoch's source, it either sends the out-of-sync regions to
+the S-VOL or fetches them from it. Dirty bits are cleared as the copy proceeds, so an interrupted copy can resume.
+
+The target disk is flushed repeatedly in parallel with the copy, which keeps it busy and keeps each flush short. About
+once a second, the flush is a checkpoint: it also flushes the source, then clears the dirty bits and saves the bitmap.
+Both disks must be flushed, or a power loss could remove data from the P-VOL that is durable on the S-VOL.
+
+Long holes that both replicas have are skipped first, without any write. Other holes, and regions that read as zeros,
+are sent without their data and deallocated at the target.
+
+After a crash, most out-of-sync regions are equal, so they are compared by checksum (``comparison``) in two stages: a
+digest for each region, and then for each block of the regions that differ. Only the differing blocks are copied. Each
+stage holds the range lock from its first read until it has counted the regions as in sync (I8).
+
+Blocks that the source cannot read are skipped (``unreadable``). Further passes retry them until none is left.
+"""
+
+import logging
+from asyncio import Event, TaskGroup, wait
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
+
+from storage_model.pair.digests import BLOCK_BYTES, DIGEST_BYTES, SPAN_REGIONS
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
+from storage_model.pair.timeouts import UNREADABLE_MAX_BACKOFF_SECONDS, UNREADABLE_POLL_SECONDS
+from storage_model.protocol.digest_frames import DigestFlag
+from storage_model.protocol.link_frames import FrameType, WriteFlag
+from storage_model.volume import DirectVolume, MediumFailure, VolumeError
+from target.replication.data_path.comparison import (
+    copy_differences,
+    find_differences,
+    is_comparing,
+    mark_in_sync,
+    should_compare,
+)
+from target.replication.data_path.copy_report import send_report
+from target.replication.data_path.holes import find_common_holes, find_holes, is_hole, request_done, send_sparse
+from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.link.interface import LinkDown
+from target.replication.link.scheduler import Traffic
+from target.replication.replica.replica import Replica
+from target.replication.replica.throttle import CopyWindow
+from target.replication.replica.unreadable import SourceUnreadable, complete_regions
+
+log = logging.getLogger("pairvol.pair")
+
+T = TypeVar("T")
+
+CHUNK_REGIONS = 16
+"""The maximum number of adjacent regions in a chunk (1 MiB). A host write waits for at most one such chunk."""
+BUSY_CHUNK_REGIONS = 2
+"""The chunk size while hosts are writing (128 KiB), so that their writes queue behind less copy data."""
+MAX_SCAN_REGIONS = 256
+"""The maximum number of adjacent regions that are checked for holes together (16 MiB). A hole takes one frame."""
+_RUNS_PER_TURN = 256
+FLUSH_REGIONS = 1024
+"""The number of copied regions (64 MiB) that triggers a flush of the target, once the previous flush has ended."""
+MAX_UNFLUSHED_REGIONS = 4096
+"""The maximum number of regions (256 MiB) that are copied while a flush of the target disk is running.
+
+The copy then pauses, so that the next flush is short enough not to exceed the link's request timeout.
+"""
+CHECKPOINT_SECONDS = 1.0
+"""The minimum interval between checkpoints, and so roughly the amount of copying that is repeated after a crash.
+
+A shorter copy has only its final checkpoint.
+"""
+MAX_CHUNKS_IN_FLIGHT = 4
+"""The maximum number of concurrent chunks. With their copies in the link's buffers, they take about 8 MiB."""
+CHUNK_SECONDS = 0.1
+"""The time that one chunk may take at the rate limit.
+
+Chunks are kept this small so that host writes do not queue for long behind them on a slow link.
+"""
+MAX_COMPARISONS_IN_FLIGHT = 8
+"""The maximum number of spans that are compared concurrently, which hides the link's latency."""
+COMPARISON_SECONDS = 0.25
+"""The time that the comparisons in flight should take. On a slow disk they get smaller, because host writes wait."""
+
+
+class CopyTask:
+    """An initial copy or resync, which copies every out-of-sync region from one replica to the other."""
+
+    def __init__(self, replica: Replica, primary: PrimaryVolume) -> None:
+        self._replica = replica
+        self._primary = primary
+        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
+        self._next_region = 0
+        self._in_flight = 0  # this copy's operations inside the host gate
+        self._unflushed = 0  # data regions copied since the last flush began
+        self._flush_due = Event()
+        self._below_flush_limit = Event()  # set below MAX_UNFLUSHED_REGIONS, or when the flush loop has ended
+        self._below_flush_limit.set()
+        self._is_done = False
+        self._has_skipped = False
+        self._window = CopyWindow(MAX_CHUNKS_IN_FLIGHT, CHUNK_REGIONS)
+        self._comparison_window = CopyWindow(MAX_COMPARISONS_IN_FLIGHT, SPAN_REGIONS, COMPARISON_SECONDS)
+        self._differing_per_chunk = 1  # the number of differing regions whose blocks are expected to fit in a chunk
+        self.progress = replica.copy.begin_copy(len(replica.dirty))
+        self._checkpoint_at = self.progress.started_at + CHECKPOINT_SECONDS
+
+    async def run(self) -> bool:
+        """Copy all out-of-sync regions. Return True if none is left and the pair is still in COPY."""
+        replica, delay = self._replica, UNREADABLE_POLL_SECONDS
+        if should_compare(replica):
+            await self._begin_comparison()
+        try:
+            await self._skip_common_holes()
+        except (LinkDown, VolumeError) as error:
+            await replica.suspend(f"the copy failed: {error}")
+        await self._run_pass()
+        while self._has_skipped and self._is_unfinished:
+            await self._flush(is_checkpoint=True)
+            await self._wait_for_retry(delay)
+            delay = min(2 * delay, UNREADABLE_MAX_BACKOFF_SECONDS)
+            await self._run_pass()
+        return replica.state is PairState.COPY and not len(replica.dirty)
+
+    async def _begin_comparison(self) -> None:
+        """Flush the target, whose cache may hold untracked writes of a killed process, and then allow comparing."""
+        replica = self._replica
+        log.info(
+            "pair %s: comparing %d dirty regions by checksum; only differing blocks are copied",
+            replica.identity.name,
+            len(replica.dirty),
+        )
+        epoch = replica.record.committed.epoch
+        await self._flush()
+        replica.copy.set_comparison_epoch(epoch)
+
+    @property
+    def _is_unfinished(self) -> bool:
+        return self._replica.state is PairState.COPY and len(self._replica.dirty) > 0
+
+    async def _wait_for_retry(self, seconds: float) -> None:
+        """Wait for ``seconds``, or until a host has written a region that has unreadable blocks."""
+        dirty = self._replica.dirty
+        while seconds > 0 and self._is_unfinished:
+            await self._replica.copy.throttle.sleep(UNREADABLE_POLL_SECONDS)
+            seconds = 0 if dirty.take_rewritten() else seconds - UNREADABLE_POLL_SECONDS
+            if dirty.needs_checkpoint:
+                await self._flush(is_checkpoint=True)
+
+    async def _skip_common_holes(self) -> None:
+        """Count the long out-of-sync ranges that are holes on both replicas as copied. Raises LinkDown, VolumeError."""
+        replica, run, turns = self._replica, range(0), 0
+        while replica.state is PairState.COPY and (run := replica.dirty.next_out_of_sync_run(run.stop)):
+            turns += 1
+            if not turns % _RUNS_PER_TURN:
+                await replica.copy.throttle.sleep(0)  # scattered writes leave millions of short runs
+            position, length = self._byte_range(run)
+            end = position + length
+            while end - position > MAX_SCAN_REGIONS * REGION_BYTES and replica.state is PairState.COPY:
+                holes, position = await find_holes(replica.volume, position, end)
+                for low, high in holes:
+                    await self._skip_hole(low, high)
+
+    async def _skip_hole(self, start: int, end: int) -> None:
+        """Count those regions of a local hole as copied that are holes at the peer too."""
+        replica = self._replica
+        while end - start > MAX_SCAN_REGIONS * REGION_BYTES:
+            await self._enter_gate()
+            try:
+                if replica.state is not PairState.COPY:
+                    return
+                held = await replica.range_lock.acquire_exclusive(start, end)
+                try:
+                    holes, start = await find_common_holes(replica, start, end)
+                    for low, high in holes:
+                        self._on_hole_skipped(range(-(-low // REGION_BYTES), high // REGION_BYTES))
+                finally:
+                    replica.range_lock.release(held)
+            finally:
+                self._leave_gate()
+
+    def _on_hole_skipped(self, regions: range) -> None:
+        dirty, before = self._replica.dirty, len(self._replica.dirty)
+        dirty.on_copied(regions)
+        self.progress.copied_regions += before - len(dirty)
+        self.progress.hole_regions += before - len(dirty)
+
+    async def _run_pass(self) -> None:
+        self._next_region = 0
+        self._is_done = self._has_skipped = False
+        async with TaskGroup() as group:
+            flushes = group.create_task(self._flush_loop())
+            if is_comparing(self._replica):
+                await wait([group.create_task(self._compare_loop()) for _ in range(MAX_COMPARISONS_IN_FLIGHT)])
+            await wait([group.create_task(self._copy_loop()) for _ in range(MAX_CHUNKS_IN_FLIGHT)])
+            self._is_done = True
+            self._flush_due.set()
+            await flushes
+
+    async def _copy_loop(self) -> None:
+        replica = self._replica
+        while replica.state is PairState.COPY:
+            run = self._take_dirty_range()
+            if not run:
+                return
+            for piece, hole in [(run, False)] if replica.is_fetching else await self._split_at_holes(run):
+                await self._copy_range(piece, hole=hole)
+
+    async def _compare_loop(self) -> None:
+        replica = self._replica
+        while is_comparing(replica):
+            await self._comparison_window.acquire()
+            try:
+                regions = self._take_dirty_regions()
+                if not regions:
+                    return
+                await replica.copy.wait_for_throttle(len(regions) * DIGEST_BYTES)
+                await self._run_locked(regions, self._skip_equal)
+            finally:
+                self._comparison_window.release()
+            while replica.state is PairState.COPY and (regions := list(filter(replica.dirty.is_out_of_sync, regions))):
+                regions = await self._copy_differing(regions)
+
+    def _take_dirty_regions(self) -> list[int]:
+        """Return the next out-of-sync regions to compare. They are in one span, but need not be adjacent."""
+        dirty = self._replica.dirty
+        first = dirty.next_out_of_sync(self._next_region)
+        if first is None:
+            self._next_region = dirty.bitmap.region_count
+            return []
+        rest_of_span = range(first, first - first % SPAN_REGIONS + SPAN_REGIONS)
+        regions = list(filter(dirty.is_out_of_sync, rest_of_span))[: self._comparison_window.chunk_regions]
+        self._next_region = regions[-1] + 1
+        return regions
+
+    async def _run_locked(self, regions: list[int], step: Callable[[list[int]], Awaitable[T]]) -> T | None:
+        """Lock ``regions``, and run ``step`` on those that are still out of sync. Suspend the pair on an error.
+
+        Return the result of ``step``, or None if it has failed or was not needed.
+        """
+        replica = self._replica
+        await self._enter_gate()
+        try:
+            held = await replica.range_lock.acquire_exclusive(
+                regions[0] * REGION_BYTES, (regions[-1] + 1) * REGION_BYTES
+            )
+            try:
+                regions = list(filter(replica.dirty.is_out_of_sync, regions))  # a host may have fetched some
+                return await step(regions) if regions and replica.state is PairState.COPY else None
+            finally:
+                replica.range_lock.release(held)
+        except (LinkDown, VolumeError) as error:
+            await replica.suspend(f"the copy failed: {error}")
+            return None
+        finally:
+            self._leave_gate()
+            if replica.copy.throttle.clock() >= self._checkpoint_at:
+                self._flush_due.set()
+
+    async def _skip_equal(self, regions: list[int]) -> None:
+        """Count those of the locked ``regions`` as in sync whose digests are equal."""
+        replica, window, clock = self._replica, self._comparison_window, self._replica.copy.throttle.clock
+        in_flight, started_at = window.on_sent(len(regions)), clock()
+        try:
+            differing = set(await find_differences(replica, regions, DigestFlag.RESYNC | DigestFlag.UNCACHED))
+        finally:
+            window.on_acked(len(regions), in_flight, clock() - started_at)
+        equal = [region for region in regions if region * REGION_BYTES not in differing]
+        mark_in_sync(replica, equal)
+        self.progress.speed.add(len(equal) * REGION_BYTES, clock())
+
+    async def _copy_differing(self, regions: list[int]) -> list[int]:
+        """Copy one chunk of the differing blocks of the first ``regions``. Return the regions that are left."""
+        replica = self._replica
+        await self._window.acquire()
+        try:
+            if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
+                await self._below_flush_limit.wait()
+            batch = regions[: self._differing_per_chunk]
+            with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
+                limit = len(self._next_chunk(range(len(batch)))) * REGION_BYTES
+                if not replica.is_fetching:
+                    limit = await transfer.admit(limit, is_divisible=True)
+                result = await self._run_locked(batch, partial(self._transfer_blocks, limit))
+            last, link_bytes = result or (batch[-1], 0)
+            await replica.copy.wait_for_throttle(link_bytes)  # the amount is known only after the comparison
+            return regions[regions.index(last) + 1 :]
+        finally:
+            self._window.release()
+
+    async def _transfer_blocks(self, limit_bytes: int, regions: list[int]) -> tuple[int, int]:
+        """Compare the locked ``regions`` by blocks, and copy the differences of as many as fit in ``limit_bytes``.
+
+        Return the last of those regions, and the number of bytes of digests and data.
+        """
+        replica, clock = self._replica, self._replica.copy.throttle.clock
+        blocks = await find_differences(replica, regions, DigestFlag.RESYNC | DigestFlag.BLOCKS)
+        digest_bytes, max_blocks = len(regions) * REGION_BYTES // BLOCK_BYTES * DIGEST_BYTES, limit_bytes // BLOCK_BYTES
+        if len(blocks) > max_blocks:
+            stop = blocks[max_blocks] // REGION_BYTES
+            regions, blocks = regions[: regions.index(stop)], blocks[: bisect_left(blocks, stop * REGION_BYTES)]
+            self._differing_per_chunk = len(regions)
+        elif len(regions) >= self._differing_per_chunk:
+            self._differing_per_chunk = min(2 * len(regions), SPAN_REGIONS)
+        data = -(-len(blocks) * BLOCK_BYTES // REGION_BYTES)
+        in_flight, started_at = self._window.on_sent(data), clock()
+        try:
+            copy = self._primary.fetch_bytes if replica.is_fetching else self._send
+            if await copy_differences(replica, regions, blocks, copy):
+                self._has_skipped = True
+        finally:
+            self._window.on_acked(data, in_flight, clock() - started_at)
+        self._count_unflushed(data)
+        self.progress.speed.add(len(regions) * REGION_BYTES, clock())
+        return regions[-1], digest_bytes + len(blocks) * BLOCK_BYTES
+
+    async def _flush_loop(self) -> None:
+        """Flush the copy's target disk whenever enough data or time has accumulated, in parallel with the copy."""
+        replica = self._replica
+        while True:
+            await self._flush_due.wait()
+            self._flush_due.clear()
+            if not self._is_done and replica.state is PairState.COPY:
+                self._unflushed = 0
+                await self._flush()
+            self._below_flush_limit.set()
+            if self._is_done or replica.state is not PairState.COPY:
+                return
+
+    async def _flush(self, *, is_checkpoint: bool = False) -> None:
+        replica = self._replica
+        await self._enter_gate()
+        try:
+            if replica.state is not PairState.COPY:
+                return
+            now = replica.copy.throttle.clock()
+            if is_checkpoint or now >= self._checkpoint_at:
+                self._checkpoint_at = now + CHECKPOINT_SECONDS
+                send_report(replica)
+                await self._primary.checkpoint()
+                await replica.dirty.save()
+            elif replica.is_fetching:
+                await replica.flush()
+            else:
+                await request_done(replica, replica.make_frame(FrameType.FLUSH))
+        except (LinkDown, VolumeError) as error:
+            await replica.suspend(f"the copy failed: {error}")
+        finally:
+            self._leave_gate()
+
+    async def _enter_gate(self) -> None:
+        await self._replica.host_gate.enter()
+        self._in_flight += 1
+
+    def _leave_gate(self) -> None:
+        self._in_flight -= 1
+        self._replica.host_gate.leave()
+
+    def _count_unflushed(self, regions: int) -> None:
+        self._unflushed += regions
+        if self._unflushed >= MAX_UNFLUSHED_REGIONS:
+            self._below_flush_limit.clear()
+        if self._unflushed >= min(FLUSH_REGIONS, MAX_UNFLUSHED_REGIONS):
+            self._flush_due.set()
+
+    def _take_dirty_range(self) -> range:
+        run = self._replica.dirty.next_out_of_sync_run(self._next_region, MAX_SCAN_REGIONS)
+        self._next_region = max(self._next_region, run.stop)
+        return run
+
+    def _next_chunk(self, run: range) -> range:
+        """Return the first regions of the range ``run``, as many as should be copied in one chunk.
+
+        The chunk is smaller while hosts are writing, while the peer acknowledges slowly, or under a low rate limit. On
+        a full link it does not yield to hosts, because the scheduler then divides the link.
+        """
+        replica = self._replica
+        yields_to_hosts = replica.host_gate.in_flight > self._in_flight and not replica.link.scheduler.is_congested
+        step = min(BUSY_CHUNK_REGIONS if yields_to_hosts else CHUNK_REGIONS, self._window.chunk_regions)
+        rate = replica.copy.throttle.bytes_per_second
+        return run[: max(1, min(step, int(rate * CHUNK_SECONDS) // REGION_BYTES)) if rate else step]
+
+    async def _split_at_holes(self, run: range) -> list[tuple[range, bool]]:
+        """Split the region range ``run`` into allocated and unallocated pieces, so that holes are sent without data.
+
+        Return (regions, is_hole) for each piece. A host may write to a hole before it is sent, so check it again then.
+        """
+        replica = self._replica
+        try:
+            start, length = self._byte_range(run)
+            extents = await replica.volume.block_status(start, length)
+        except VolumeError as error:
+            await replica.suspend(f"the copy failed: {error}")
+            return []
+        known = sum(extent.length_bytes for extent in extents)  # treat the unreported remainder as data
+        mapped = set(replica.dirty.bitmap.regions(start + known, length - known))
+        for extent in extents:
+            if extent.is_mapped:
+                mapped.update(replica.dirty.bitmap.regions(extent.offset_bytes, extent.length_bytes))
+        pieces, begin = [], run.start
+        for region in range(run.start + 1, run.stop + 1):
+            if region == run.stop or (region in mapped) is not (begin in mapped):
+                pieces.append((range(begin, region), begin not in mapped))
+                begin = region
+        return pieces
+
+    async def _copy_range(self, run: range, *, hole: bool) -> None:
+        replica = self._replica
+        while run:
+            await self._window.acquire()
+            try:
+                chunk = run if hole else self._next_chunk(run)
+                run = run[len(chunk) :]
+                if not hole:  # wait outside the gate, so that pair changes are not blocked
+                    await replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
+                    if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
+                        await self._below_flush_limit.wait()
+                if not await self._copy_when_admitted(chunk, hole=hole):
+                    return
+            finally:
+                self._window.release()
+
+    async def _copy_when_admitted(self, chunk: range, *, hole: bool) -> bool:
+        """Copy a chunk in the pieces that the link scheduler admits. Return False if the pair has left COPY."""
+        replica = self._replica
+        if hole or replica.is_fetching:  # no data is sent in this direction
+            return await self._copy_chunk(chunk, hole=hole)
+        with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
+            while chunk:
+                regions = await transfer.admit(len(chunk) * REGION_BYTES, is_divisible=True) // REGION_BYTES
+                if not await self._copy_chunk(chunk[:regions], hole=False):
+                    return False
+                chunk = chunk[regions:]
+        return True
+
+    async def _copy_chunk(self, chunk: range, *, hole: bool) -> bool:
+        """Copy one chunk, and suspend the pair on an error. Return False if the pair had already left COPY."""
+        replica = self._replica
+        await self._enter_gate()
+        try:
+            if replica.state is not PairState.COPY:
+                return False
+            data, started_at = 0 if hole else len(chunk), replica.copy.throttle.clock()
+            in_flight = self._window.on_sent(data)
+            try:
+                await self._transfer(chunk, hole=hole)
+            finally:
+                self._window.on_acked(data, in_flight, replica.copy.throttle.clock() - started_at)
+            if replica.copy.throttle.clock() >= self._checkpoint_at:
+                self._flush_due.set()
+        except (LinkDown, VolumeError) as error:
+            # Do not cancel the other workers, because one could leave the gate with its write still in flight.
+            await replica.suspend(f"the copy failed: {error}")
+        finally:
+            self._leave_gate()
+        return True
+
+    async def _transfer(self, chunk: range, *, hole: bool) -> None:
+        replica = self._replica
+        start, length = self._byte_range(chunk)
+        if replica.is_fetching:
+            if await self._primary.fetch(start, length):
+                self._has_skipped = True
+            self.progress.speed.add(length, replica.copy.throttle.clock())
+            self._count_unflushed(len(chunk))
+            return
+        skipped: list[int] = []
+        held = await replica.range_lock.acquire_exclusive(start, start + length)
+        was_hole = hole
+        try:
+            if hole and not await is_hole(replica.volume, start, length):
+                hole = False  # a host has written there since the scan
+            if hole:
+                await request_done(replica, replica.make_frame(FrameType.WRITE, start, length, WriteFlag.ZEROS))
+                replica.copy.unreadable.forget(start, start + length)
+                self.progress.hole_regions += len(chunk)
+            else:
+                left = chunk
+                while left:
+                    part = self._next_chunk(left) if was_hole else left
+                    skipped += await replica.copy.unreadable.copy_readable(*self._byte_range(part), self._send)
+                    left = left[len(part) :]
+                self._count_unflushed(len(chunk))
+            self._has_skipped = self._has_skipped or bool(skipped)
+            for done in [range(each, each + 1) for each in complete_regions(chunk, skipped)] if skipped else [chunk]:
+                replica.dirty.on_copied(done)
+                self.progress.copied_regions += len(done)
+            self.progress.speed.add(length, replica.copy.throttle.clock())
+        finally:
+            replica.range_lock.release(held)
+
+    def _byte_range(self, regions: range) -> tuple[int, int]:
+        start = regions.start * REGION_BYTES
+        return start, min(regions.stop * REGION_BYTES, self._replica.size_bytes) - start
+
+    async def _send(self, start: int, length: int) -> None:
+        try:
+            data = self._direct.read_now(start, length) if self._direct is not None else None
+            if data is None:
+                data = await self._replica.volume.read(start, length)
+        except MediumFailure as error:
+            raise error if self._replica.has_lost_writes else SourceUnreadable(error) from None
+        await self._replica.rewrite_if_lost(start, data)
+        sent_bytes = await send_sparse(self._replica, start, data)
+        self.progress.sent_bytes += sent_bytes
+        self.progress.hole_regions += (length - sent_bytes) // REGION_BYTES

@@ -1,0 +1,333 @@
+"""The resync images of a consistency group: taken with the commit of a resync, and kept until PAIR (I12). [C]
+
+``storage_model.pair.resync_image`` has the rules for the pair records, and ``image_restore`` the forced takeover.
+
+The volumes are not flushed for an image, so a large cache does not delay the commit. A power loss can therefore remove
+unflushed writes from the image, exactly as it would from the suspended replica. The image stays crash-consistent.
+"""
+
+import logging
+from asyncio import Lock, create_task
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from storage_model.errors import UserError
+from storage_model.pair.agreement import EpochsByPair, RecordsByPair
+from storage_model.pair.record import PairRecord
+from storage_model.pair.resync_image import (
+    carry_image,
+    describe_damage,
+    is_partly_overwritten,
+    needs_image,
+    was_suspended_with,
+)
+from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.timeouts import QUORUM_IMAGE_TIMEOUT_SECONDS, RESYNC_IMAGE_TIMEOUT_SECONDS
+from storage_model.protocol.pair_status import ImageState, ImageStatus
+from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.volume import VolumeError
+from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
+from target.replication.resync.image_restore import ImageRestore, RestoreProgress
+from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
+from target.snapshots.array_snapshots import ArraySnapshots
+
+log = logging.getLogger("pairvol.pair")
+
+_CHANGE_QUERY_SECONDS = 0.5
+"""The time that a commit waits for the list of an image's changes. Ceph must query every object of the volume."""
+
+_Assignments = dict[str, tuple[int, str]]
+"""The new ``image`` and ``image_problem`` of pair records, by pair name."""
+
+
+def describe_inconsistency(replica: Replica) -> str:
+    """Return the reason why no snapshot may be taken of ``replica`` now, or "" if it is an image of a point in time."""
+    if replica.record.is_restoring:
+        return "the restore of its resync image has not finished"
+    if is_partly_overwritten(replica.record, replica.identity.serial):
+        return "it is the target of a copy that has not finished"
+    return _describe_damage(replica)
+
+
+def _describe_damage(replica: Replica) -> str:
+    damage = describe_damage(replica.record, replica.identity.serial)
+    return damage or ("the disk has lost writes" if replica.has_lost_writes else "")
+
+
+class ResyncImages:
+    """The resync images of ``replicas``. ``on_restored`` is called when a takeover's restore has finished."""
+
+    def __init__(
+        self,
+        replicas: ReplicaGroup,
+        snapshots: ArraySnapshots,
+        tasks: BackgroundTasks,
+        wait_for: WaitWithTimeout[Any],
+        on_restored: Callable[[], None],
+    ) -> None:
+        self._replicas = replicas
+        self._snapshots = snapshots
+        self._tasks = tasks
+        self._wait_for = wait_for
+        self._lock = Lock()  # held from the choice of images until the records name them; taken after the write gates
+        self._is_sweep_due = False
+        self._restore = ImageRestore(replicas, snapshots, tasks, on_restored)
+        self._restore.on_ended = self._start_sweep
+
+    def start(self, replica: Replica) -> None:
+        """Resume the restore that a restart has interrupted, and delete the snapshots that no record names."""
+        self._snapshots.on_invalidated[replica.identity.volume_name] = self._start_sweep
+        if replica.record.image or self._list_snapshots(replica):
+            self._start_sweep()
+        self._restore.start([replica])
+
+    def describe(self, replica: Replica) -> ImageStatus | None:
+        """Return the status of the replica's image, or None if it neither has one nor has lost one."""
+        record = replica.record
+        snapshot = self._snapshots.find_record(record.image, replica.identity.volume_name)
+        if snapshot is None or snapshot.state is not SnapshotState.VALID:
+            problem = self._find_problem(record.image) or record.image_problem
+            state = ImageState.LOST if record.is_restoring else ImageState.DROPPED
+            return ImageStatus(state, problem=problem) if problem or record.is_restoring else None
+        kept = int(snapshot.created_at), self._snapshots.get_used_bytes(snapshot)
+        if not record.is_restoring:
+            return ImageStatus(ImageState.RESTORABLE if self._is_needed(record.image) else ImageState.KEPT, *kept)
+        progress = self._restore.progress.get(replica, RestoreProgress())
+        state = ImageState.RESTORE_FAILED if progress.problem else ImageState.RESTORING
+        return ImageStatus(state, *kept, progress.done_bytes, progress.total_bytes, progress.problem)
+
+    def list_holders(self, number: int) -> list[Replica]:
+        """Return the replicas whose records name the image ``number``."""
+        return [replica for replica in self._replicas.values() if replica.record.image == number] if number else []
+
+    def is_restorable(self, number: int) -> bool:
+        """Return True if a forced takeover would restore the image: it is intact, and a holder is inconsistent."""
+        return self._is_needed(number) and not self._find_problem(number)
+
+    def is_restore_running(self, replica: Replica) -> bool:
+        """Return True while a restore may write to the volume of ``replica``, whose pair must then not be changed."""
+        return self._restore.is_running(replica)
+
+    def _find_problem(self, number: int) -> str:
+        """Return the reason why the image ``number`` cannot be restored as a whole, or ""."""
+        holders = self.list_holders(number)
+        for replica in holders:
+            snapshot = self._snapshots.find_record(number, replica.identity.volume_name)
+            if snapshot is None:
+                problem = "its snapshot was deleted"
+            else:
+                is_valid = snapshot.state is SnapshotState.VALID
+                problem = _describe_damage(replica) if is_valid else snapshot.problem
+            if problem:
+                return f"volume {replica.identity.volume_name}: {problem}" if len(holders) > 1 else problem
+        return ""
+
+    def _is_needed(self, number: int) -> bool:
+        return any(is_partly_overwritten(each.record, each.identity.serial) for each in self.list_holders(number))
+
+    def _list_snapshots(self, replica: Replica) -> list[SnapshotRecord]:
+        records = self._snapshots.list_records(volume=replica.identity.volume_name)
+        states = SnapshotState.VALID, SnapshotState.INVALID
+        return [each for each in records if each.kind is SnapshotKind.RESYNC and each.state in states]
+
+    # Commit of epochs
+
+    async def commit(
+        self, epochs: EpochsByPair, change: Callable[[RecordsByPair], RecordsByPair], pairs: Collection[str]
+    ) -> None:
+        """Save ``change``, which commits ``epochs`` to the records of ``pairs``, with the images that they need.
+
+        The caller has closed the write gates of ``epochs``. Raises VolumeError only if the records cannot be saved.
+        """
+        targets = [self._replicas[name] for name in epochs]
+        targets = [
+            each for each in targets if needs_image(each.record, epochs[each.identity.name], each.identity.serial)
+        ]
+        async with self._lock:
+            had_images = any(replica.record.image for replica in self._replicas.values())
+            assigned = await self._release_unusable(targets)
+            try:
+                await self._take_missing(epochs, targets, assigned)
+                resumed = {each.record.image for each in targets}
+                await self._replicas.save(partial(self._apply, epochs, change, resumed, assigned), {*pairs, *assigned})
+            finally:
+                if had_images or assigned:
+                    self._start_sweep()
+        for replica in targets:
+            if (volume := self._snapshots.volumes.get(replica.identity.volume_name)) is not None:
+                volume.chain.expect_writes(replica.dirty.bitmap.copy())
+        self._restore.start([self._replicas[name] for name in epochs if name in self._replicas])
+
+    def _apply(
+        self,
+        epochs: EpochsByPair,
+        change: Callable[[RecordsByPair], RecordsByPair],
+        resumed: Collection[int],
+        assigned: _Assignments,
+        before: RecordsByPair,
+    ) -> RecordsByPair:
+        after = dict(change(before))
+        for name in epochs:
+            old, replica = before[name], self._replicas[name]
+            if self._restore.is_running(replica):  # the epoch was adopted from the peer
+                after[name] = replace(after[name], image=old.image, is_restoring=True)
+            else:
+                is_resumed = old.image in resumed
+                after[name] = carry_image(old, after[name], replica.identity.serial, is_resynced_with_holder=is_resumed)
+        return after | _assign(assigned, {**before, **after})
+
+    async def _release_unusable(self, targets: Sequence[Replica]) -> _Assignments:
+        """Return the changes that release those images of ``targets`` that are damaged or obsolete."""
+        assigned: _Assignments = {}
+        for number in sorted({each.record.image for each in targets if each.record.image}):
+            if problem := self._find_problem(number):
+                assigned |= self._drop(number, problem)
+            elif not self._is_needed(number) and await self._has_changed(number, targets):
+                assigned |= {each.identity.name: (0, "") for each in self.list_holders(number)}
+        return assigned
+
+    async def _has_changed(self, number: int, targets: Sequence[Replica]) -> bool:
+        """Return True if one of the consistent ``targets`` is newer than its image ``number``, or may be."""
+        volumes = [each.identity.volume_name for each in targets if each.record.image == number]
+
+        async def has_changes() -> bool:
+            return any([await self._snapshots.get_snapshots(volume).list_changes(number) for volume in volumes])
+
+        task = create_task(has_changes())
+        try:
+            return bool(await self._wait_for(task, _CHANGE_QUERY_SECONDS))
+        except (TimeoutError, UserError, VolumeError):
+            return True
+        finally:
+            task.cancel()
+
+    async def _take_missing(self, epochs: EpochsByPair, targets: Sequence[Replica], assigned: _Assignments) -> None:
+        """Take images of the consistent ``targets`` that have none, and add the results to ``assigned``."""
+
+        def lacks_image(replica: Replica) -> bool:
+            has_image = replica.record.image and replica.identity.name not in assigned
+            return replica.role is not PairRole.SMPL and not has_image and not describe_inconsistency(replica)
+
+        def belongs_with(replica: Replica, target: Replica) -> bool:
+            if (value := epochs.get(replica.identity.name)) is not None:
+                return value.state is PairState.COPY or value.superseded == replica.identity.serial
+            is_frozen = replica.is_fenced or (replica.role is PairRole.S_VOL and not replica.record.is_s_vol_writable)
+            return is_frozen and was_suspended_with(replica.record, target.record)
+
+        fresh = list(filter(lacks_image, targets))
+        members = [each for each in fresh if each.is_member]
+        images = [[each] for each in fresh if not each.is_member]  # a joining pair fails over alone
+        if members:
+            others = filter(lacks_image, self._replicas.members)
+            images.insert(0, [each for each in others if any(belongs_with(each, target) for target in members)])
+        is_claim = any(
+            value.owner not in (None, self._replicas[name].record.committed.owner) for name, value in epochs.items()
+        )
+        seconds = QUORUM_IMAGE_TIMEOUT_SECONDS if is_claim else RESYNC_IMAGE_TIMEOUT_SECONDS
+        for replicas, (number, problem) in zip(images, await self._take_all(images, seconds), strict=True):
+            assigned |= {each.identity.name: (number, problem) for each in replicas if number or each in fresh}
+            if problem:
+                _log_dropped(", ".join(each.identity.name for each in replicas), problem)
+
+    async def _take_all(self, images: Sequence[Sequence[Replica]], seconds: float) -> list[tuple[int, str]]:
+        """Take one image of each list of replicas, all within ``seconds``. Return the results of :meth:`_take`."""
+        results = [(0, f"its creation took more than {seconds:g} s")] * len(images)
+
+        async def take_in_turn() -> None:
+            for index, replicas in enumerate(images):
+                results[index] = await self._take(replicas)
+
+        if images:
+            task = create_task(take_in_turn())
+            try:
+                with suppress(TimeoutError):
+                    await self._wait_for(task, seconds)
+            finally:
+                if not task.done():  # no record will name the remaining images
+                    self._tasks.add(task)
+                    task.add_done_callback(lambda _: None if task.cancelled() else self._start_sweep())
+        return results.copy()
+
+    async def _take(self, replicas: Sequence[Replica]) -> tuple[int, str]:
+        """Take one image of ``replicas``. Return its number and "", or 0 and the reason for the failure."""
+        identity = replicas[0].identity
+        scope = identity.group if len(replicas) > 1 else identity.name
+        volumes = [each.identity.volume_name for each in replicas]
+        try:
+            return await self._snapshots.create(volumes, scope, RESYNC_IMAGE_NAME, SnapshotKind.RESYNC), ""
+        except (UserError, VolumeError) as error:
+            return 0, f"its creation failed: {error}"
+
+    def _drop(self, number: int, problem: str) -> _Assignments:
+        holders = self.list_holders(number)
+        if self._is_needed(number):
+            _log_dropped(", ".join(each.identity.name for each in holders), problem)
+        return {
+            each.identity.name: (0, problem if is_partly_overwritten(each.record, each.identity.serial) else "")
+            for each in holders
+        }
+
+    # Release
+
+    def on_saved(self) -> None:
+        """Release the images that a change of the pair records has made obsolete or doubtful."""
+        for number in self._list_numbers():
+            if self._is_obsolete(number) or any(map(_describe_damage, self.list_holders(number))):
+                self._start_sweep()
+
+    def _list_numbers(self) -> list[int]:
+        """Return the images that records name, except for those that are being restored."""
+        replicas = self._replicas.values()
+        running = {each.record.image for each in replicas if self._restore.is_running(each)}
+        return sorted({each.record.image for each in replicas if each.record.image} - running)
+
+    def _is_obsolete(self, number: int) -> bool:
+        """Return True if all holders are in PAIR. The pair of an offline volume may be a holder too."""
+        if any(each.state is not PairState.PAIR for each in self.list_holders(number)):
+            return False
+        known = {each.identity.volume_name for each in self._replicas.values()}
+        return all(
+            each.volume in known or each.state.is_deleted for each in self._snapshots.list_records(number=number)
+        )
+
+    def _start_sweep(self) -> None:
+        if not self._is_sweep_due:
+            self._is_sweep_due = True
+            self._tasks.add(create_task(self._sweep()))
+
+    async def _sweep(self) -> None:
+        """Release the obsolete and the damaged images, and then delete the snapshots that no record names."""
+        async with self._lock:
+            self._is_sweep_due = False
+            assigned: _Assignments = {}
+            for number in self._list_numbers():
+                if (problem := self._find_problem(number)) or self._is_obsolete(number):
+                    assigned |= self._drop(number, problem)
+            await self._replicas.save(partial(_assign, assigned), assigned)
+            unnamed: dict[int, list[str]] = {}
+            for replica in self._replicas.values():
+                for snapshot in self._list_snapshots(replica):
+                    if snapshot.number != replica.record.image:
+                        unnamed.setdefault(snapshot.number, []).append(snapshot.volume)
+            for number, volumes in unnamed.items():
+                await self._snapshots.delete(number, wait=False, volumes=volumes)
+
+
+def _assign(assigned: Mapping[str, tuple[int, str]], records: RecordsByPair) -> dict[str, PairRecord]:
+    return {
+        name: replace(records[name], image=number, image_problem=problem)
+        for name, (number, problem) in assigned.items()
+        if name in records
+    }
+
+
+def _log_dropped(pairs: str, problem: str) -> None:
+    log.warning(
+        "pair %s: resync image dropped: %s; this site has no consistent copy until a resync reaches PAIR",
+        pairs,
+        problem,
+    )

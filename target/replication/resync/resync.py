@@ -1,0 +1,174 @@
+"""The effect of a new epoch on a replica: its bitmap is prepared before the commit, and its copy starts after. [C]"""
+
+import logging
+from asyncio import Task, create_task
+from collections.abc import Callable
+
+from storage_model.errors import RemoteProtocolError
+from storage_model.pair.dirty_bitmap import DirtyBitmap
+from storage_model.pair.record import PairEpoch
+from storage_model.pair.states import PairRole, PairState, Side
+from storage_model.protocol.link_frames import Answer, state_frame
+from storage_model.volume import VolumeError
+from target.replication.data_path.copy_report import share_mismatches
+from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.link.interface import LinkDown
+from target.replication.replica.replica import Replica
+from target.replication.resync.copy_task import CopyTask
+from target.runtime.background_tasks import BackgroundTasks
+
+log = logging.getLogger("pairvol.pair")
+
+_EXACT, _COARSE = b"\0", b"\1"
+
+
+class Resync:
+    """Prepares the dirty bitmap for each change of one pair, and starts and stops the pair's background copy.
+
+    Call :meth:`prepare` and :meth:`start` with the replica's change lock held. ``on_copy_done`` is called with the
+    epoch that started a copy, once that copy has brought the pair to PAIR.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        primary: PrimaryVolume,
+        tasks: BackgroundTasks,
+        on_copy_done: Callable[[PairEpoch], None],
+    ) -> None:
+        self._replica = replica
+        self._primary = primary
+        self._tasks = tasks
+        self._on_copy_done = on_copy_done
+        self.task: Task[None] | None = None
+
+    def compress_bitmap(self) -> bytes:
+        """Return the dirty bitmap for the peer: a byte that is 1 if most regions are probably equal, and the bits."""
+        dirty = self._replica.dirty
+        is_coarse = dirty.has_coarse_bits or dirty.has_unflushed
+        return (_COARSE if is_coarse else _EXACT) + dirty.bitmap.copy().compress()
+
+    async def prepare(self, value: PairEpoch, peer_bitmap: bytes | None, *, has_peer_kept_cache: bool = False) -> None:
+        """Durably update the dirty bitmap for a pair change, before its epoch ``value`` is saved as committed.
+
+        For example, a new pair marks all regions dirty, and a resync adds the peer's dirty bits. ``peer_bitmap`` is the
+        peer's compressed bitmap, if it sent one. Raises RemoteProtocolError if that is malformed.
+        ``has_peer_kept_cache`` is True if the peer has confirmed that it has every write that it acknowledged.
+        """
+        replica = self._replica
+        size_bytes = value.size_bytes or replica.volume.size_bytes
+        replica.dirty.resize(size_bytes)
+        if replica.identity.peer_serial in replica.record.rolled_back and value.size_bytes > replica.size_bytes:
+            await replica.dirty.reset(marked=True)  # the added range was made equal before the rollback
+        role = value.role_at(replica.identity.serial)
+        is_source = (role is PairRole.P_VOL) is (value.source is Side.P_VOL)
+        has_lost_writes = self._settle_lost_writes(value, is_source=is_source)
+        if replica.role is PairRole.SMPL or (value.state is PairState.COPY and role is PairRole.P_VOL):
+            replica.dirty.set_cache_lost(is_lost=False)  # the peer counts no region as unflushed from now on
+        elif has_lost_writes:
+            replica.dirty.set_cache_lost(is_lost=True)
+        keeps_unflushed = (
+            has_peer_kept_cache
+            and is_source
+            and replica.role is role is PairRole.P_VOL
+            and not (has_lost_writes or replica.record.disk_failed)
+        )
+        if has_lost_writes and value.state is PairState.COPY and not is_source:
+            # The cache may still return the lost data, so the copy must also rewrite regions that compare equal.
+            await replica.save_lost_writes((replica.identity.serial,))
+        if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
+            await replica.dirty.reset(marked=True)  # a new pair needs a full copy
+        elif value.state is PairState.COPY:
+            if not keeps_unflushed:
+                replica.dirty.invalidate_unflushed()
+            await self._merge(value, peer_bitmap, size_bytes)
+        elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
+            await replica.volume.flush()  # clean regions must be equal on disk, not only in the page cache
+            await replica.dirty.reset(marked=False)
+        elif value.state is PairState.PSUS and role is PairRole.S_VOL and replica.state is not PairState.PSUS:
+            # The P-VOL tracks the uncopied regions. From now on, the S-VOL's bits record only its own writes.
+            await replica.dirty.reset(marked=False)
+        elif value.state is PairState.PSUS:
+            # After a crash, active extents would make the replica count as written since the split.
+            await replica.dirty.save_exact()
+
+    def _settle_lost_writes(self, value: PairEpoch, *, is_source: bool) -> bool:
+        """Return True if the local disk has lost writes, and stop tracking them if the epoch ``value`` resolves that.
+
+        It does if its copy overwrites them, or if an operator has forced this replica to be the source.
+        """
+        replica = self._replica
+        if value.state is not PairState.COPY or (is_source and not (value.is_forced and replica.has_lost_writes)):
+            return replica.has_lost_writes
+        return replica.disk_health.clear_lost_writes()
+
+    async def _merge(self, value: PairEpoch, peer_bitmap: bytes | None, size_bytes: int) -> None:
+        """Durably mark the peer's dirty regions out of sync and, for a repair, the mismatches."""
+        added = DirtyBitmap(size_bytes) if peer_bitmap is None else _decompress_bitmap(peer_bitmap[1:], size_bytes)
+        for start, end in self._replica.record.mismatches if value.is_repair else ():
+            added.set_range(added.regions(start, min(end, size_bytes) - start))
+        await self._replica.dirty.merge(added, is_coarse=peer_bitmap is not None and peer_bitmap[:1] == _COARSE)
+
+    def start(self, value: PairEpoch) -> None:
+        """Start the copy for the newly applied epoch ``value``, if the replica is a P-VOL in COPY."""
+        replica = self._replica
+        replica.copy.unreadable.clear()
+        share_mismatches(replica)
+        if replica.state is PairState.COPY and replica.role is PairRole.P_VOL:
+            self.task = create_task(self._copy(value))
+            self._tasks.add(self.task)
+
+    def stop(self) -> None:
+        """Cancel the background copy, if one is running, because a new pair change is being applied."""
+        if self.task is not None:
+            self.task.cancel()
+            self.task = None
+
+    async def _copy(self, value: PairEpoch) -> None:
+        replica = self._replica
+        differing = len(replica.dirty)
+        copy = CopyTask(replica, self._primary)
+        # The merged bitmap is durable here, so let the S-VOL clear its own. Otherwise its bits would be merged again
+        # if this copy is interrupted.
+        await self._send_state(value.epoch, PairState.COPY)
+        try:
+            is_complete = await copy.run()
+            if is_complete and (differing or replica.dirty.has_unflushed or replica.has_lost_writes):
+                await self._primary.checkpoint()
+        finally:
+            summary = copy.progress.summary(replica.copy.throttle.clock())
+            left = f"; {len(replica.dirty)} of {differing} regions are still out of sync" if len(replica.dirty) else ""
+            log.info("pair %s: copy ended: %s%s", replica.identity.name, summary, left)
+        if replica.state is PairState.PSUE:  # or the peer would show COPY until a host writes
+            await replica.send_suspended()
+        if not is_complete:
+            return
+        async with replica.change_lock:
+            try:
+                if replica.is_in_doubt or not await replica.save_copy_done(value.epoch):
+                    return
+            except VolumeError as error:
+                # Or the pair would stay in COPY with no copy running.
+                await replica.suspend(f"cannot save the state PAIR: {error}")
+                return
+            await self._send_state(value.epoch, PairState.PAIR)
+        self._on_copy_done(value)
+
+    async def _send_state(self, epoch: int, state: PairState) -> None:
+        replica = self._replica
+        if replica.peer.pair is None:
+            return
+        frame = state_frame(replica.peer.pair.ldev, epoch, state, len(replica.dirty))
+        try:
+            reply = await replica.link.request(frame)
+        except LinkDown:
+            return  # the link-loss handler suspends the pair
+        if reply.flags != Answer.DONE:
+            await replica.suspend(f"the peer rejected the change to {state.name} ({reply.answer_name})")
+
+
+def _decompress_bitmap(compressed: bytes, size_bytes: int) -> DirtyBitmap:
+    try:
+        return DirtyBitmap.decompress(compressed, size_bytes)
+    except ValueError as error:
+        raise RemoteProtocolError(f"cannot decompress the peer's dirty bitmap: {error}", 0) from None

@@ -1,0 +1,228 @@
+"""A witness for tests and the demo: a small server for the etcd v3 JSON gateway calls that the array uses. [IO]
+
+It has one member, no TLS and no authentication. Use etcd in production.
+
+    python -m target.replication.witness.embedded --listen 127.0.0.1:2379 --data-dir /tmp/witness
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import re
+import signal
+import sqlite3
+from contextlib import ExitStack, closing
+from http import HTTPStatus
+from pathlib import Path
+
+from storage_model.errors import UserError
+from storage_model.options.address import Address, split_address
+from storage_model.process.standard_streams import print_checked
+from target.replication.witness.transactions import Code, Document, RequestError, execute
+
+MAX_CONNECTIONS = 64
+MAX_HEADER_BYTES = 64 << 10
+MAX_BODY_BYTES = 1536 << 10
+"""The default limit of etcd."""
+CONNECTION_TIMEOUT_SECONDS = 10.0
+"""The time limit for receiving one HTTP request, and for sending its response."""
+
+_CALLS = {"/v3/kv/range": "range", "/v3/kv/put": "put", "/v3/kv/txn": "txn"}
+_REQUEST_LINE = re.compile(r"(\S+) (\S+) HTTP/1\.[01]\r\n")
+_CONTENT_LENGTH = re.compile(r"\r\ncontent-length:[ \t]*(.*?)\r\n", re.IGNORECASE)
+_HTTP_STATUS = {
+    Code.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
+    Code.NOT_FOUND: HTTPStatus.NOT_FOUND,
+    Code.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
+    Code.FAILED_PRECONDITION: HTTPStatus.PRECONDITION_FAILED,
+    Code.UNIMPLEMENTED: HTTPStatus.NOT_IMPLEMENTED,
+    Code.UNAVAILABLE: HTTPStatus.SERVICE_UNAVAILABLE,
+}
+
+
+class _KeyFile:
+    """The keys, in memory and in an SQLite database that stays locked until :meth:`close`. All methods block."""
+
+    def __init__(self, directory: Path) -> None:
+        """Open or create the database. Raises UserError."""
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+            with ExitStack() as on_error:
+                database = sqlite3.connect(directory / "keys.sqlite", timeout=0, check_same_thread=False)
+                on_error.enter_context(closing(database))
+                database.executescript(
+                    "PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
+                    "CREATE TABLE IF NOT EXISTS keys (key BLOB PRIMARY KEY, value BLOB NOT NULL)"
+                )
+                self.keys: dict[bytes, bytes] = dict(database.execute("SELECT key, value FROM keys"))
+                on_error.pop_all()
+        except (OSError, sqlite3.Error) as error:
+            reason = error.strerror if isinstance(error, OSError) else error
+            raise UserError(f"data directory {directory}: {reason}; use a writable directory of its own") from None
+        self._database = database
+
+    def save(self, changes: dict[bytes, bytes]) -> None:
+        """Persist the entries atomically, then update :attr:`keys`. Raises RequestError."""
+        try:
+            with self._database:
+                self._database.executemany("REPLACE INTO keys VALUES (?, ?)", changes.items())
+        except sqlite3.Error as error:
+            raise RequestError(
+                f"cannot persist the keys of the witness's key-value store: {error}", Code.UNAVAILABLE
+            ) from None
+        self.keys.update(changes)
+
+    def close(self) -> None:
+        self._database.close()
+
+
+class EmbeddedWitness:
+    """The server, in the running event loop. It executes one request at a time, and persists before it responds."""
+
+    def __init__(self, directory: Path, address: tuple[str, int] = ("127.0.0.1", 0)) -> None:
+        self.address = Address(*address)
+        """The address to listen on. After :meth:`start` it contains the port that was bound, which a restart reuses."""
+        self._directory = directory
+        self._file: _KeyFile
+        self._server: asyncio.Server | None = None
+        self._lock = asyncio.Lock()
+        self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
+
+    @property
+    def url(self) -> str:
+        """The value for ``endpoints`` in an array's ``[witness]`` section."""
+        return f"http://{self.address}"
+
+    async def start(self) -> None:
+        """Load the keys and listen. Raises UserError."""
+        self._file = await asyncio.to_thread(_KeyFile, self._directory)
+        try:
+            self._server = await asyncio.start_server(self._accept, *self.address, limit=MAX_HEADER_BYTES)
+        except OSError as error:
+            await asyncio.to_thread(self._file.close)
+            reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
+            raise UserError(f"cannot listen on {self.address}: {reason}; use another address") from None
+        self.address = Address(self.address.host, self._server.sockets[0].getsockname()[1])
+
+    async def stop(self) -> None:
+        """Drop all connections, wait for writes in flight, and unlock the directory. Does nothing if stopped."""
+        server, self._server = self._server, None
+        if server is None:
+            return
+        server.close()
+        for writer in self._connections.values():
+            writer.transport.abort()
+        await asyncio.gather(*self._connections)
+        await asyncio.to_thread(self._file.close)
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self._server is None or len(self._connections) >= MAX_CONNECTIONS:
+            writer.transport.abort()
+            return
+        task = asyncio.create_task(self._serve(reader, writer))
+        self._connections[task] = writer
+        task.add_done_callback(self._connections.pop)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Handle requests until one fails, or the client disconnects or times out."""
+        try:
+            status = HTTPStatus.OK
+            while status is HTTPStatus.OK:
+                status, document = await self._respond(reader)
+                writer.write(_http_response(status, document))
+                async with asyncio.timeout(CONNECTION_TIMEOUT_SECONDS):
+                    await writer.drain()
+            writer.write_eof()
+            async with asyncio.timeout(CONNECTION_TIMEOUT_SECONDS):
+                # Closing with unread input would reset the connection, and the client could lose the response.
+                while await reader.read(MAX_HEADER_BYTES):
+                    pass
+                writer.close()
+                await writer.wait_closed()
+        except (OSError, EOFError):  # the client disconnected or timed out
+            writer.transport.abort()
+
+    async def _respond(self, reader: asyncio.StreamReader) -> tuple[HTTPStatus, Document]:
+        try:
+            async with asyncio.timeout(CONNECTION_TIMEOUT_SECONDS):
+                call, request = await _read_request(reader)
+            async with self._lock:
+                response, changes = execute(call, request, self._file.keys)
+                if changes:
+                    await asyncio.to_thread(self._file.save, changes)
+        except RequestError as error:
+            message = f"embedded witness: {error}"
+            return _HTTP_STATUS[error.code], {"error": message, "message": message, "code": error.code}
+        return HTTPStatus.OK, response
+
+
+async def _read_request(reader: asyncio.StreamReader) -> tuple[str, object]:
+    """Read one HTTP request, and return the name of the etcd call and its decoded JSON body.
+
+    Raises RequestError, OSError or EOFError.
+    """
+    try:
+        header = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
+    except asyncio.LimitOverrunError:
+        raise RequestError(f"request is too large: the header limit is {MAX_HEADER_BYTES} bytes") from None
+    request_line, length = _REQUEST_LINE.match(header), _CONTENT_LENGTH.search(header)
+    if request_line is None:
+        raise RequestError("not an HTTP/1 request")
+    method, path = request_line.groups()
+    if path == "/v3/auth/authenticate":
+        raise RequestError("authentication is not enabled", Code.FAILED_PRECONDITION)
+    if method != "POST" or path not in _CALLS:
+        raise RequestError(f"not found: only POST to {', '.join(_CALLS)} is implemented", Code.NOT_FOUND)
+    if length is None or not re.fullmatch("[0-9]{1,9}", length[1]):
+        raise RequestError("Content-Length is missing or invalid")
+    if int(length[1]) > MAX_BODY_BYTES:
+        raise RequestError(f"request is too large: the limit is {MAX_BODY_BYTES} bytes")
+    body = await reader.readexactly(int(length[1]))
+    try:
+        return _CALLS[path], json.loads(body or b"{}")
+    except (ValueError, RecursionError):
+        raise RequestError("the body is not valid JSON") from None
+
+
+def _http_response(status: HTTPStatus, document: Document) -> bytes:
+    body = json.dumps(document).encode()
+    header = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+    connection = "keep-alive" if status is HTTPStatus.OK else "close"
+    return f"{header}\r\nConnection: {connection}\r\n\r\n".encode() + body
+
+
+async def _serve_until_signal(witness: EmbeddedWitness) -> None:
+    stopping = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+    await witness.start()
+    try:
+        print_checked(witness.url, "ready")
+        await stopping.wait()
+    finally:
+        await witness.stop()
+
+
+def main() -> None:
+    """Run the witness as a process."""
+    parser = argparse.ArgumentParser(
+        prog="python -m target.replication.witness.embedded",
+        description="A witness for tests and demos, without TLS, authentication or redundancy. Use etcd in production. "
+        'Prints its URL and a line "ready", then serves until SIGINT or SIGTERM.',
+    )
+    parser.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:2379", help="default: %(default)s")
+    parser.add_argument("--data-dir", metavar="DIR", type=Path, required=True, help="directory for the keys")
+    arguments = parser.parse_args()
+    try:
+        address = split_address(arguments.listen)
+    except ValueError as error:
+        parser.exit(2, f"embedded witness: --listen {arguments.listen}: {error}\n")
+    try:
+        asyncio.run(_serve_until_signal(EmbeddedWitness(arguments.data_dir, address)))
+    except UserError as error:
+        parser.exit(2, f"embedded witness: {error}\n")
+
+
+if __name__ == "__main__":
+    main()

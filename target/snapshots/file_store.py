@@ -1,0 +1,222 @@
+"""The side files of a volume's snapshots, as sparse files in a directory. [IO]"""
+
+import errno
+import logging
+import os
+import re
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+from weakref import WeakSet
+
+from storage_model.errors import UserError
+from storage_model.options.sizes import format_bytes
+from storage_model.snapshot import compute_reserve_bytes
+from storage_model.volume import MediumFailure, SpaceExhausted, Volume
+from target.runtime.worker_threads import SharedWorkerThreads, WorkerThreads
+from target.volumes.file_system import sync_parent_directory
+from target.volumes.file_volume import FileVolume
+
+log = logging.getLogger("pairvol.snapshot")
+
+_MEASUREMENT_SECONDS = 0.05
+"""How long a measurement of the free space is used."""
+_MAX_THREADS = 4
+_BLOCK_LENGTH = 512
+_NAME = re.compile(r"(?P<owner>[0-9a-f]+-[0-9a-f]+)\.(?P<number>[0-9]+)(?P<overlay>\.overlay)?")
+_OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
+
+_T = TypeVar("_T")
+
+
+def directory_beside(volume: Path) -> Path:
+    """Return the directory for the side files of a volume file."""
+    return Path(f"{os.path.realpath(volume)}.snapshots")
+
+
+def check_has_no_side_files(name: str, volume: Path) -> None:
+    """Raise UserError if the file of a volume that an array without a state directory would write has snapshots."""
+    if _list_side_files(directory := directory_beside(volume)):
+        raise UserError(
+            f"volume {name}: it has snapshots, which writes without their state directory would damage; add"
+            f" --state-dir, make the volume write-protected, or delete them: rm -r {directory}"
+        )
+
+
+def _list_side_files(directory: Path) -> list[re.Match[str]]:
+    """Return the parsed names of the side files in a directory. An unreadable directory has none. Blocks."""
+    try:
+        return [match for name in os.listdir(directory) if (match := _NAME.fullmatch(name))]
+    except OSError:
+        return []
+
+
+class SideFileDirectory:
+    """A ``SideFileStore`` in ``directory``, which exists only while it has files. All files share a few threads.
+
+    The file names start with ``owner``, which identifies the catalog and the volume.
+    """
+
+    def __init__(self, directory: Path, owner: str) -> None:
+        self.directory = directory
+        self._owner = owner
+        self._found: list[int] = []
+        self._threads = WorkerThreads(_MAX_THREADS, "snapshots")
+        self._directory_thread = WorkerThreads(1, "snapshots")  # serialises the changes of the directory
+        self._files: WeakSet[FileVolume] = WeakSet()
+        self._deletion_lock = threading.Lock()
+        self._free_bytes, self._reserve_bytes, self._measured_at = 0, 0, 0.0
+        self.device: int | None = None
+        """The ID of the file system, once a file has been opened."""
+
+    @property
+    def is_stalled(self) -> bool:
+        """True while the disk blocks a write to a side file."""
+        return any(file.is_stalled for file in self._files)
+
+    def scan(self, *, is_writable: bool) -> None:
+        """Find the existing side files. Blocks.
+
+        Those of another catalog or an earlier volume would miss the coming writes, so they are deleted if the volume
+        ``is_writable``.
+        """
+        for name in _list_side_files(self.directory):
+            path = self.directory / name.string
+            if name["owner"] == self._owner:
+                self._found.append(-int(name["number"]) if name["overlay"] else int(name["number"]))
+            elif is_writable:
+                log.warning("side file %s: belongs to another state directory or volume file; deleting it", path)
+                with suppress(OSError):  # its catalog still detects the volume's new mtime
+                    _delete_file(path)
+
+    async def list_numbers(self) -> Collection[int]:
+        return self._found
+
+    async def create(self, number: int, size_bytes: int) -> Volume:
+        self._files.add(file := await self._run(partial(self._create, number, size_bytes)))
+        return file
+
+    async def open(self, number: int) -> Volume:
+        file = await self._run(lambda: self._make_volume(os.open(self._path(number), _OPEN_FLAGS), number))
+        self._files.add(file)
+        return file
+
+    async def delete(self, number: int) -> None:
+        await self._run(partial(self.delete_now, number))
+        await self._run(self._remove_directory)
+
+    def delete_now(self, number: int) -> None:
+        """Durably delete a file and free its space, although it is open. Blocks; thread-safe. Raises OSError."""
+        with self._deletion_lock:
+            self._delete(number)
+
+    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
+        reserves, is_old = 2 if is_overlay else 1, time.monotonic() > self._measured_at + _MEASUREMENT_SECONDS
+        if is_old or length_bytes > self._free_bytes - reserves * self._reserve_bytes:
+            self._free_bytes, self._reserve_bytes = await self._run(self._measure)
+            self._measured_at = time.monotonic()
+            free_bytes, reserve_bytes = self._free_bytes, reserves * self._reserve_bytes
+            if length_bytes > free_bytes - reserve_bytes:
+                raise SpaceExhausted(
+                    f"{format_bytes(length_bytes)} is needed, but the file system of {self.directory} has"
+                    f" {format_bytes(free_bytes)} free, and snapshots leave {format_bytes(reserve_bytes)} for other"
+                    " data; free some space, or delete a snapshot"
+                )
+        self._free_bytes -= length_bytes
+
+    def close(self) -> None:
+        """Let the threads end. The files must have been closed."""
+        self._threads.abandon()
+        self._directory_thread.abandon()
+
+    async def _run(self, work: Callable[[], _T]) -> _T:
+        try:
+            return await self._directory_thread.run(work)
+        except OSError as error:
+            kind = SpaceExhausted if error.errno in (errno.ENOSPC, errno.EDQUOT) else MediumFailure
+            raise kind(f"{error.filename or self.directory}: {error.strerror}") from error
+
+    # The following methods block.
+
+    def _path(self, number: int) -> Path:
+        return self.directory / f"{self._owner}.{abs(number)}{'.overlay' if number < 0 else ''}"
+
+    def _measure(self) -> tuple[int, int]:
+        """Return the free and the reserved bytes of the file system."""
+        space = os.statvfs(next(filter(os.path.lexists, (self.directory, *self.directory.parents))))
+        if not space.f_blocks:  # it has no limit, or reports none
+            return 1 << 62, 0
+        return space.f_bavail * space.f_frsize, compute_reserve_bytes(space.f_blocks * space.f_frsize)
+
+    def _create(self, number: int, size_bytes: int) -> FileVolume:
+        for directory in (self.directory.parent, self.directory):
+            if not directory.is_dir():
+                directory.mkdir(0o700, exist_ok=True)
+                sync_parent_directory(directory)
+        descriptor = os.open(self._path(number), _OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
+        try:
+            os.ftruncate(descriptor, size_bytes)
+            sync_parent_directory(self._path(number))
+        except OSError:
+            os.close(descriptor)
+            raise
+        return self._make_volume(descriptor, number)
+
+    def _make_volume(self, descriptor: int, number: int) -> FileVolume:
+        status, threads = os.fstat(descriptor), SharedWorkerThreads(self._threads)
+        self.device = status.st_dev
+        return FileVolume(descriptor, self._path(number), status.st_size, _BLOCK_LENGTH, False, True, "", threads)
+
+    def _delete(self, number: int) -> None:
+        _delete_file(self._path(number))
+
+    def _remove_directory(self) -> None:
+        with suppress(OSError):  # it has other files
+            self.directory.rmdir()
+
+
+class TemporarySideFiles(SideFileDirectory):
+    """Side files without names in the existing ``directory``. They vanish with the process, even if it is killed."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, "temporary-snapshot")
+        self._descriptors: dict[int, int] = {}
+
+    def close(self) -> None:
+        super().close()
+        while self._descriptors:
+            os.close(self._descriptors.popitem()[1])
+
+    def _remove_directory(self) -> None:
+        return
+
+    def _delete(self, number: int) -> None:
+        if (descriptor := self._descriptors.pop(number, None)) is not None:
+            try:
+                os.ftruncate(descriptor, 0)
+            finally:
+                os.close(descriptor)
+
+    def _create(self, number: int, size_bytes: int) -> FileVolume:
+        with tempfile.TemporaryFile(dir=self.directory) as file:
+            file.truncate(size_bytes)
+            self._descriptors[number] = os.dup(file.fileno())
+            return self._make_volume(os.dup(file.fileno()), number)
+
+
+def _delete_file(path: Path) -> None:
+    with ExitStack() as stack:
+        descriptor = None
+        with suppress(OSError):
+            descriptor = os.open(path, _OPEN_FLAGS)
+            stack.callback(os.close, descriptor)
+        with suppress(FileNotFoundError, NotADirectoryError):
+            path.unlink(missing_ok=True)
+            sync_parent_directory(path)
+        if descriptor is not None and not os.fstat(descriptor).st_nlink:
+            os.ftruncate(descriptor, 0)  # otherwise the last close would free the space, on the event loop

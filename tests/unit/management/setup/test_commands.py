@@ -1,0 +1,168 @@
+"""``pairvol init``, ``join`` and ``token`` without a running array."""
+
+import json
+import os
+import subprocess
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.processes import ROOT, free_port
+from target.cli.array import load_configuration
+from target.cli.pairvol import main
+from target.configuration.config import ArrayConfig
+from target.configuration.portals import all_portal_groups
+from target.management.setup.site_directory import SiteDirectory
+from target.management.setup.token import JoinToken
+from tests.support.link_certificates import Authority
+
+Run = Callable[[str], dict]
+Refused = Callable[[str], str]
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Run a command line that must succeed, and return its JSON result."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(line: str) -> dict:
+        assert main([*line.split(), "--json"]) == 0, capsys.readouterr().err
+        return json.loads(capsys.readouterr().out)
+
+    return run
+
+
+@pytest.fixture
+def refused(run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Refused:
+    """Run a command line that must fail with one line and change no file, and return that line."""
+
+    def refused(line: str) -> str:
+        before = snapshot(tmp_path)
+        assert main(line.split()) == 2
+        output, error = capsys.readouterr()
+        assert (output, error.count("\n"), snapshot(tmp_path)) == ("", 1, before)
+        return error
+
+    return refused
+
+
+@pytest.fixture
+def init() -> str:
+    return f"init berlin --address 127.0.0.1 --state-dir a --link-port {free_port()}"
+
+
+def snapshot(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != "lock"}
+
+
+def load(state_dir: str) -> ArrayConfig:
+    return load_configuration(["--state-dir", state_dir])[0]
+
+
+def test_sites_get_distinct_identities_and_admit_only_the_administrator(run: Run, init: str) -> None:
+    joined = run(f"join Paris_2 --address 127.0.0.2 --state-dir b --http 0.0.0.0:8080 {run(init)['token']}")
+    assert joined["status"] == "pending" and Path(joined["http_password_file"]).read_text()
+    berlin, paris = load("a"), load("b")
+    assert berlin.serial < paris.serial and paris.iqn == f"iqn.2026-11.org.pairvol:paris-2-{paris.serial}"
+    tags = [[group.tag for group in all_portal_groups(each.portals, each.portal_groups)] for each in (berlin, paris)]
+    assert tags == [[1], [2]]
+    assert all(rule.admin and rule.chap for (rule,) in (berlin.access, paris.access))
+
+
+def test_repeated_init_keeps_identity_and_settings_and_can_correct_the_address(
+    run: Run, init: str, tmp_path: Path
+) -> None:
+    files = Authority(tmp_path).issue("client", None)
+    tls = f"--witness-ca {files.ca} --witness-certificate {files.certificate} --witness-key {files.private_key}"
+    first = run(f"{init} --witness https://192.0.2.9 {tls}")
+    files.private_key.unlink()
+    before = snapshot(tmp_path)
+    second = run("init berlin --address 127.0.0.1 --state-dir a")
+    assert [path.name for path, data in snapshot(tmp_path).items() if before[path] != data] == ["setup.json"]
+    assert first["token"] != second["token"] and second["witness"] == ["https://192.0.2.9"]
+    witness = load("a").witness
+    assert witness is not None and Path(str(witness.private_key_file)).parent == tmp_path / "a/secrets"
+    third = run("init berlin --address 127.0.0.3 --state-dir a")
+    assert (third["serial"], JoinToken.decode(third["token"]).address.host) == (first["serial"], "127.0.0.3")
+
+
+def test_directory_of_another_site_is_refused(run: Run, refused: Refused, init: str) -> None:
+    token, foreign = run(init)["token"], run(init.replace("--state-dir a", "--state-dir c"))["token"]
+    run(f"join paris --address 127.0.0.2 --state-dir b {token}")
+    assert "belongs to site berlin; choose an empty" in refused("init rome --address 127.0.0.1 --state-dir a")
+    assert "belongs to site berlin" in refused(f"join paris --address 127.0.0.2 --state-dir a {token}")
+    assert "which is joining" in refused("init paris --address 127.0.0.2 --state-dir b")
+    assert "this token is not for" in refused(f"join paris --address 127.0.0.2 --state-dir b {foreign}")
+    assert "where you ran pairvol init" in refused("token --state-dir b")
+    Path("old").mkdir()
+    Path("old/metadata.sqlite").touch()
+    assert "did not set up" in refused("init rome --address 127.0.0.1 --state-dir old")
+    with SiteDirectory(Path("a")).try_lock():
+        assert "an array is running" in refused(f"{init} --iscsi-port 1")
+        assert "stop the array first" in refused(f"{init} --witness http://192.0.2.9")
+        assert run(init)["token"]
+
+
+def test_bad_input_gets_one_line_and_changes_nothing(run: Run, refused: Refused, init: str) -> None:
+    first = run(init)
+    token, join = first["token"], "join paris --state-dir b --address"
+    expired = replace(JoinToken.decode(token), expires_at=1).encode()
+    for line, message in {
+        f"{join} 127.0.0.2 {token[:-1]}": "mistyped or incomplete",
+        f"{join} 127.0.0.2 {expired}": "has expired; for a new token, run at berlin: pairvol token",
+        f"{join} 127.0.0.1 --link-port {first['link'].split(':')[1]} {token}": "another --address or --link-port",
+        f"{join} 127.0.0.2 --link-port 3260 {token}": "cannot share port 3260",
+        f"{join} 127.0.0.2 --file db {token}": "give VOLUME=PATH",
+        f"{join} 127.0.0.2:3260 {token}": "without a port",
+        f"{join} 0.0.0.0 {token}": "the address that the other site connects to",
+        f"join berlin --state-dir b --address 127.0.0.2 {token}": "give this site another name",
+        f"{init} --iscsi-port 0": "not a port number",
+        f"{init} --witness 192.0.2.9": "--witness: '192.0.2.9' is not the URL",
+        f"{init} --witness https://w --witness-key k": "--witness-certificate and --witness-key must be set together",
+        f"{init} --witness-user u": "--witness-user requires --witness",
+        init.replace("berlin", "a/b"): "SITE",
+    }.items():
+        assert message in refused(line), line
+
+
+def test_password_in_a_witness_url_is_not_repeated(refused: Refused, init: str) -> None:
+    line = refused(f"{init} --witness http://etcd:swordfish@192.0.2.9")
+    assert "must not contain an account" in line and "swordfish" not in line
+
+
+def test_init_that_crashes_at_any_write_is_completed_by_repeating_it(
+    run: Run, init: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replace_file, allowed = SiteDirectory._replace_file, 0
+
+    def crash(*arguments) -> None:
+        nonlocal allowed
+        if (allowed := allowed - 1) == -1:
+            raise SystemError("crash")
+        replace_file(*arguments)
+
+    monkeypatch.setattr(SiteDirectory, "_replace_file", crash)
+    for writes in range(9):
+        allowed, line = writes, f"{init} --witness http://192.0.2.9 --state-dir {writes}"
+        with pytest.raises(SystemError):
+            run(line)
+        serial = run(line)["serial"]
+        assert load(str(writes)).serial == serial and SiteDirectory(Path(str(writes))).load_certificate(serial)
+
+
+def test_container_starts_an_initialised_site_without_further_options(tmp_path: Path) -> None:
+    for name in ("pairvol", "pairvol-array"):
+        (tmp_path / name).write_text(f'#!/bin/sh\necho {name} "$@"\n')
+        (tmp_path / name).chmod(0o755)
+
+    def started(*arguments: str) -> str:
+        environment = {"PATH": f"{tmp_path}:{os.defpath}", "PAIRVOL_STATE_DIR": "."}
+        command = ["sh", str(ROOT / "scripts/service/container-entrypoint"), *arguments]
+        return subprocess.check_output(command, env=environment, cwd=tmp_path, text=True, timeout=60).strip()
+
+    assert started() == "pairvol-array --portal 0.0.0.0:3260 --state-dir . --volume 1G"
+    assert started("init", "berlin") == "pairvol init berlin"
+    SiteDirectory(tmp_path).write({"site": {}})
+    assert started() == "pairvol-array"

@@ -1,0 +1,274 @@
+"""Automatic resync after a fault, and the rule that a stale replica is never promoted silently."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.link_frames import FrameType, StateFlag
+from storage_model.protocol.pair_status import StatusFlag
+from storage_model.volume import MediumFailure
+from target.replication.replica.replica_group import ClosedGates
+from tests.support.group_in_memory import Group
+from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
+
+
+def enable_auto_resync(*sites: Site) -> None:
+    """Enable automatic resync without backoff. Call again after a restart, which creates a new group."""
+    for site in sites:
+        site.control.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+
+
+async def mirroring(*, quorum: bool = False, fence: FenceLevel = FenceLevel.NEVER) -> Pair:
+    pair = Pair(fence, quorum=quorum)
+    await pair.start()
+    enable_auto_resync(pair.a, pair.b)
+    await pair.mirror()
+    return pair
+
+
+async def cut(pair: Pair) -> None:
+    pair.wire.cut()
+    await pair.until(PairState.PSUE)
+
+
+async def test_pair_resyncs_after_link_flap() -> None:
+    pair = await mirroring()
+    await cut(pair)
+    assert await pair.a.write(3, "meanwhile")
+    await pair.connect()
+    await pair.until(PairState.PAIR)
+    assert await pair.b.medium(3) == "meanwhile"
+    assert not pair.b.replica.record.ahead
+    await pair.stop()
+
+
+async def test_interrupted_copy_from_s_vol_resumes_from_consistent_replica() -> None:
+    pair = await mirroring()
+    await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
+    await pair.until(PairState.PSUS)
+    assert await pair.b.write(3, "at B") and await pair.a.write(9, "at A")
+    pair.wire.cut_at(is_type(FrameType.READ), delivered=False)
+    await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
+    await pair.until(PairState.PSUE)
+    await pair.connect()
+    await pair.until(PairState.PAIR)
+    assert await pair.a.read(3) == "at B" and await pair.a.read(9) == ""
+    await pair.stop()
+
+
+async def test_released_quorum_pair_is_armed_after_resync() -> None:
+    pair = await mirroring(quorum=True)
+    await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
+    await pair.until(PairState.PSUS)
+    assert await pair.b.write(3, "at B")
+    pair.wire.cut_at(is_type(FrameType.READ), delivered=False)
+    await pair.b.claim()
+    await pair.b.control.on_release(pair.b.nexus())
+    await pair.connect()
+    await pair.until(PairState.PSUS)
+    assert pair.b.owner is None and await pair.a.medium(3) == "at B"
+    await pair.stop()
+
+
+@pytest.mark.parametrize("crashed", ["", "a", "b"])
+async def test_takeover_at_stale_replica_requires_force_and_changes_wwid(crashed: str) -> None:
+    """B learns on reconnect that it is stale, and the link fails again before any data is copied."""
+    pair = Pair(quorum=False)
+    a, b = pair.a, pair.b
+    for site in (a, b):
+        site.identity = replace(site.identity, volume_id=site.serial)
+    await pair.start()
+    await pair.mirror()
+    await cut(pair)
+    assert await a.write(3, "only at A")
+    assert not b.replica.record.ahead, "B has no way to detect the write"
+    await pair.connect()
+    assert b.replica.record.ahead == (a.serial,)
+    assert b.control.status().flags & StatusFlag.STALE and a.control.status().flags & StatusFlag.PEER_STALE
+    await cut(pair)
+    if crashed:
+        site = {"a": a, "b": b}[crashed]
+        await site.crash()
+        await site.start()
+    assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.STALE
+    before = b.replica.wwid
+    await b.do(PairVerb.TAKEOVER, force=True)
+    assert b.replica.role is PairRole.P_VOL
+    assert b.replica.wwid not in ("", before), "hosts that used the old WWID must rescan"
+    await pair.connect()
+    assert a.replica.wwid == b.replica.wwid
+    assert a.control.status().flags & b.control.status().flags & StatusFlag.SPLIT_BRAIN
+    await pair.stop()
+
+
+async def test_takeover_at_in_sync_replica_keeps_wwid() -> None:
+    pair = Pair(quorum=False)
+    for site in (pair.a, pair.b):
+        site.identity = replace(site.identity, volume_id=site.serial)
+    await pair.start()
+    await pair.mirror()
+    await cut(pair)
+    before = pair.b.replica.wwid
+    await pair.b.do(PairVerb.TAKEOVER)
+    assert pair.b.replica.wwid == before == pair.a.replica.wwid != ""
+    await pair.stop()
+
+
+async def test_s_vol_is_marked_stale_before_unmirrored_write_completes() -> None:
+    """The S-VOL's disk fails while the link stays up."""
+    pair = await mirroring()
+    a, b = pair.a, pair.b
+    b.disk.volume.write = failing  # type: ignore[method-assign]
+    pair.wire.carried.clear()
+    assert await a.write(3, "only at A")
+    assert b.replica.record.ahead == b.disk.record.ahead == (a.serial,)
+    notified = [frame for frame in pair.wire.carried if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE]
+    assert len(notified) == 1
+    assert await a.write(4, "and more")
+    assert len([frame for frame in pair.wire.carried if frame.type is FrameType.STATE]) == 1, "once"
+    del b.disk.volume.write
+    await pair.stop()
+
+
+async def test_stale_notification_does_not_deadlock_with_state_change() -> None:
+    """A state change holds the change lock while it drains frames, so no in-flight frame may wait for that lock."""
+    pair = await mirroring()
+    replica = pair.b.replica
+    stale_frame = replica.make_frame(FrameType.STATE, length_bytes=PairState.PSUE, flags=StateFlag.STALE)
+    async with replica.change_lock:
+        notified = asyncio.create_task(pair.b.control.pair.s_vol.receive(stale_frame))
+        async with asyncio.timeout(5), ClosedGates([replica.peer_gate]):
+            assert not replica.record.ahead
+    await notified
+    assert replica.record.ahead == (pair.a.serial,)
+    await pair.stop()
+
+
+async def failing(*_: object, **__: object) -> None:
+    raise MediumFailure("no more blocks")
+
+
+async def test_equal_copies_are_no_split_brain_after_a_crash() -> None:
+    """A mirrored write has left write-intent bits, but no write was acknowledged by one replica alone."""
+    pair = await mirroring()
+    a, b = pair.a, pair.b
+    assert await a.write(3, "both")
+    await a.crash()
+    await pair.quiet()
+    await b.do(PairVerb.TAKEOVER)
+    await a.start()
+    enable_auto_resync(a)
+    assert len(a.replica.dirty)
+    await pair.connect()
+    await pair.until(PairState.PAIR)
+    assert b.replica.role is PairRole.P_VOL and await a.medium(3) == "both"
+    assert not b.control.status().flags & (StatusFlag.SPLIT_BRAIN | StatusFlag.PEER_SUPERSEDED)
+    await pair.stop()
+
+
+@pytest.mark.parametrize("split", [False, True])
+async def test_writes_held_only_by_superseded_replica_are_not_overwritten(split: bool) -> None:
+    pair = await mirroring()
+    a, b = pair.a, pair.b
+    if split:
+        await a.do(PairVerb.SPLIT)
+        await pair.until(PairState.PSUS)
+    pair.wire.cut()
+    await pair.quiet()
+    assert await a.write(3, "only at A")
+    await b.do(PairVerb.TAKEOVER)
+    for _ in range(2):
+        await pair.connect()
+        assert (a.replica.state, b.replica.state) == (PairState.PSUE, PairState.PSUE)
+        assert a.control.status().flags & b.control.status().flags & StatusFlag.SPLIT_BRAIN
+        await a.crash()
+        await a.start()
+        enable_auto_resync(a)
+    assert await a.medium(3) == "only at A"
+    await pair.stop()
+
+
+async def test_group_resyncs_in_one_epoch_except_for_split_pairs() -> None:
+    group = Group()
+    await group.start()
+    for site in (group.a, group.b):
+        site.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+    await group.mirror()
+    before = group.a.epochs
+    group.wire.cut()
+    await group.until(PairState.PSUE)
+    await group.connect()
+    await group.until(PairState.PAIR)
+    assert group.a.epochs == {name: epoch + 1 for name, epoch in before.items()}
+    await group.a.members["log"].do(PairVerb.SPLIT)
+    group.wire.cut()
+    await group.quiet()
+    await group.connect()
+    await group.quiet()
+    states = {name: member.replica.state for name, member in group.b.members.items()}
+    assert states == {"data": PairState.PAIR, "index": PairState.PAIR, "log": PairState.PSUS}
+    await group.stop()
+
+
+async def test_resync_is_retried_while_volume_is_busy() -> None:
+    pair = await mirroring()
+    resume, slept = asyncio.Event(), list[float]()
+
+    async def sleep(seconds: float) -> None:
+        slept.append(seconds)
+        await resume.wait()
+
+    pair.a.control.group.enable_auto_resync(sleep)
+    pair.b.replica.hooks.is_busy = lambda: not resume.is_set()
+    await cut(pair)
+    await pair.connect()
+    assert pair.a.replica.state is PairState.PSUE and len(slept) == 1
+    resume.set()
+    await pair.until(PairState.PAIR)
+    await pair.stop()
+
+
+async def test_claim_withdrawn_while_in_doubt_does_not_block_resync() -> None:
+    """B has committed the claim of A's host, A is still in doubt, and the host has withdrawn the claim."""
+    pair = Pair()
+    a, b = pair.a, pair.b
+    await pair.start()
+    enable_auto_resync(a, b)
+    await pair.arm()
+    pair.wire.cut_at(answers_proposal(pair.wire), delivered=False)
+    assert await refusal(a.claim()) is not None
+    await a.control.withdraw(a.nexus())
+    await pair.quiet()
+    await pair.wire.connect()
+    pair.wire.cut_at(lambda frame: frame.type is FrameType.PAIR_STATUS and frame.pair == a.ldev, delivered=False)
+    await pair.quiet()
+    assert b.owner == a.nexus() and a.owner is None
+    await pair.connect()
+    await pair.until(PairState.PSUS)
+    assert a.owner is None
+    await pair.stop()
+
+
+@pytest.mark.parametrize("reconnected", [False, True])
+async def test_release_in_psue_arms_pair_after_resync(reconnected: bool) -> None:
+    """Otherwise no host could claim the volume until an operator splits the pair."""
+    pair = Pair()
+    a = pair.a
+    await pair.start()
+    await pair.arm()
+    await a.claim()
+    await pair.until(PairState.PAIR)
+    await cut(pair)
+    if reconnected:
+        await pair.connect()
+    enable_auto_resync(a, pair.b)
+    await a.control.on_release(a.nexus())
+    if reconnected:
+        assert a.replica.state is PairState.PSUE and a.owner is None
+        await cut(pair)
+    await pair.connect()
+    await pair.until(PairState.PSUS)
+    assert a.owner is None
+    await pair.stop()

@@ -1,0 +1,174 @@
+"""The fast path under reservations: the admission check decides, and PREEMPT AND ABORT covers write batches (I6)."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.standards.scsi_task import ScsiStatus
+from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
+from target.replication.replica.disk_watchdog import DiskWatchdog
+from target.scsi.unit.task import TaskOutcome
+from tests.support.fake_volumes import PlainVolume
+from tests.support.pair_in_memory import BLOCK, Site, block
+from tests.support.plain_write import execute_batched
+from tests.support.reserving_hosts import (
+    EXCLUSIVE_ACCESS,
+    GOOD,
+    PREEMPT_AND_ABORT,
+    WRITE,
+    WRITE_EXCLUSIVE,
+    Host,
+    host,
+)
+from tests.support.stretched_in_memory import Registers, Stretched, reserve, write
+
+SITES = pytest.mark.parametrize("name", ["a", "b"])
+
+
+@pytest.fixture
+async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
+    monkeypatch.setattr(DiskWatchdog, "tick", lambda self: None)  # a stall lasts until the test ends it
+    pair = Stretched(Registers())
+    for site in (pair.a, pair.b):
+        site.disk.volume = PlainVolume()
+    await pair.start()
+    await pair.mirror()
+    assert await write(pair.b, 0, "old")
+    yield pair
+    await pair.stop()
+
+
+async def register(holder_site: Site, rival_site: Site, kind: int = EXCLUSIVE_ACCESS) -> tuple[Host, Host]:
+    """Return the holder of a new persistent reservation, and another registrant."""
+    holder, rival = host(holder_site, "holder", 1), host(rival_site, "rival", 2)
+    assert (await holder.register(), await rival.register(), await holder.reserve(kind)) == (GOOD, GOOD, GOOD)
+    return holder, rival
+
+
+def start_write(writer: Host) -> "asyncio.Task[TaskOutcome]":
+    return asyncio.create_task(execute_batched(writer.site.server, writer.task(WRITE, block("new"))))
+
+
+async def texts(pair: Stretched) -> set[str]:
+    return {await site.medium(0) for site in (pair.a, pair.b)}
+
+
+def can_write(writer: Host) -> bool | None:
+    """Return whether the host may write on the fast path, or None if it may not read there either."""
+    unit = writer.site.server.fast_path_unit(writer.nexus, 0)
+    return None if unit is None else unit.is_writable
+
+
+@SITES
+@pytest.mark.parametrize(("kind", "rival_access"), [(EXCLUSIVE_ACCESS, None), (WRITE_EXCLUSIVE, False)])
+async def test_fast_path_grants_the_access_of_the_reservation(
+    pair: Stretched, name: str, kind: int, rival_access: bool | None
+) -> None:
+    holder, rival = await register(getattr(pair, name), getattr(pair, name), kind)
+    assert (can_write(holder), can_write(rival)) == (True, rival_access)
+    assert (await start_write(holder)).status is GOOD
+    assert await texts(pair) == {"new"}
+
+
+@SITES
+async def test_scsi2_reservation_admits_only_its_holder_to_the_fast_path(pair: Stretched, name: str) -> None:
+    site: Site = getattr(pair, name)
+    assert await reserve(site)
+    assert can_write(Host(site, site.nexus(), 0))
+    assert [can_write(host(each, "other", 0)) for each in (pair.a, pair.b)] == [None, None]
+
+
+async def test_neither_holder_uses_the_fast_path_while_a_preemption_is_in_doubt(pair: Stretched) -> None:
+    holder, rival = await register(pair.a, pair.a)
+    with pair.wire.slow_from(pair.b, lambda: pair.a.lu.reservation.in_doubt is not None):
+        preempting = asyncio.create_task(rival.preempt(holder))
+        await pair.quiet()
+        assert (can_write(holder), can_write(rival)) == (None, None)
+    assert await preempting is GOOD
+    assert (can_write(holder), can_write(rival)) == (None, True)
+
+
+@SITES
+@pytest.mark.parametrize("rival_name", ["a", "b"])
+@pytest.mark.parametrize("stalled_name", ["a", "b"])
+async def test_preempt_and_abort_waits_for_a_batch_on_a_stalled_disk(
+    pair: Stretched, name: str, rival_name: str, stalled_name: str
+) -> None:
+    holder, rival = await register(getattr(pair, name), getattr(pair, rival_name))
+    disk = getattr(pair, stalled_name).disk.volume
+    disk.can_write_now = lambda *_: False
+    disk.hold.clear()
+    writing = start_write(holder)
+    await pair.quiet()
+    preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
+    await pair.quiet()
+    assert not preempting.done()
+    disk.hold.set()
+    assert await preempting is GOOD
+    assert await texts(pair) == {"new"}
+    await writing
+
+
+@pytest.mark.parametrize("outdated", ["reservation_seq", "epoch"])
+async def test_batch_admitted_under_an_outdated_state_is_not_applied(pair: Stretched, outdated: str) -> None:
+    """The P-VOL's array may have preempted the host alone, and the S-VOL's array has not adopted that yet."""
+    holder, _ = await register(pair.b, pair.a)
+
+    def outdate(frame: Frame) -> bool:
+        if frame.type in (FrameType.FORWARD, FrameType.FORWARD_WRITES):
+            frame.epoch -= outdated == "epoch"
+        return False
+
+    pair.wire.cut_at(outdate, delivered=True)
+    pair.b.replica.reservation_seq -= outdated == "reservation_seq"
+    assert (await start_write(holder)).status is ScsiStatus.BUSY
+    assert await texts(pair) == {"old"}
+
+
+@pytest.mark.parametrize("obstacle", ["range lock", "disk"])
+async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_preemption(
+    pair: Stretched, obstacle: str
+) -> None:
+    """The batch waits for a range lock on the P-VOL's general path, and for the disk on its fast path."""
+    holder, rival = await register(pair.b, pair.a)
+    locked_offset = 0 if obstacle == "range lock" else BLOCK
+    blocker = await pair.a.replica.range_lock.acquire_exclusive(locked_offset, locked_offset + BLOCK)
+    disk = pair.a.disk.volume
+    if obstacle == "disk":
+        disk.can_write_now = lambda *_: False  # type: ignore[attr-defined]  # the fixture has installed a PlainVolume
+        disk.hold.clear()
+    writing = start_write(holder)
+    await pair.quiet()
+    pair.registers.reach(pair.a)
+    pair.wire.cut()
+    preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
+    await wait_until(lambda: pair.a.lu.reservation.persistent.holder == rival.nexus, what="the preemption")
+    await pair.quiet()
+    assert not preempting.done()
+    pair.a.replica.range_lock.release(blocker)
+    disk.hold.set()
+    assert await preempting is GOOD
+    at_completion = await pair.a.medium(0)
+    assert (await writing).status is not GOOD
+    assert await pair.a.medium(0) == at_completion
+
+
+@SITES
+async def test_preempt_and_abort_waits_for_all_pieces_of_a_long_forwarded_write(pair: Stretched, name: str) -> None:
+    holder, rival = await register(pair.b, getattr(pair, name))
+    window, count = SendWindow(), 3 * MIN_WINDOW_BYTES // BLOCK
+    window.piece_bytes = MIN_WINDOW_BYTES
+    pair.b.end.scheduler.set_window(window)
+    blocker = await pair.a.replica.range_lock.acquire_exclusive(0, BLOCK)  # only the first piece waits
+    writing = asyncio.create_task(holder.run(bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count))
+    await pair.quiet()
+    preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
+    await pair.quiet()
+    assert await pair.b.medium(count - 1) == "new" and not preempting.done()
+    pair.a.replica.range_lock.release(blocker)
+    assert await preempting is GOOD
+    assert await texts(pair) == {"new"}
+    await writing

@@ -1,0 +1,75 @@
+"""An array with a new state directory holds its pairs' volumes until it knows whether the pairs exist."""
+
+from dataclasses import replace
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairVerb, Refusal
+from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
+from target.replication.control.first_contact import FirstContact, Hold
+from target.replication.witness.registers import NoWitness
+from tests.support.pair_in_memory import Pair, refusal
+from tests.support.stretched_in_memory import sleep
+
+
+class Keys(NoWitness):
+    def __init__(self) -> None:
+        super().__init__()
+        self.values: dict[str, str] = {}
+
+    async def read(self, key: str) -> str | None:
+        return self.values.get(key)
+
+    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
+        return self.values.setdefault(key, new)
+
+
+async def test_hold_expires_unless_the_witness_knows_a_predecessor() -> None:
+    witness = Keys()
+    first, rebuilt = (FirstContact(witness, ("30095", "30096"), identity, sleep) for identity in ("old", "new"))
+    first.start(knows_peer=False, uses_witness=True)
+    holds = [first.hold]
+    await wait_until(lambda: first.hold is Hold.NONE, what="the end of the hold")
+    first.on_contact()
+    await wait_until(lambda: witness.values, what="the identity at the witness")
+    rebuilt.start(knows_peer=False, uses_witness=True)
+    await sleep(2 * FIRST_CONTACT_SECONDS)
+    holds.append(rebuilt.hold)
+    rebuilt.on_contact()
+    assert [*holds, rebuilt.hold] == [Hold.STARTING, Hold.PREDECESSOR, Hold.NONE]
+    await first.stop()
+    await rebuilt.stop()
+
+
+async def test_required_contact_holds_without_a_witness() -> None:
+    contact = FirstContact(NoWitness(), ("30095", "30096"), "new", sleep)
+    contact.start(knows_peer=False, uses_witness=False, must_wait=True)
+    await wait_until(lambda: contact.hold is not Hold.STARTING, what="the end of the start")
+    assert "reject host I/O until array 30096 is reachable" in contact.problem
+    contact.on_contact()
+    assert contact.hold is Hold.NONE
+    await contact.stop()
+
+
+async def test_volume_with_a_lost_record_is_a_copy_source_only_by_force() -> None:
+    pair = Pair(quorum=False)
+    await pair.start()
+    await pair.b.replica.save_record_lost("the test says so")
+    assert await refusal(pair.b.do(PairVerb.CREATE)) is Refusal.RECORD_LOST
+    assert await refusal(pair.a.do(PairVerb.CREATE, no_copy=True)) is Refusal.RECORD_LOST
+    await pair.b.do(PairVerb.CREATE, force=True)
+    await pair.quiet()
+    assert await pair.b.write(1, "b")
+    await pair.stop()
+
+
+@pytest.mark.parametrize("key", ["provisioning", "physical"])
+async def test_volumes_that_look_different_to_hosts_cannot_be_paired(key: str) -> None:
+    pair = Pair(quorum=False)
+    identity = pair.a.identity
+    pair.a.identity = replace(identity, is_thin=key == "physical", physical_block_length=4096 * (key == "physical"))
+    await pair.start()
+    assert await refusal(pair.a.do(PairVerb.CREATE)) is Refusal.VOLUMES_DIFFER
+    assert f"do not match: {key} = " in pair.a.control.pair.handshake.problem
+    await pair.stop()

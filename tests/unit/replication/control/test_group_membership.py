@@ -1,0 +1,158 @@
+"""Adding a pair to a running stretched group, and deleting one, without disturbing the members."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
+from target.replication.failover.monitor import enable_failover
+from target.replication.link.heartbeat import Heartbeat
+from tests.support.group_in_memory import GROUP, Group, GroupSite
+from tests.support.pair_in_memory import Site, refusal
+from tests.support.stretched_in_memory import Registers, read, sleep, try_on, write
+
+OLD = ("data", "log")
+
+
+class StretchedSite(GroupSite):
+    registers: Registers
+
+    async def start(self) -> None:
+        for member in self.members.values():
+            member.identity = replace(member.identity, is_stretched=True)
+        await super().start()
+
+    def prepare(self) -> None:
+        heartbeat = Heartbeat(asyncio.get_running_loop().time)
+        heartbeat.last_received = heartbeat.next_sequence()
+        self.group.enable_auto_resync(sleep)
+        enable_failover(self.group, self.registers.seen_by(self.members["log"]), heartbeat, sleep)
+
+
+class GrowingGroup(Group):
+    kind_of_site = StretchedSite
+
+    def configure(self, site: GroupSite) -> Site:
+        """Attach the pair "extra" at one array, as a reload does. Its name sorts between the others'."""
+        member = site.members["extra"] = Site(site.name, FenceLevel.NEVER, False, pair="extra", group=GROUP, ldev=50)
+        member.identity, member.wire = replace(member.identity, is_stretched=True), self.wire
+        member.load(site.end, site.group)
+        return member
+
+    async def configure_both(self) -> tuple[Site, Site]:
+        new = self.configure(self.a), self.configure(self.b)
+        self.a.group.on_link_up(self.b.offers(), ["extra"])
+        self.b.group.on_link_up(self.a.offers(), ["extra"])
+        await wait_until(lambda: all(each.replica.is_connected for each in new), what="the new pair to connect")
+        return new
+
+    async def until_joined(self, p_vols: GroupSite) -> None:
+        def is_joined() -> bool:
+            replicas = [each.replica for site in (self.a, self.b) for each in site.members.values()]
+            epochs = [each.record.committed for each in replicas]
+            is_ready = all(each.is_failover_ready and each.is_connected for each in replicas)
+            return is_ready and not any(each.is_joining for each in epochs) and len({e.arbiter for e in epochs}) == 1
+
+        await wait_until(is_joined, what="one arbiter for all pairs")
+        self.check_p_vols(p_vols)
+
+    def count_states(self) -> int:
+        """Return the number of distinct (epoch, state) values that the old pairs have been in."""
+        records = ((site, pair, site.members[pair].disk.records) for site in (self.a, self.b) for pair in OLD)
+        return len({(site, pair, each.committed, each.state) for site, pair, saved in records for each in saved})
+
+    async def fail_over(self) -> None:
+        """Crash A, and check that B serves the old pairs."""
+        await self.a.crash()
+        async with asyncio.timeout(20):
+            for pair in OLD:
+                await try_on(self, self.b.members[pair], 1, "alone")
+                assert await read(self.b.members[pair], 0) == "old"
+
+
+@pytest.fixture
+async def group() -> AsyncIterator[GrowingGroup]:
+    StretchedSite.registers = Registers()
+    group = GrowingGroup(dict.fromkeys(OLD, False))
+    await group.start()
+    await group.a.do(PairVerb.CREATE)
+    await group.until_joined(group.a)
+    for pair in OLD:
+        assert await write(group.a.members[pair], 0, "old")
+    yield group
+    await group.stop()
+
+
+@pytest.mark.parametrize("at_p_vols", [True, False])
+async def test_new_pair_joins_and_leaves_without_a_change_of_the_members(group: GrowingGroup, at_p_vols: bool) -> None:
+    states = group.count_states()
+    new = (await group.configure_both())[0 if at_p_vols else 1]
+    assert await write(new, 3, "new")
+    await new.do(PairVerb.CREATE)
+    await group.until_joined(group.a)
+    assert await read(group.a.members["extra"], 3) == await read(group.b.members["extra"], 3) == "new"
+    await new.do(PairVerb.DELETE)
+    await group.quiet()
+    assert group.count_states() == states
+    await group.fail_over()
+
+
+@pytest.mark.parametrize("site", ["a", "b"])
+async def test_group_reconnects_and_fails_over_with_a_pair_at_one_array(group: GrowingGroup, site: str) -> None:
+    group.configure(getattr(group, site))
+    await group.fail_over()
+    await group.a.start()
+    await group.connect()
+    replicas = [each.members[pair].replica for each in (group.a, group.b) for pair in OLD]
+    await wait_until(lambda: all(each.is_failover_ready for each in replicas), what="a new arbiter")
+
+
+async def test_group_fails_over_during_the_copy_and_the_new_pair_follows(group: GrowingGroup) -> None:
+    new, copy = await group.configure_both()
+    assert await write(new, 3, "new")
+    new.replica.copy.set_throttle(new.replica.copy.throttle.with_rate(1))
+    await new.do(PairVerb.CREATE)
+    assert copy.replica.state is PairState.COPY and copy.replica.protection is Protection.NOT_IN_SYNC
+    await group.fail_over()
+    assert copy.replica.role is PairRole.S_VOL and await read(copy, 3) is None
+    await group.a.start()
+    await group.connect()
+    await group.until_joined(group.b)
+    assert await read(copy, 3) == "new" and await read(group.a.members["data"], 1) == "alone"
+
+
+async def test_fault_of_a_joining_pair_suspends_only_that_pair(group: GrowingGroup) -> None:
+    states, (new, _) = group.count_states(), await group.configure_both()
+    new.replica.copy.set_throttle(new.replica.copy.throttle.with_rate(1))
+    await new.do(PairVerb.CREATE)
+    await new.replica.suspend("a fault")
+    assert await write(new, 3, "new")
+    assert not group.a.group.replicas.is_partitioned and group.count_states() == states
+
+
+@pytest.mark.parametrize("turns", range(0, 120, 20))
+async def test_crash_during_the_join_leaves_a_group_that_fails_over_and_reunites(
+    group: GrowingGroup, turns: int
+) -> None:
+    new, _ = await group.configure_both()
+    await new.do(PairVerb.CREATE, no_copy=True)
+    for _turn in range(turns):
+        await asyncio.sleep(0)
+    await group.fail_over()
+    await group.a.start()
+    await group.connect()
+    await group.until_joined(group.b)
+
+
+async def test_member_that_is_split_still_prevents_a_takeover(group: GrowingGroup) -> None:
+    new, _ = await group.configure_both()
+    await new.do(PairVerb.CREATE)
+    await group.until_joined(group.a)
+    assert await refusal(new.do(PairVerb.SPLIT)) is None
+    await group.a.crash()
+    await wait_until(lambda: group.b.members["data"].replica.state is PairState.PSUE, what="B to concede")
+    group.check_p_vols(group.a)

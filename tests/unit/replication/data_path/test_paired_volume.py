@@ -1,0 +1,319 @@
+"""Fast-path I/O of a paired volume, allowed only if no confirmation, fetch or bitmap save is needed."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
+from storage_model.volume import FileRange, MediumFailure
+from target.replication.data_path import s_vol
+from target.replication.link.interface import LinkDown
+from tests.support.fake_volumes import DirectHeldVolume
+from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, block, is_type
+from tests.support.plain_write import submit_write
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Pair]:
+    pair = Pair(quorum=False)
+    for site in (pair.a, pair.b):
+        site.disk.volume = DirectHeldVolume()
+    await pair.start()
+    yield pair
+    await pair.stop()
+
+
+def written_now(pair: Pair, text: str) -> bool:
+    volume, data = pair.a.volume, block(text)
+    if volume.can_write_now(0, data):
+        volume.write_now(0, data)
+        return True
+    return False
+
+
+async def test_unpaired_volume_allows_synchronous_io(pair: Pair) -> None:
+    assert written_now(pair, "simplex")
+    assert pair.a.volume.read_now(0, BLOCK) == block("simplex")
+    assert pair.a.volume.file_range_now(0, BLOCK) == FileRange(-1, 0, BLOCK)
+
+
+async def test_mirrored_write_never_completes_synchronously(pair: Pair) -> None:
+    await pair.mirror()
+    assert not written_now(pair, "here only")
+    assert pair.a.volume.read_now(0, BLOCK) == bytes(BLOCK)
+
+
+async def test_write_to_suspended_pair_does_not_complete_before_bitmap_save(pair: Pair) -> None:
+    await pair.mirror()
+    await pair.a.do(PairVerb.SPLIT)
+    await pair.until(PairState.PSUS)
+    assert not written_now(pair, "unmarked")
+
+
+async def test_closed_gate_blocks_synchronous_write(pair: Pair) -> None:
+    await pair.a.replica.host_gate.close()
+    assert not written_now(pair, "past the gate")
+    pair.a.replica.host_gate.open()
+    assert written_now(pair, "after it")
+
+
+async def test_unfetched_region_is_not_read_locally(pair: Pair) -> None:
+    await pair.mirror()
+    await pair.a.do(PairVerb.SPLIT)
+    await pair.until(PairState.PSUS)
+    assert await pair.a.write(1, "newer")
+    pair.a.disk.volume.hold_reads.clear()  # stall the fetch by the new P-VOL
+    await pair.b.do(PairVerb.SWAP_RESYNC)
+    await pair.quiet()
+    assert (pair.b.replica.role, pair.b.replica.state) == (PairRole.P_VOL, PairState.COPY)
+    assert pair.b.volume.read_now(BLOCK, BLOCK) is None
+    assert pair.b.volume.file_range_now(BLOCK, BLOCK) is None
+    pair.a.disk.volume.hold_reads.set()
+    await pair.until(PairState.PAIR)
+    assert pair.b.volume.read_now(BLOCK, BLOCK) == block("newer")
+
+
+async def test_in_doubt_swap_disables_synchronous_reads(pair: Pair) -> None:
+    """Until the outcome is known, the peer may be the P-VOL and have newer data."""
+    await pair.mirror()
+    await pair.a.do(PairVerb.SPLIT)
+    await pair.until(PairState.PSUS)
+    pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=True)
+    claim = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
+    await pair.quiet()
+    in_doubt = [site for site in (pair.a, pair.b) if site.replica.is_in_doubt]
+    assert in_doubt
+    for site in in_doubt:
+        assert site.volume.read_now(0, BLOCK) is None
+        assert site.volume.file_range_now(0, BLOCK) is None
+    await pair.connect()
+    await asyncio.gather(claim, return_exceptions=True)
+    await pair.quiet()
+    for site in in_doubt:
+        assert site.volume.read_now(0, BLOCK) is not None
+
+
+@pytest.fixture
+async def marked(pair: Pair) -> Pair:
+    """A pair in PAIR whose first region has a durable dirty bit."""
+    await pair.mirror()
+    assert await pair.a.write(0, "first")
+    return pair
+
+
+def submit_text(pair: Pair, text: str) -> Awaitable[bool] | None:
+    return submit_write(pair.a.volume, 0, block(text))
+
+
+async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(marked: Pair) -> None:
+    pair = marked
+    pair.b.disk.volume.hold.clear()
+    completion = submit_text(pair, "second")
+    assert completion is not None
+    ended = asyncio.ensure_future(completion)
+    await pair.quiet()
+    assert pair.a.volume.read_now(0, BLOCK) == block("second")
+    assert not ended.done() and pair.a.replica.host_gate.in_flight == 1
+    assert submit_text(pair, "over the first") is None, "its blocks are locked"
+    pair.b.disk.volume.hold.set()
+    assert await ended is True
+    assert pair.b.volume.read_now(0, BLOCK) == block("second")
+    assert not pair.a.replica.host_gate.in_flight and not len(pair.a.replica.dirty)
+
+
+async def test_single_write_is_sent_before_it_is_applied_locally(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This lets both arrays write in parallel."""
+    order: list[str] = []
+    send_request, write_now = marked.a.replica.link.send_request, DirectHeldVolume.write_now
+
+    def written(volume: DirectHeldVolume, *write: Any) -> None:
+        order.append("made" if volume is marked.a.disk.volume else "made there")
+        write_now(volume, *write)
+
+    def sent(*arguments: Any) -> None:
+        order.append("sent")
+        send_request(*arguments)
+
+    monkeypatch.setattr(marked.a.replica.link, "send_request", sent)
+    monkeypatch.setattr(DirectHeldVolume, "write_now", written)
+    completion = submit_text(marked, "second")
+    assert completion is not None and await completion is True
+    assert order[:2] == ["sent", "made"]
+
+
+@pytest.mark.parametrize("without", ["mark", "pair", "link"])
+async def test_fast_path_write_is_not_started_without_its_preconditions(pair: Pair, without: str) -> None:
+    if without != "pair":
+        await pair.mirror()
+    if without not in ("pair", "mark"):
+        assert await pair.a.write(0, "first")
+    if without == "link":
+        pair.wire.cut()
+        await pair.quiet()
+    before = pair.a.volume.read_now(0, BLOCK)
+    assert submit_text(pair, "second") is None
+    assert pair.a.volume.read_now(0, BLOCK) == before
+    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
+
+
+async def test_fast_path_write_that_fails_locally_suspends_pair(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The write may be partly applied. The host may not retry, and a successful retry would not clear the dirty bit."""
+
+    def fails(*ignored: object) -> bool:
+        raise MediumFailure("simulated")
+
+    replica = marked.a.replica
+    monkeypatch.setattr(marked.a.disk.volume, "write_now", fails)
+    completion = submit_text(marked, "second")
+    assert completion is not None
+    with pytest.raises(MediumFailure):
+        await completion
+    assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0)
+    assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
+
+
+async def test_fast_path_write_that_cannot_be_sent_suspends_pair(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = marked.a.replica
+    send_request = replica.link.send_request
+
+    def fails(frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
+        if frame.type is FrameType.WRITE:
+            raise MemoryError
+        send_request(frame, on_reply)
+
+    monkeypatch.setattr(replica.link, "send_request", fails)
+    completion = submit_text(marked, "second")
+    assert completion is not None and await completion is True, "fence level never"
+    assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0), "only this replica has the write"
+    assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
+
+
+async def test_fast_path_write_whose_reply_is_lost_suspends_pair(marked: Pair) -> None:
+    pair = marked
+    completion = submit_text(pair, "second")
+    assert completion is not None
+    pair.wire.cut()
+    assert await completion is True, "fence level never"
+    assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
+    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
+
+
+async def test_link_loss_suspends_pair_even_if_write_waiter_was_cancelled(marked: Pair) -> None:
+    pair = marked
+    completion = submit_text(pair, "second")
+    assert completion is not None
+    waiter = asyncio.ensure_future(completion)
+    await asyncio.sleep(0)
+    waiter.cancel()
+    pair.wire.cut()
+    await pair.quiet()
+    assert waiter.cancelled() and pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
+    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
+
+
+async def test_fast_path_write_can_be_awaited_after_completion(marked: Pair) -> None:
+    completion = submit_text(marked, "second")
+    await marked.quiet()
+    assert completion is not None and await completion is True
+
+
+async def test_write_waits_for_range_lock(pair: Pair) -> None:
+    """The fast path falls back to the general path, which preserves the hosts' write order."""
+    await pair.mirror()
+    assert await pair.a.write(0, "first")  # sets the region's dirty bit
+    held = pair.a.replica.range_lock.try_acquire_exclusive(0, BLOCK)
+    assert held is not None
+    second = asyncio.create_task(pair.a.write(0, "second"))
+    await pair.quiet()
+    assert pair.a.volume.read_now(0, BLOCK) == block("first")
+    pair.a.replica.range_lock.release(held)
+    assert await second
+    for site in (pair.a, pair.b):
+        assert site.volume.read_now(0, BLOCK) == block("second")
+
+
+async def test_write_waits_at_closed_gate(pair: Pair) -> None:
+    await pair.mirror()
+    assert await pair.a.write(0, "first")
+    await pair.a.replica.host_gate.close()
+    second = asyncio.create_task(pair.a.write(0, "second"))
+    await pair.quiet()
+    assert not second.done()
+    pair.a.replica.host_gate.open()
+    assert await second
+    assert not len(pair.a.replica.dirty)
+
+
+def replicated(pair: Pair, **fields: Any) -> Frame:
+    """Return a WRITE frame from the P-VOL's array, with ``fields`` overridden."""
+    data = block("replicated")
+    frame = Frame(FrameType.WRITE, 10, 1, pair.b.replica.record.committed.epoch, 0, len(data), payload=data)
+    return replace(frame, **fields)
+
+
+async def test_s_vol_applies_simple_write_synchronously(pair: Pair) -> None:
+    await pair.mirror()
+    assert pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
+    assert pair.b.volume.read_now(0, BLOCK) == block("replicated")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"flags": WriteFlag.FUA},
+        {"flags": WriteFlag.ZEROS, "payload": b""},
+        {"length_bytes": BLOCK - 1},
+        {"length_bytes": 0, "payload": b""},
+        {"offset_bytes": REGIONS * REGION_BYTES},
+        {"offset_bytes": REGIONS * REGION_BYTES - BLOCK + 1},
+    ],
+    ids=str,
+)
+async def test_s_vol_fast_path_declines_flagged_or_invalid_write(pair: Pair, fields: dict[str, Any]) -> None:
+    await pair.mirror()
+    assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair, **fields))
+    assert await pair.b.volume.read(0, BLOCK) == bytes(BLOCK)
+
+
+async def test_s_vol_applies_long_write_in_pieces(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A volume limits the length of a write that it executes without a worker thread."""
+    await pair.mirror()
+    monkeypatch.setattr(s_vol, "_MAX_INLINE_WRITE_BYTES", BLOCK)
+    volume, payload = pair.b.disk.volume, b"".join(map(block, "abc"))[: 2 * BLOCK + 512]
+    assert isinstance(volume, DirectHeldVolume)
+    frame = replicated(pair, offset_bytes=BLOCK, length_bytes=len(payload), payload=payload)
+    assert pair.b.control.pair.s_vol.try_apply_write(frame)
+    assert volume.taken[-3:] == [(BLOCK, BLOCK), (2 * BLOCK, BLOCK), (3 * BLOCK, 512)]
+    assert volume.contents[BLOCK : BLOCK + len(payload)] == payload
+
+
+@pytest.mark.parametrize("ahead", [-1, 1])
+async def test_s_vol_fast_path_declines_write_of_another_epoch(pair: Pair, ahead: int) -> None:
+    await pair.mirror()
+    epoch = pair.b.replica.record.committed.epoch + ahead
+    assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair, epoch=epoch))
+
+
+async def test_suspended_s_vol_declines_replicated_write(pair: Pair) -> None:
+    await pair.mirror()
+    await pair.a.do(PairVerb.SPLIT)
+    await pair.until(PairState.PSUS)
+    assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
+
+
+async def test_p_vol_declines_replicated_write(pair: Pair) -> None:
+    await pair.mirror()
+    assert not pair.a.control.pair.s_vol.try_apply_write(replicated(pair))
+
+
+async def test_s_vol_fast_path_declines_write_at_closed_gate(pair: Pair) -> None:
+    await pair.mirror()
+    await pair.b.replica.peer_gate.close()
+    assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
+    pair.b.replica.peer_gate.open()
+    assert pair.b.control.pair.s_vol.try_apply_write(replicated(pair))

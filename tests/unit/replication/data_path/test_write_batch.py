@@ -1,0 +1,188 @@
+"""Writes of one event loop iteration are sent to the peer as a batch, and complete individually."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+
+import pytest
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
+from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag, decode_writes
+from storage_model.volume import MediumFailure
+from target.replication.data_path.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, describe_mirror_failure
+from target.replication.link.interface import LinkDown
+from target.runtime.completion import Completion
+from tests.support.fake_volumes import DirectHeldVolume
+from tests.support.pair_in_memory import BLOCK, Pair, block
+from tests.support.plain_write import submit_write
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Pair]:
+    """A pair in PAIR with three durable dirty bits and one write in flight, so that further writes are batched."""
+    pair = Pair(quorum=False)
+    for site in (pair.a, pair.b):
+        site.disk.volume = DirectHeldVolume()
+    await pair.start()
+    await pair.mirror()
+    for region in range(3):
+        assert await pair.a.write(region * REGION_BYTES // BLOCK, "first")
+    pair.b.disk.volume.hold.clear()
+    first = asyncio.ensure_future(write(pair, 2 * REGION_BYTES, b"x" * BLOCK))
+    await pair.quiet()
+    yield pair
+    pair.b.disk.volume.hold.set()
+    await first
+    await pair.stop()
+
+
+def write(pair: Pair, offset_bytes: int, data: bytes) -> Awaitable[int]:
+    """Submit a write, and return an awaitable that yields its offset."""
+    completion: Completion[int] = Completion()
+    assert pair.a.volume.submit_writes([(offset_bytes, data)], lambda error: completion.complete(error or offset_bytes))
+    return completion
+
+
+@pytest.fixture
+def sent(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> list[Frame]:
+    """A list that collects the requests that the P-VOL's array sends to its peer."""
+    frames: list[Frame] = []
+    send_request = pair.a.replica.link.send_request
+
+    def recorded(frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
+        frames.append(frame)
+        send_request(frame, on_reply)
+
+    monkeypatch.setattr(pair.a.replica.link, "send_request", recorded)
+    return frames
+
+
+async def ended(pair: Pair, writes: list[Awaitable[int]]) -> list[int | BaseException]:
+    pair.b.disk.volume.hold.set()
+    return await asyncio.gather(*writes, return_exceptions=True)
+
+
+async def test_writes_share_one_frame(pair: Pair, sent: list[Frame]) -> None:
+    offsets = [5 * BLOCK, 0, REGION_BYTES, REGION_BYTES + BLOCK]
+    writes = [write(pair, offset, block(str(offset))) for offset in offsets]
+    await asyncio.sleep(0)
+    (frame,) = sent
+    assert frame.type is FrameType.WRITES
+    assert [(offset, len(data)) for offset, data in decode_writes(frame)] == [(offset, BLOCK) for offset in offsets]
+    assert await ended(pair, writes) == offsets
+    for offset in offsets:
+        assert pair.b.volume.read_now(offset, BLOCK) == block(str(offset))
+    assert (
+        not pair.a.replica.host_gate.in_flight
+        and not pair.a.replica.range_lock.exclusive
+        and not len(pair.a.replica.dirty)
+    )
+
+
+async def test_full_batch_is_sent_at_once(pair: Pair, sent: list[Frame]) -> None:
+    writes = [write(pair, number * 2 * BLOCK, block("many")) for number in range(MAX_BATCH_WRITES + 1)]
+    assert [frame.length_bytes for frame in sent] == [MAX_BATCH_WRITES]
+    await asyncio.sleep(0)
+    assert len(sent) == 2
+    await ended(pair, writes)
+
+
+async def test_long_write_is_sent_alone_without_copying(pair: Pair, sent: list[Frame]) -> None:
+    data = bytes(MAX_BATCH_BYTES)
+    writes = [write(pair, REGION_BYTES - BLOCK, block("before")), write(pair, REGION_BYTES, data)]
+    assert [frame.length_bytes for frame in sent] == [BLOCK, MAX_BATCH_BYTES]
+    assert sent[1].payload is data
+    await ended(pair, writes)
+
+
+async def test_overlapping_write_does_not_join_batch(pair: Pair) -> None:
+    first = write(pair, 0, block("first"))
+    assert submit_write(pair.a.volume, 0, block("second")) is None
+    assert submit_write(pair.a.volume, BLOCK, block("beside")) is not None
+    assert await ended(pair, [first]) == [0]
+
+
+async def test_local_error_in_batch_fails_only_that_write_and_suspends_pair(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_now = DirectHeldVolume.write_now
+
+    def fails(volume: DirectHeldVolume, offset_bytes: int, data: bytes) -> None:
+        if volume is pair.a.disk.volume and offset_bytes == BLOCK:
+            raise MediumFailure("simulated")
+        write_now(volume, offset_bytes, data)
+
+    monkeypatch.setattr(DirectHeldVolume, "write_now", fails)
+    before, failed, after = (write(pair, number * BLOCK, block("new")) for number in (0, 1, 4))
+    outcomes = await ended(pair, [before, failed, after])
+    assert outcomes[::2] == [0, 4 * BLOCK] and isinstance(outcomes[1], MediumFailure)
+    replica = pair.a.replica
+    assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0)
+    assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
+
+
+async def test_refused_writes_leave_batch_unchanged(pair: Pair) -> None:
+    first = write(pair, 0, block("first"))
+    held = [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive]
+    assert not pair.a.volume.submit_writes([(at, block("later")) for at in (BLOCK, REGION_BYTES, 0)], print)
+    assert [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive] == held
+    assert await ended(pair, [first]) == [0]
+    assert not len(pair.a.replica.dirty), "the regions' in-flight counts must be unchanged"
+
+
+async def test_unknown_reply_code_suspends_pair(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A newer peer may send such a code. The write must still release its gate entry and range lock."""
+    send_request = pair.a.replica.link.send_request
+
+    def answered_otherwise(frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
+        send_request(frame, lambda reply: on_reply(replace(reply, flags=99) if isinstance(reply, Frame) else reply))
+
+    monkeypatch.setattr(pair.a.replica.link, "send_request", answered_otherwise)
+    assert await ended(pair, [write(pair, 0, block("first"))]) == [0]
+    await pair.quiet()
+    assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
+    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
+
+
+async def test_s_vol_applies_batch_concurrently(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow disk, serial writes would add up and could exceed the link's request timeout."""
+    in_flight: list[int] = []
+    all_started = asyncio.Event()
+
+    async def slow(volume: DirectHeldVolume, offset_bytes: int, data: bytes, *, fua: bool = False) -> None:
+        in_flight.append(offset_bytes)
+        if len(in_flight) == 3:
+            all_started.set()
+        await all_started.wait()
+
+    writes = [write(pair, number * 2 * BLOCK, block("many")) for number in range(3)]
+    monkeypatch.setattr(DirectHeldVolume, "can_write_now", lambda *ignored: False)
+    monkeypatch.setattr(DirectHeldVolume, "write", slow)
+    assert await asyncio.wait_for(asyncio.gather(*writes), 5) == [0, 2 * BLOCK, 4 * BLOCK]
+
+
+@pytest.mark.parametrize(
+    ("length", "payload", "flags"),
+    [
+        (1, bytes(12), 0),
+        (2, bytes(12), 0),
+        (1, bytes(8) + (512).to_bytes(4) + bytes(511), 0),
+        (1, (1 << 40).to_bytes(8) + (512).to_bytes(4) + bytes(512), 0),
+        (512, b"", WriteFlag.ZEROS),
+        (MAX_WRITES_PER_FRAME + 1, bytes(12 * (MAX_WRITES_PER_FRAME + 1)), 0),
+    ],
+    ids=["empty", "too few extents", "too little data", "beyond the end", "a hole", "too many"],
+)
+async def test_s_vol_rejects_malformed_batch(pair: Pair, length: int, payload: bytes, flags: int) -> None:
+    pair.b.disk.volume.hold.set()
+    await pair.quiet()
+    before = pair.b.volume.read_now(0, 2 * REGION_BYTES)
+    frame = Frame(FrameType.WRITES, 10, 1, pair.b.replica.record.committed.epoch, 0, length, flags, payload)
+    assert not pair.b.control.pair.s_vol.try_apply_write(frame)
+    assert (await pair.b.control.pair.s_vol.receive(frame)).flags == Answer.MEDIUM_FAILURE
+    assert pair.b.volume.read_now(0, 2 * REGION_BYTES) == before
+
+
+def test_link_loss_without_message_is_still_a_failure() -> None:
+    assert describe_mirror_failure(LinkDown()) and not describe_mirror_failure(Frame(FrameType.ANSWER))

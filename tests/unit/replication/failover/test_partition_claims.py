@@ -1,0 +1,62 @@
+"""Pairs whose P-VOLs were at one array continue at one array after a partition."""
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairState
+from target.replication.failover.partition import PartitionClaims
+from tests.support.stretched_in_memory import Registers, Stretched, sleep
+
+
+@dataclass
+class Arrays:
+    """Two ungrouped pairs. Each has an in-memory link of its own; ``link`` is the one that the claims see."""
+
+    registers: Registers = field(default_factory=Registers)
+    pairs: list[Stretched] = field(default_factory=list)
+    link: Any = field(default_factory=lambda: SimpleNamespace(is_up=True))
+
+
+@pytest.fixture
+async def arrays() -> AsyncIterator[Arrays]:
+    arrays = Arrays()
+    arrays.pairs = first, second = [Stretched(arrays.registers) for _ in range(2)]
+    controls: dict[str, dict[str, Any]] = {site.serial: {} for site in (first.a, first.b)}
+    first.claims = second.claims = {
+        site.serial: PartitionClaims(arrays.registers.seen_by(site), controls[site.serial], arrays.link, sleep)
+        for site in (first.a, first.b)
+    }
+    for number, pair in enumerate(arrays.pairs):
+        await pair.start()
+        await pair.mirror()
+        for site in (pair.a, pair.b):
+            controls[site.serial][str(number)] = site.control
+    yield arrays
+    for pair in arrays.pairs:
+        await pair.stop()
+
+
+async def test_array_that_wins_one_pair_has_won_the_others_before_it_loses_the_witness(arrays: Arrays) -> None:
+    first, second = arrays.pairs
+    arrays.link.is_up = False
+    arrays.registers.reach(first.a)
+    first.wire.cut()
+    await wait_until(lambda: first.a.replica.is_standalone, what="A's win")
+    arrays.registers.reach(first.b)
+    second.wire.cut()
+    await wait_until(lambda: second.b.replica.state is PairState.PSUE, what="B's result")
+    assert not second.b.replica.is_standalone
+    await wait_until(lambda: second.a.replica.is_standalone, what="A's takeover of the second pair")
+
+
+async def test_tiebreak_of_one_pair_leaves_other_registers_unused_while_the_link_is_up(arrays: Arrays) -> None:
+    first, _ = arrays.pairs
+    arrays.registers.reach(first.a)
+    first.wire.cut()
+    await wait_until(lambda: first.a.replica.is_standalone, what="A's win")
+    assert list(arrays.registers.names) == [first.a.replica.record.committed.arbiter]

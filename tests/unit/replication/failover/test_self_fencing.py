@@ -1,0 +1,204 @@
+"""An array that cannot write to its state directory isolates itself, so that its peer can take over."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from itertools import pairwise
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, SLOW_STATE_SAVE_TICKS, STATE_SAVE_TIMEOUT_TICKS
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.standards.scsi_sense import decode_sense
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import MediumFailure
+from target.replication.failover.self_fencing import SelfFencing
+from target.runtime.state_watchdog import StateWatchdog
+from tests.support.health import health_text, suggested_commands
+from tests.support.pair_in_memory import Site, block
+from tests.support.stretched_in_memory import Registers, Stretched, execute, read, sleep, stretched_pair, try_on, write
+
+_TEST_UNIT_READY = "000000000000"
+_WRITE_1 = "2a000000000100000100"
+_REGISTER = "5f060000000000001800", bytes(8) + (7).to_bytes(8) + bytes(8)
+
+
+class Link:
+    """One array's switch for the shared wire. Records the times at which it was turned off and on."""
+
+    def __init__(self, pair: "Watched") -> None:
+        self._pair = pair
+        self.switched_at: list[float] = []
+
+    def set_offline(self, reason: str) -> None:
+        self.switched_at.append(asyncio.get_running_loop().time())
+        if reason:
+            self._pair.wire.cut()
+        elif not any(each.reason for each in self._pair.fencing.values()):
+            self._pair.tasks.append(asyncio.create_task(self._pair.wire.connect()))
+
+
+class Watched(Stretched):
+    """A stretched pair whose arrays run ``SelfFencing``."""
+
+    def __init__(self) -> None:
+        super().__init__(Registers())
+        self.fencing: dict[Site, SelfFencing] = {}
+        self.links = {site: Link(self) for site in (self.a, self.b)}
+        self.tasks: list[asyncio.Task[None]] = []
+
+    async def start_one(self, site: Site) -> None:
+        site.disk.watchdog = watchdog = StateWatchdog()
+        await super().start_one(site)
+        probe = partial(watchdog.run, lambda: asyncio.create_task(_probe(site)))
+        self.fencing[site] = fencing = SelfFencing(watchdog, probe, self.links[site], {"": site.control}, sleep)
+        self.tasks += map(asyncio.create_task, (fencing.detect_faults(), fencing.recover()))
+
+    def can_save(self, site: Site) -> bool:
+        return self.fencing[site].is_state_directory_usable
+
+    def sites(self, name: str) -> tuple[Site, Site]:
+        """Return the site ``name`` and its peer."""
+        return (self.a, self.b) if name == "a" else (self.b, self.a)
+
+
+async def _probe(site: Site) -> None:
+    await site.disk.running.wait()
+    if site.disk.fails is not None:
+        raise site.disk.fails
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Watched]:
+    pair = Watched()
+    await pair.start()
+    await pair.mirror()
+    yield pair
+    for task in pair.tasks:
+        task.cancel()
+    await pair.stop()
+
+
+def break_state_directory(site: Site, fault: str) -> None:
+    if fault == "fails":
+        site.disk.fails = MediumFailure("EIO")
+    else:
+        site.disk.running.clear()
+
+
+def repair_state_directory(site: Site) -> None:
+    site.disk.fails = None
+    site.disk.running.set()
+
+
+async def is_not_ready(site: Site, cdb: str, data: bytes = b"") -> bool:
+    outcome = await execute(site, cdb, data)
+    return outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[2] & 0x0F == 2
+
+
+async def register(site: Site) -> bool:
+    return (await execute(site, *_REGISTER)).status is ScsiStatus.GOOD
+
+
+@pytest.mark.parametrize("fault", ["fails", "stalls"])
+@pytest.mark.parametrize("faulty", ["a", "b"])
+async def test_peer_serves_hosts_while_state_directory_is_unusable(pair: Watched, faulty: str, fault: str) -> None:
+    bad, good = pair.sites(faulty)
+    break_state_directory(bad, fault)
+    await wait_until(partial(register, good), what="a reservation change")
+    await try_on(pair, good, 1, "new")
+    assert await is_not_ready(bad, _TEST_UNIT_READY) and await read(bad, 1) is None
+    repair_state_directory(bad)
+    await pair.armed()
+    assert await bad.medium(1) == "new" and bad.reservations.record == good.reservations.record
+
+
+@pytest.mark.parametrize("fault", ["fails", "stalls"])
+async def test_write_that_cannot_save_its_dirty_bit_gets_a_retryable_error(pair: Watched, fault: str) -> None:
+    """Multipath software does not retry MEDIUM ERROR, and a command that never ends costs the host its timeout."""
+    break_state_directory(pair.a, fault)
+    assert await is_not_ready(pair.a, _WRITE_1, block("new"))
+
+
+async def test_isolated_array_resumes_if_its_peer_is_dead(pair: Watched) -> None:
+    """Isolation must not be worse than a restart, after which the array would win the tiebreak."""
+    break_state_directory(pair.a, "fails")
+    assert not await write(pair.a, 1, "lost")
+    await pair.b.crash()
+    pair.wire.connect = pair.quiet  # type: ignore[method-assign]  # keeps the link down
+    repair_state_directory(pair.a)
+    await wait_until(partial(write, pair.a, 1, "new"), what="a write")
+
+
+async def test_change_in_memory_is_saved_before_the_array_reconnects(pair: Watched) -> None:
+    break_state_directory(pair.b, "fails")
+    await pair.b.replica.suspend("a fault")
+    assert pair.b.disk.record.state is PairState.PAIR and not pair.wire.up
+    pair.wire.connect = pair.quiet  # type: ignore[method-assign]  # keeps the link down
+    repair_state_directory(pair.b)
+    await wait_until(lambda: not pair.fencing[pair.b].reason, what="the end of the isolation")
+    assert pair.b.disk.record == pair.b.replica.record
+
+
+async def test_array_with_slow_save_leaves_the_tiebreak_to_its_peer(pair: Watched) -> None:
+    break_state_directory(pair.a, "stalls")
+    held = asyncio.create_task(write(pair.a, 1, "held"))
+    await sleep((SLOW_STATE_SAVE_TICKS + 1) * HEARTBEAT_INTERVAL_SECONDS)
+    pair.wire.cut()
+    await try_on(pair, pair.b, 1, "new")
+    assert pair.b.replica.role is PairRole.P_VOL and not await held
+
+
+async def test_link_stays_up_while_slow_saves_complete(pair: Watched) -> None:
+    for region in range(3):
+        break_state_directory(pair.a, "stalls")
+        writing = asyncio.create_task(write(pair.a, 512 * region, "slow"))
+        await sleep((STATE_SAVE_TIMEOUT_TICKS - 2) * HEARTBEAT_INTERVAL_SECONDS)
+        repair_state_directory(pair.a)
+        assert await writing
+    assert not pair.links[pair.a].switched_at
+
+
+async def test_isolation_lasts_longer_each_time_the_fault_returns(pair: Watched) -> None:
+    for _ in range(3):
+        break_state_directory(pair.b, "fails")
+        await wait_until(partial(register, pair.a), what="a reservation change")
+        assert pair.b.disk.watchdog is not None
+        pair.b.disk.watchdog.on_failure("EIO")
+        repair_state_directory(pair.b)
+        await wait_until(lambda: not pair.fencing[pair.b].reason, what="the end of the isolation", interval=0.001)
+    times = pair.links[pair.b].switched_at
+    durations = [on - off for off, on in zip(times[::2], times[1::2], strict=True)]
+    assert len(durations) == 3 and all(later > 1.5 * earlier for earlier, later in pairwise(durations))
+
+
+async def test_s_vol_does_not_confirm_a_suspension_that_it_cannot_save() -> None:
+    """After a restart it would be failover-ready again, win the unused register, and serve old data."""
+    async with stretched_pair() as pair:
+        pair.b.disk.fails = MediumFailure("EIO")
+        assert not await pair.a.replica.send_suspended()
+        assert not await pair.a.replica.send_suspended(), "the suspension is still in memory only"
+        pair.b.disk.fails = None
+        assert await pair.a.replica.send_suspended() and pair.b.disk.record.state is PairState.PSUE
+
+
+async def test_first_unmirrored_write_fails_if_it_cannot_be_recorded() -> None:
+    """After a restart, a forced takeover at the peer would otherwise discard the write without a split-brain report."""
+    async with stretched_pair() as pair:
+        assert await write(pair.a, 1, "mirrored")
+        pair.wire.cut()
+        await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
+        pair.a.disk.fails = MediumFailure("EIO")
+        assert not await write(pair.a, 1, "unmirrored")
+
+
+async def test_operator_of_an_isolated_array_is_sent_to_the_state_directory(pair: Watched) -> None:
+    pair.b.disk.fails = MediumFailure("ENOSPC")
+    await execute(pair.b, *_REGISTER)
+    await wait_until(lambda: pair.fencing[pair.b].reason, what="the isolation")
+    status = pair.b.control.status()
+    assert "state directory" in health_text(status) and not suggested_commands(status)
+    outcome = await execute(pair.b, PairControlOut(PairOut.TAKEOVER, PairOption.FORCE).encode().hex())
+    assert decode_sense(outcome.sense).asc_ascq == Refusal.ISOLATED.asc_ascq

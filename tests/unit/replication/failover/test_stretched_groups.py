@@ -1,0 +1,223 @@
+"""If one disk in a group of stretched pairs fails or stalls, all pairs fail over or all are suspended."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
+from target.replication.failover.monitor import enable_failover
+from target.replication.failover.power_loss import fence_unless_clean
+from target.replication.link.heartbeat import Heartbeat
+from target.volumes.memory_volume import MemoryVolume
+from tests.support.group_in_memory import Group, GroupSite
+from tests.support.pair_in_memory import Site
+from tests.support.stretched_in_memory import Registers, read, sleep, try_on
+
+
+class StretchedSite(GroupSite):
+    """An array whose pairs are all stretched."""
+
+    registers: Registers
+
+    async def start(self) -> None:
+        for member in self.members.values():
+            member.identity = replace(member.identity, is_stretched=True)
+        await super().start()
+
+    def prepare(self) -> None:
+        """Enable automatic resync and failover before the replicas start, as a real array does."""
+        heartbeat = Heartbeat(asyncio.get_running_loop().time)
+        heartbeat.last_received = heartbeat.next_sequence()
+        self.group.enable_auto_resync(sleep)
+        enable_failover(self.group, self.registers.seen_by(self.members["log"]), heartbeat, sleep)
+
+
+class StretchedGroup(Group):
+    """A group of the stretched pairs "data", "index" and "log"."""
+
+    kind_of_site = StretchedSite
+
+    @property
+    def members(self) -> list[Site]:
+        return [member for site in (self.a, self.b) for member in site.members.values()]
+
+    async def armed(self) -> None:
+        await wait_until(
+            lambda: all(member.replica.is_failover_ready and member.replica.is_connected for member in self.members),
+            what="an arbiter",
+        )
+
+    async def write(self, text: str) -> None:
+        """Write ``text`` to every pair from a host at each array."""
+        hosts = [try_on(self, member, lba, text) for lba, member in enumerate(self.members)]
+        async with asyncio.timeout(20):
+            await asyncio.gather(*hosts)
+
+    async def check(self, text: str) -> None:
+        """Check that both arrays return ``text`` for the blocks written through either array."""
+        size = len(self.a.members)
+        for number, member in enumerate(self.members):
+            for lba in (number, (number + size) % (2 * size)):
+                assert await read(member, lba) == text
+
+
+@pytest.fixture
+async def group() -> AsyncIterator[StretchedGroup]:
+    StretchedSite.registers = Registers()
+    group = StretchedGroup()
+    await group.start()
+    await group.a.do(PairVerb.CREATE)
+    await group.armed()
+    await group.write("old")
+    yield group
+    await group.stop()
+
+
+def expire_watchdog(site: GroupSite) -> None:
+    """Tick the disk watchdogs until they time out."""
+    for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
+        for member in site.members.values():
+            member.replica.watched_disk.tick()
+
+
+async def test_failed_disk_of_one_p_vol_fails_over_whole_group(group: StretchedGroup) -> None:
+    disk = group.a.members["log"].disk.volume
+    disk.broken = True
+    await group.write("new")
+    group.check_p_vols(group.b)
+    await group.check("new")
+    disk.broken = False
+
+
+async def test_stalled_disk_of_one_p_vol_fails_over_whole_group(group: StretchedGroup) -> None:
+    disk = group.a.members["log"].disk.volume
+    disk.hold.clear()
+    writing = asyncio.create_task(group.write("new"))
+    await disk.writing.wait()
+    expire_watchdog(group.a)
+    await writing
+    group.check_p_vols(group.b)
+    await group.check("new")
+    disk.hold.set()
+    await group.armed()
+    group.check_one_side()
+    await group.check("new")
+
+
+async def test_failed_disk_of_one_s_vol_suspends_whole_group(group: StretchedGroup) -> None:
+    disk = group.b.members["log"].disk.volume
+    disk.broken = True
+    await group.write("new")
+    group.check_p_vols(group.a)
+    assert PairState.PAIR not in {state for _, state in group.a.states}
+    await group.check("new")
+    disk.broken = False
+
+
+async def hang_s_vol_of_log(group: StretchedGroup) -> "asyncio.Task[str | None]":
+    """Let the disk watchdog time out on a read of the S-VOL of "log"; return the host's read."""
+    log = group.b.members["log"]
+    log.disk.volume.hold_reads.clear()
+    reading = asyncio.create_task(read(log, 2))
+    await group.quiet()
+    expire_watchdog(group.b)
+    return reading
+
+
+async def stored(member: Site, lba: int) -> str:
+    """Return the text of a block, also from a disk whose reads hang."""
+    return bytes(await MemoryVolume.read(member.disk.volume, lba * 512, 512)).rstrip(b"\0").decode()
+
+
+async def test_stalled_disk_of_one_s_vol_stops_writes_to_all_s_vols(group: StretchedGroup) -> None:
+    """After a write that one S-VOL lacks has been acknowledged, no S-VOL takes a write."""
+    await (await hang_s_vol_of_log(group))
+    await try_on(group, group.a.members["log"], 2, "new")
+    await group.write("new")
+    group.check_p_vols(group.a)
+    await group.check("new")
+    for number, (name, member) in enumerate(group.b.members.items()):
+        assert await stored(member, number) == "old", name
+    group.b.members["log"].disk.volume.hold_reads.set()
+    await group.armed()
+    await group.check("new")
+
+
+async def test_write_is_not_acknowledged_alone_before_the_whole_group_is_suspended(group: StretchedGroup) -> None:
+    """The S-VOLs are suspended one by one, so some still apply writes after one has stopped.
+
+    Until all have stopped, a write that one lacks can be neither acknowledged nor read: no later write depends on it.
+    """
+    log = group.a.members["log"]
+    # The P-VOLs' array learns of the failure, but none of its requests to suspend an S-VOL arrives.
+    with group.wire.slow_from(group.a, lambda: group.a.group.replicas.is_partitioned):
+        with group.wire.slow_from(group.b):
+            hung = await hang_s_vol_of_log(group)
+            writing = asyncio.create_task(try_on(group, log, 10, "new"))
+            await group.quiet()
+        await group.quiet()
+        reading = asyncio.create_task(read(log, 10))
+        await group.quiet()
+        assert await log.medium(10) == "new"
+        assert [member.replica.state for member in group.b.members.values()] == [*[PairState.PAIR] * 2, PairState.PSUE]
+        assert not writing.done() and not (reading.done() and reading.result() == "new")
+    await writing
+    assert {member.replica.state for member in group.members} == {PairState.PSUE}
+    await asyncio.gather(hung, reading)
+    group.b.members["log"].disk.volume.hold_reads.set()
+
+
+async def test_pair_in_copy_does_not_let_group_bypass_tiebreak(group: StretchedGroup) -> None:
+    """Hosts at the peer may still read the other pairs under a lease."""
+    data, log = group.a.members["data"], group.a.members["log"]
+    await data.do(PairVerb.SPLIT)
+    await try_on(group, data, 0, "to be copied")
+    group.b.members["data"].disk.volume.hold.clear()
+    await data.do(PairVerb.RESYNC)
+    StretchedSite.registers.reach()
+    group.wire.cut()
+    writes = [asyncio.create_task(try_on(group, member, 1, "new")) for member in (data, log)]
+    await group.quiet()
+    assert log.replica.is_failover_ready and not any(each.done() for each in writes)
+    StretchedSite.registers.reach(log)
+    await asyncio.gather(*writes)
+    group.b.members["data"].disk.volume.hold.set()
+
+
+async def test_hand_over_does_not_yield_to_peer_that_lacks_part_of_group(group: StretchedGroup) -> None:
+    await group.a.members["data"].do(PairVerb.SPLIT)
+    await group.a.group.hand_over()
+    await group.a.crash()
+    await group.a.start()
+    await try_on(group, group.a.members["log"], 1, "new")
+
+
+async def test_swap_of_one_pair_moves_the_whole_group_in_pair(group: StretchedGroup) -> None:
+    await group.b.members["log"].do(PairVerb.SWAP_RESYNC)
+    assert all(member.replica.is_leader for member in group.b.members.values())
+    assert all(member.replica.is_failover_ready for member in group.members)
+    await group.write("new")
+    await group.check("new")
+
+
+async def test_one_unflushed_pair_fences_the_whole_group_after_a_power_loss(group: StretchedGroup) -> None:
+    for name, member in group.b.members.items():
+        member.replica.set_record(replace(member.replica.record, is_clean=name != "log"))
+    await fence_unless_clean(group.b.group.replicas, group.a.serial)
+    assert not any(member.replica.is_failover_ready for member in group.b.members.values())
+
+
+@pytest.mark.parametrize("names_group", [False, True])
+@pytest.mark.parametrize("survivor", ["a", "b"])
+async def test_forced_takeover_changes_the_whole_group(group: StretchedGroup, survivor: str, names_group: bool) -> None:
+    StretchedSite.registers.reach()
+    site, lost = (group.a, group.b) if survivor == "a" else (group.b, group.a)
+    await lost.crash()
+    await group.quiet()
+    await site.members["log"].do(PairVerb.TAKEOVER, group=names_group)
+    await asyncio.gather(*(try_on(group, member, 1, "on") for member in site.members.values()))
+    assert all(member.replica.record.committed.is_forced for member in site.members.values())

@@ -1,0 +1,40 @@
+"""Self-signed link certificates: each array trusts exactly the certificates in its ``ca_file``."""
+
+import ssl
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from target.replication.link.certificates import SiteCertificate, generate_certificate
+from target.replication.link.tls import LinkTls, certificate_mismatch
+
+
+def load(folder: Path, own: SiteCertificate, *trusted: SiteCertificate) -> LinkTls:
+    texts = {"own.pem": own.certificate, "own.key": own.private_key}
+    texts["peer.pem"] = "".join(each.certificate for each in trusted)
+    for name, text in texts.items():
+        (folder / name).write_text(text)
+    return LinkTls.from_files(*(str(folder / name) for name in texts))
+
+
+def shake_hands(dialer: LinkTls, listener: LinkTls) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = dialer.client_context.wrap_bio(down, up), listener.server_context.wrap_bio(up, down, server_side=True)
+    for end in ends * 3:
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    return ends
+
+
+def test_old_and_new_certificate_are_both_accepted_while_pinned(tmp_path: Path) -> None:
+    listener, old, new = generate_certificate("b"), generate_certificate("a"), generate_certificate("a")
+    for dialer in (old, new):
+        client, server = shake_hands(load(tmp_path, dialer, listener), load(tmp_path, listener, old, new))
+        assert certificate_mismatch(client, "b") is None and certificate_mismatch(server, "a") is None
+
+
+def test_certificate_that_is_not_pinned_is_rejected(tmp_path: Path) -> None:
+    listener, old, new = generate_certificate("b"), generate_certificate("a"), generate_certificate("a")
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shake_hands(load(tmp_path, old, listener), load(tmp_path, listener, new))

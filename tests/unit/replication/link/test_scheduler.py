@@ -1,0 +1,173 @@
+"""The link scheduler and its send window, on a simulated link with a limited rate, under virtual time."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+import pytest
+
+from target.replication.link.scheduler import LinkScheduler, Traffic
+from target.replication.link.send_window import TARGET_DELAY_SECONDS, SendWindow
+from tests.simulation.event_loop import VirtualLoop
+
+KIB, MIB = 1 << 10, 1 << 20
+PEER_CLOCK_OFFSET = -12345.0
+
+
+class Direction:
+    """One direction of a link with an unlimited buffer. It drives the scheduler as ``LinkConnection`` does."""
+
+    def __init__(self, rate: float, latency: float) -> None:
+        self.rate, self.latency = rate, latency
+        self.back: Direction = self
+        self.scheduler, self.window = LinkScheduler(), SendWindow()
+        self.delivered: Counter[tuple[str, Traffic]] = Counter()
+        self.longest_queue_seconds = 0.0
+        self._loop = asyncio.get_running_loop()
+        self._busy_until = 0.0
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def connect(self, back: "Direction") -> None:
+        self.back = back
+        self._probe()
+        self.scheduler.set_window(self.window)
+        self._housekeeping()
+
+    def _housekeeping(self) -> None:
+        if self.window.decay():
+            self._probe()
+        self.scheduler.expire_unsent()
+        self._loop.call_later(0.5, self._housekeeping)
+
+    def carry(self, length_bytes: int, on_arrival: Callable[[], object]) -> None:
+        now = self._loop.time()
+        self._busy_until = max(self._busy_until, now) + length_bytes / self.rate
+        self.longest_queue_seconds = max(self.longest_queue_seconds, self._busy_until - now)
+        self._loop.call_at(self._busy_until + self.latency, on_arrival)
+
+    def _probe(self) -> None:
+        def on_answer(arrived_at: float) -> None:
+            if self.window.on_probe_answered(arrived_at, self._loop.time()):
+                self._probe()
+            self.scheduler.admit_waiting()
+
+        def on_arrival() -> None:
+            self.back.carry(0, partial(on_answer, self._loop.time() + PEER_CLOCK_OFFSET))
+
+        self.window.on_probe_sent(self._loop.time())
+        self.carry(0, on_arrival)
+
+    async def write(self, pair: str, traffic: Traffic, length_bytes: int) -> None:
+        with self.scheduler.transfer(pair, traffic) as transfer:
+            while length_bytes:
+                piece, acknowledged = await transfer.admit(length_bytes, is_divisible=True), asyncio.Event()
+                self.carry(piece, partial(self.back.carry, 0, acknowledged.set))
+                self.scheduler.on_sent(piece)
+                if self.window.on_sent(piece):
+                    self._probe()
+                await acknowledged.wait()
+                self.delivered[pair, traffic] += piece
+                length_bytes -= piece
+
+    def load(self, pair: str, traffic: Traffic, depth: int, length_bytes: int) -> None:
+        """Keep ``depth`` writes in flight."""
+
+        async def write_forever() -> None:
+            while True:
+                await self.write(pair, traffic, length_bytes)
+
+        self._tasks += [asyncio.create_task(write_forever()) for _ in range(depth)]
+
+    async def measure(self, seconds: float) -> dict[tuple[str, Traffic], float]:
+        """Return the fraction of the link that each queue gets during ``seconds``."""
+        self.delivered.clear()
+        self.longest_queue_seconds = 0.0
+        await asyncio.sleep(seconds)
+        return {key: count / seconds / self.rate for key, count in self.delivered.items()}
+
+
+def make_link(rate: float, latency: float) -> tuple[Direction, Direction]:
+    out, back = Direction(rate, latency), Direction(rate, latency)
+    out.connect(back)
+    back.connect(out)
+    return out, back
+
+
+def run(test: Coroutine[Any, Any, None]) -> None:
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(print, print)) as runner:
+        runner.run(test)
+
+
+@pytest.mark.parametrize("rate", [0.5e6, 5e6, 50e6])
+def test_queues_share_a_full_link_equally_and_control_frames_wait_briefly(rate: float) -> None:
+    async def test() -> None:
+        out, back = make_link(rate, 0.005)
+        out.load("data0", Traffic.LOCAL_HOSTS, 32, MIB)
+        out.load("data0", Traffic.PEER_HOSTS, 128, int(rate / 100))
+        out.load("data0", Traffic.COPY, 4, MIB)
+        out.load("data1", Traffic.LOCAL_HOSTS, 8, 4 * MIB)
+        back.load("data0", Traffic.LOCAL_HOSTS, 32, MIB)
+        await out.measure(6)
+        shares, back_shares = await asyncio.gather(out.measure(10), back.measure(10))
+        assert len(shares) == 4
+        assert min(shares.values()) > 0.15
+        assert min(sum(shares.values()), sum(back_shares.values())) > 0.7
+        assert max(out.longest_queue_seconds, back.longest_queue_seconds) < 4 * TARGET_DELAY_SECONDS
+
+    run(test())
+
+
+@pytest.mark.parametrize("initial_latency", [0.001, 0.15])
+def test_link_with_high_latency_is_filled_even_if_the_latency_rose_after_connecting(initial_latency: float) -> None:
+    async def test() -> None:
+        out, back = make_link(125e6, initial_latency)
+        await out.measure(1)
+        out.latency = back.latency = 0.15
+        out.load("data0", Traffic.LOCAL_HOSTS, 128, MIB)
+        await out.measure(6)
+        shares = await out.measure(10)
+        assert sum(shares.values()) > 0.85
+
+    run(test())
+
+
+def test_window_of_a_fast_link_is_not_used_after_the_link_has_become_slow_while_idle() -> None:
+    async def test() -> None:
+        out, _ = make_link(1e9, 0.0001)
+        await asyncio.gather(*(out.write("data0", Traffic.COPY, 4 * MIB) for _ in range(64)))
+        assert out.scheduler.try_admit(4 * MIB)
+        await out.measure(1.5)
+        out.rate = 5e6
+        out.load("data0", Traffic.LOCAL_HOSTS, 32, MIB)
+        shares = await out.measure(10)
+        assert out.longest_queue_seconds < 0.5
+        assert sum(shares.values()) > 0.9
+
+    run(test())
+
+
+def test_admitted_writes_that_wait_for_a_stalled_disk_do_not_block_other_pairs() -> None:
+    async def test() -> None:
+        out, _ = make_link(5e6, 0.005)
+        with out.scheduler.transfer("stalled", Traffic.LOCAL_HOSTS) as transfer:
+            await transfer.admit(32 * MIB)
+            await asyncio.wait_for(out.write("data0", Traffic.LOCAL_HOSTS, 4 * KIB), 1)
+
+    run(test())
+
+
+async def test_cancelled_transfer_and_link_loss_end_the_wait() -> None:
+    scheduler = LinkScheduler()
+    scheduler.set_window(SendWindow())
+    assert scheduler.try_admit(MIB)
+    transfers = [scheduler.transfer("data0", Traffic.LOCAL_HOSTS) for _ in range(2)]
+    cancelled, waiting = (asyncio.create_task(transfer.admit(KIB)) for transfer in transfers)
+    await asyncio.sleep(0)
+    transfers[0].cancel()
+    await cancelled
+    assert not waiting.done()
+    scheduler.set_window(None)
+    await waiting
+    assert not scheduler.is_congested

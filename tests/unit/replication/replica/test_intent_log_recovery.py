@@ -1,0 +1,142 @@
+"""The regions that a resync handles after each kind of fault, and the cleaning of an idle pair's write-intent log."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from unittest.mock import patch
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import PairEpoch
+from storage_model.pair.states import PairState, PairVerb, Side
+from target.replication.replica import dirty_regions
+from target.replication.resync.resync import Resync
+from tests.support.pair_in_memory import BLOCK, REGIONS, Site
+from tests.support.volatile_volume import VolatilePair
+
+PER_REGION = REGION_BYTES // BLOCK
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[VolatilePair]:
+    """A pair in PAIR, in which regions 1 and 2 were mirrored but not flushed."""
+    pair = VolatilePair()
+    await pair.start()
+    await pair.a.do(PairVerb.CREATE)
+    await pair.until(PairState.PAIR)
+    for region in (1, 2):
+        assert await pair.a.write(region * PER_REGION, "mirrored")
+    yield pair
+    await pair.stop()
+
+
+async def resync(pair: VolatilePair, site: Site, verb: PairVerb = PairVerb.RECOVER) -> tuple[list[int], bool]:
+    """Resync, and return the regions that were out of sync at the start of the copy, and whether they were coarse."""
+    found: list[tuple[list[int], bool]] = []
+    start = Resync.start
+
+    def recording_start(self: Resync, value: PairEpoch) -> None:
+        if self is site.control.pair.resync:
+            dirty = site.replica.dirty
+            found.append((list(filter(dirty.is_out_of_sync, range(REGIONS))), dirty.has_coarse_bits))
+        start(self, value)
+
+    with patch.object(Resync, "start", recording_start):
+        await site.do(verb, good_side=Side.P_VOL)
+        await pair.until(PairState.PAIR)
+    assert await pair.volumes["a"].cached() == await pair.volumes["b"].cached()
+    assert not site.replica.dirty.bitmap and not site.replica.dirty.has_coarse_bits
+    return found[0]
+
+
+async def suspend_and_write(pair: VolatilePair) -> None:
+    pair.wire.cut()
+    await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="the suspension")
+    assert await pair.a.write(5 * PER_REGION, "unmirrored")
+
+
+def is_stored_dirty(site: Site) -> bool:
+    return any(map(any, site.disk.pages.values()))
+
+
+async def test_link_loss_resyncs_only_the_regions_that_differ(pair: VolatilePair) -> None:
+    await suspend_and_write(pair)
+    await pair.connect()
+    assert await resync(pair, pair.a) == ([5], False)
+
+
+async def test_peers_power_loss_adds_the_unflushed_regions_to_one_resync(pair: VolatilePair) -> None:
+    await suspend_and_write(pair)
+    await pair.lose_power("b")
+    assert await resync(pair, pair.a) == ([1, 2, 5], True)
+    assert await pair.a.write(PER_REGION, "mirrored again")
+    await suspend_and_write(pair)
+    await pair.connect()
+    assert await resync(pair, pair.a) == ([5], False)
+
+
+async def test_writes_that_the_peer_loses_just_before_its_vote_are_resynced(pair: VolatilePair) -> None:
+    await suspend_and_write(pair)
+    await pair.connect()
+    await pair.volumes["b"].lose_power()
+    with patch.object(pair.b.replica.disk_health, "clear_lost_writes", return_value=True):
+        assert await resync(pair, pair.a) == ([1, 2, 5], True)
+
+
+async def test_swap_passes_the_coarse_flag_to_the_new_p_vol(pair: VolatilePair) -> None:
+    await pair.a.do(PairVerb.SPLIT)
+    assert await pair.a.write(0, "unmirrored")
+    await pair.a.crash()
+    await pair.a.start()
+    await pair.connect()
+    assert await resync(pair, pair.b, PairVerb.SWAP_RESYNC) == (list(range(REGIONS)), True)
+
+
+@pytest.mark.parametrize("is_clean_stop", [False, True])
+async def test_restart_while_suspended_resyncs_active_extents_only_after_a_crash(
+    pair: VolatilePair, is_clean_stop: bool
+) -> None:
+    await suspend_and_write(pair)
+    if is_clean_stop:
+        await pair.a.control.pair.intent_cleaner.start_final_cleaning()
+    await pair.a.crash()
+    await pair.a.start()
+    await pair.connect()
+    found = await resync(pair, pair.a)
+    assert found == ([1, 2, 5] if is_clean_stop else list(range(REGIONS)), True)
+
+
+async def test_pair_is_flushed_and_its_log_emptied_only_after_an_idle_period(pair: VolatilePair) -> None:
+    cleaner, flushing = pair.a.control.pair.intent_cleaner, pair.volumes["b"].flushing
+    flushing.clear()
+    cleaner.end_period()
+    await pair.quiet()
+    assert is_stored_dirty(pair.a) and not flushing.is_set()
+    cleaner.end_period()
+    await wait_until(lambda: not is_stored_dirty(pair.a), what="an empty log")
+    assert flushing.is_set()
+
+
+async def test_shutdown_empties_the_log(pair: VolatilePair) -> None:
+    await pair.a.control.pair.intent_cleaner.start_final_cleaning()
+    assert not is_stored_dirty(pair.a)
+
+
+async def test_split_empties_the_log(pair: VolatilePair) -> None:
+    await pair.a.do(PairVerb.SPLIT)
+    assert not is_stored_dirty(pair.a)
+
+
+async def test_write_does_not_wait_for_the_checkpoint_that_it_starts(
+    pair: VolatilePair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dirty_regions, "MAX_UNFLUSHED_PAGES", 0)
+    peer_disk = pair.volumes["b"]
+    peer_disk.flushing.clear()
+    peer_disk.hold_flush.clear()
+    assert await asyncio.wait_for(pair.a.write(0, "starts a checkpoint"), 5)
+    await asyncio.wait_for(peer_disk.flushing.wait(), 5)
+    assert pair.a.replica.host_gate.in_flight, "a pair change must wait for the checkpoint"
+    peer_disk.hold_flush.set()
+    await wait_until(lambda: not pair.a.replica.dirty.bitmap, what="the checkpoint")

@@ -1,0 +1,28 @@
+"""Limits on the size of ``Replica`` and on the modules that may change it."""
+
+import ast
+from pathlib import Path
+
+import target
+
+TARGET = Path(target.__file__).parent
+
+
+def assigned_attributes(path: Path) -> set[str]:
+    """Return the source text of every attribute that the module assigns, for example ``self._replica.peer.pair``."""
+    nodes = ast.walk(ast.parse(path.read_text()))
+    return {ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)}
+
+
+def test_replica_has_at_most_30_attributes() -> None:
+    assert 0 < len(assigned_attributes(TARGET / "replication" / "replica" / "replica.py")) <= 30
+
+
+def test_other_modules_change_a_replica_through_methods() -> None:
+    found = {
+        (path.name, attribute.rpartition("replica.")[2])
+        for path in TARGET.rglob("*.py")
+        for attribute in assigned_attributes(path)
+        if "replica." in attribute or "replicas[" in attribute or attribute.startswith("self[")
+    }
+    assert found == {("reservations.py", "reservation_seq"), ("wwid_store.py", "identity")}

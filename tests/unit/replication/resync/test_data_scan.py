@@ -1,0 +1,46 @@
+"""The search for data is exact in a sparse volume, and bounded in a device."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from storage_model.volume import Buffer, Extent
+from target.replication.resync.data_scan import has_data
+from target.volumes.file_volume import FileVolume
+from target.volumes.memory_volume import MemoryVolume
+
+SIZE = 1 << 40
+
+
+class Device(MemoryVolume):
+    """A volume that reports no holes, and counts the bytes read."""
+
+    read_bytes = 0
+
+    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        return [Extent(offset_bytes, length_bytes, is_mapped=True)]
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        self.read_bytes += length_bytes
+        return await super().read(offset_bytes, length_bytes)
+
+
+async def test_one_block_anywhere_in_a_sparse_file_is_found_and_zeros_are_not_data(tmp_path: Path) -> None:
+    volume = FileVolume.open(tmp_path / "disk", SIZE, create=True)
+    try:
+        await volume.write(4096, bytes(1 << 20))
+        assert not await has_data(volume)
+        await volume.write(SIZE // 4096 // 3 * 4096, b"\1".rjust(512, b"\0"))
+        assert await has_data(volume)
+    finally:
+        await volume.close()
+
+
+@pytest.mark.parametrize("offset", [None, 1 << 20, (1 << 30) - 512])
+async def test_device_is_sampled_at_both_ends(offset: int | None) -> None:
+    device = Device(1 << 30, 512)
+    if offset is not None:
+        await device.write(offset, b"\1" * 512)
+    assert await has_data(device) is (offset is not None)
+    assert device.read_bytes <= 20 << 20

@@ -1,0 +1,245 @@
+"""Online verification: differing regions are counted and stored for a repair; regions being written are not."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+
+import pytest
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.extents import Extents
+from storage_model.pair.record import PairRecord, PairRefused
+from storage_model.pair.states import PairState, PairVerb, Refusal
+from storage_model.protocol.link_frames import FrameType
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.protocol.pair_status import VerifyState
+from storage_model.standards.scsi_task import ScsiStatus
+from target.replication.replica.throttle import Throttle
+from target.replication.resync.verify_task import CHUNK_REGIONS
+from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, block
+from tests.support.stretched_in_memory import execute
+
+PER_REGION = REGION_BYTES // BLOCK
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Pair]:
+    pair = Pair()
+    await pair.start()
+    await pair.mirror()
+    yield pair
+    await pair.stop()
+
+
+async def corrupt_s_vol(pair: Pair, *regions: int) -> None:
+    for region in regions:
+        await pair.b.disk.volume.write(region * REGION_BYTES + 7 * BLOCK, block("rot"))
+
+
+async def test_equal_replicas_have_no_differences(pair: Pair) -> None:
+    await pair.a.write(5, "mirrored")
+    progress = pair.a.control.verify()
+    await pair.quiet()
+    assert progress.is_done and not progress.abort_reason
+    assert (progress.compared, progress.differing, progress.busy) == (REGIONS, 0, 0)
+    assert len(pair.a.replica.dirty) == 0
+    assert pair.a.replica.state is PairState.PAIR
+
+
+def mismatches(site: Site) -> list[int]:
+    """Return the regions that the site has durably recorded as differing."""
+    extents = site.disk.record.mismatches
+    assert site.control.status().mismatches == extents
+    return [region for start, end in extents for region in range(start // REGION_BYTES, end // REGION_BYTES)]
+
+
+async def find_mismatch(pair: Pair, region: int = 3) -> None:
+    await corrupt_s_vol(pair, region)
+    pair.a.control.verify()
+    await pair.quiet()
+
+
+async def resync(pair: Pair, site: Site, action: PairOut, options: PairOption = PairOption.NONE) -> None:
+    """Split the pair, and send an operator's resync command."""
+    await site.do(PairVerb.SPLIT)
+    assert (await execute(site, PairControlOut(action, options).encode().hex())).status is ScsiStatus.GOOD
+    await pair.until(PairState.PAIR)
+
+
+@pytest.mark.parametrize(
+    ("options", "kept"), [(PairOption.NONE, ""), (PairOption.GOOD_P_VOL, ""), (PairOption.GOOD_S_VOL, "rot")]
+)
+async def test_mismatches_are_repaired_from_the_operators_source(pair: Pair, options: PairOption, kept: str) -> None:
+    await corrupt_s_vol(pair, 0, 7, REGIONS - 1)
+    progress = pair.a.control.verify()
+    await pair.quiet()
+    assert (progress.compared, progress.differing) == (REGIONS, 3)
+    assert mismatches(pair.a) == mismatches(pair.b) == [0, 7, REGIONS - 1]
+    assert pair.a.control.status().differing_bytes == pair.b.control.status().differing_bytes == 3 * REGION_BYTES
+    await resync(pair, pair.a, PairOut.RESYNC, options)
+    for region in (0, 7, REGIONS - 1):
+        assert await pair.b.medium(region * PER_REGION + 7) == await pair.a.medium(region * PER_REGION + 7) == kept
+    assert mismatches(pair.a) == mismatches(pair.b) == []
+
+
+@pytest.mark.parametrize("event", ["link loss", "restart", "swap"])
+async def test_resync_without_an_operators_source_leaves_a_mismatch_alone(pair: Pair, event: str) -> None:
+    await pair.a.write(3 * PER_REGION, "leaves a write intent")
+    await find_mismatch(pair)
+    if event == "swap":
+        await resync(pair, pair.b, PairOut.SWAP_RESYNC)
+    else:
+        pair.wire.cut()
+        if event == "restart":
+            await pair.a.crash()
+            await pair.a.start()
+        pair.a.control.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+        await pair.connect()
+        await pair.until(PairState.PAIR)
+    assert [await site.medium(3 * PER_REGION + 7) for site in (pair.a, pair.b)] == ["", "rot"]
+    assert mismatches(pair.a) == mismatches(pair.b) == [3]
+    await resync(pair, pair.p_vol, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+    assert await pair.a.medium(3 * PER_REGION + 7) == await pair.b.medium(3 * PER_REGION + 7)
+
+
+async def test_crash_after_a_verify_under_load_leaves_the_mismatch_alone(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save_mismatches = pair.a.replica.save_mismatches
+
+    async def write_and_save(compute: Callable[[PairRecord], Extents]) -> None:
+        assert await pair.a.write(CHUNK_REGIONS * PER_REGION, "activates the extent")
+        await save_mismatches(compute)
+
+    monkeypatch.setattr(pair.a.replica, "save_mismatches", write_and_save)
+    await find_mismatch(pair)
+    await pair.a.crash()
+    await pair.a.start()
+    assert mismatches(pair.a) == [3] and not pair.a.replica.dirty.is_out_of_sync(3)
+
+
+async def test_peer_learns_of_a_mismatch_after_a_lost_report(pair: Pair) -> None:
+    pair.wire.cut_at(lambda frame: frame.type is FrameType.COPY_REPORT, delivered=False)
+    await find_mismatch(pair)
+    assert mismatches(pair.b) == []
+    await pair.connect()
+    assert mismatches(pair.b) == [3]
+
+
+async def test_verify_clears_a_mismatch_that_a_host_has_overwritten(pair: Pair) -> None:
+    await find_mismatch(pair)
+    await pair.a.write(3 * PER_REGION + 7, "new")
+    pair.a.control.verify()
+    await pair.quiet()
+    assert mismatches(pair.a) == mismatches(pair.b) == []
+
+
+async def test_region_with_write_in_flight_counts_as_busy_not_differing(pair: Pair) -> None:
+    pair.b.disk.volume.hold.clear()
+    writing = asyncio.create_task(pair.a.write(0, "at the P-VOL, not yet at the S-VOL"))
+    await pair.quiet()
+    progress = pair.a.control.verify()
+    await pair.quiet()
+    assert progress.is_done
+    assert (progress.compared, progress.busy, progress.differing) == (REGIONS - CHUNK_REGIONS, CHUNK_REGIONS, 0)
+    pair.b.disk.volume.hold.set()
+    assert await writing
+
+
+async def test_busy_region_is_tried_again(pair: Pair) -> None:
+    await pair.a.write(CHUNK_REGIONS * PER_REGION, "holes are not read")
+    pair.b.disk.volume.hold.clear()
+    writing = asyncio.create_task(pair.a.write(0, "slow"))
+    await pair.quiet()
+    pair.b.disk.volume.hold_reads.clear()
+    progress = pair.a.control.verify()
+    await pair.quiet()
+    assert not progress.is_done
+    pair.b.disk.volume.hold.set()
+    assert await writing
+    pair.b.disk.volume.hold_reads.set()
+    await pair.quiet()
+    assert (progress.compared, progress.busy, progress.differing) == (REGIONS, 0, 0)
+
+
+async def test_verify_blocks_host_writes_only_in_current_chunk(pair: Pair) -> None:
+    await pair.a.write(1, "holes are not read")
+    pair.b.disk.volume.hold_reads.clear()
+    progress = pair.a.control.verify()
+    await pair.quiet()
+    assert await asyncio.wait_for(pair.a.write(CHUNK_REGIONS * PER_REGION, "elsewhere"), 5)
+    held = asyncio.create_task(pair.a.write(0, "where it looks"))
+    await pair.quiet()
+    assert not held.done()
+    pair.b.disk.volume.hold_reads.set()
+    assert await held
+    await pair.quiet()
+    assert (progress.compared, progress.differing) == (REGIONS, 0)
+
+
+async def test_verify_requires_p_vol_in_pair_state_and_no_running_verify(pair: Pair) -> None:
+    assert refusal(pair.b) is Refusal.IS_S_VOL
+    pair.a.control.verify()
+    assert refusal(pair.a) is Refusal.BUSY
+    await pair.quiet()
+    pair.a.control.verify()
+    await pair.quiet()
+    await pair.a.do(PairVerb.SPLIT)
+    assert refusal(pair.a) is Refusal.ALREADY_SUSPENDED
+    await pair.a.do(PairVerb.DELETE)
+    assert refusal(pair.a) is Refusal.NOT_PAIRED
+
+
+def refusal(site: Site) -> Refusal:
+    with pytest.raises(PairRefused) as refused:
+        site.control.verify()
+    return refused.value.refusal
+
+
+async def test_status_reports_verify_progress(pair: Pair) -> None:
+    assert pair.a.control.status().verify is VerifyState.NONE
+    await corrupt_s_vol(pair, 3)
+    pair.b.disk.volume.hold_reads.clear()
+    pair.a.control.verify()
+    await pair.quiet()
+    assert pair.a.control.status().verify is VerifyState.RUNNING
+    pair.b.disk.volume.hold_reads.set()
+    await pair.quiet()
+    status = pair.a.control.status()
+    assert (status.verify, status.verified_bytes) == (VerifyState.ENDED, status.size_bytes)
+    assert (status.verify_differing_bytes, status.verify_busy_bytes) == (REGION_BYTES, 0)
+    assert pair.b.control.status().verify is VerifyState.NONE
+    pair.wire.cut_at(lambda frame: frame.type is FrameType.DIGEST, delivered=True)
+    pair.a.control.verify()
+    await pair.quiet()
+    assert pair.a.control.status().verify is VerifyState.ABORTED
+
+
+async def test_copy_rate_change_applies_to_running_verify(pair: Pair) -> None:
+    now = [100.0]
+
+    async def sleep(seconds: float) -> None:
+        now[0] += seconds
+        if now[0] >= 105 and pair.a.replica.copy.throttle is shared:
+            pair.a.control.set_copy_rate(4 * REGION_BYTES)
+        await asyncio.sleep(0)
+
+    shared = Throttle(REGION_BYTES // 100, lambda: now[0], sleep)
+    pair.a.replica.copy.set_throttle(shared)
+    progress = pair.a.control.verify()
+    await pair.quiet()
+    assert progress.is_done and progress.compared == REGIONS
+    assert now[0] < 110, "the wait at the old rate must be abandoned"
+    assert pair.a.control.status().copy_rate == 4 * REGION_BYTES
+    assert shared.bytes_per_second == REGION_BYTES // 100, "other pairs may share this throttle"
+
+
+@pytest.mark.parametrize("cause", ["link", "split"])
+async def test_verify_aborts_on_link_loss_or_split(pair: Pair, cause: str) -> None:
+    if cause == "link":
+        pair.wire.cut_at(lambda frame: frame.type is FrameType.DIGEST, delivered=True)
+    progress = pair.a.control.verify()
+    if cause == "split":
+        await pair.a.do(PairVerb.SPLIT)
+    await pair.quiet()
+    assert progress.is_done and progress.abort_reason
+    assert progress.compared < REGIONS and progress.differing == 0

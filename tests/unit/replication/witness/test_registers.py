@@ -1,0 +1,190 @@
+"""Witness registers: the array must detect a witness that has lost data, which the store itself does not report."""
+
+import asyncio
+
+import pytest
+
+from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
+from tests.support.witness_stores import GenerationStore, Store
+
+ARRAYS = ("30095", "30096")
+PEER = ARRAYS[1]
+
+
+class Array:
+    """One array's witness client. Time advances only in :meth:`poll`, and each poll increments the generation."""
+
+    def __init__(self, store: Store, serial: str = ARRAYS[0], identities: tuple[str, str] = ARRAYS) -> None:
+        self.store, self.generations, self.serial, self.identities = store, GenerationStore(), serial, identities
+        self.connected = True
+        self.start()
+
+    def start(self) -> None:
+        other = next(each for each in self.identities if each != self.serial)
+        self._turn = asyncio.Event()
+        self._polled = asyncio.Event()
+        self.registers = WitnessRegisters(
+            self.store, self.generations, (self.serial, other), lambda: "register", self._sleep, self._is_connected
+        )
+
+    async def _is_connected(self) -> bool:
+        return self.connected
+
+    async def _sleep(self, seconds: float) -> None:
+        self._polled.set()
+        await self._turn.wait()
+        self._turn.clear()
+
+    async def poll(self, times: int = 1) -> bool:
+        """Poll the witness ``times`` times and return whether it is usable."""
+        watching = asyncio.create_task(self.registers.poll_forever())
+        for _ in range(times - 1):
+            await self._polled.wait()
+            self._polled.clear()
+            self._turn.set()
+        await self._polled.wait()
+        self._polled.clear()
+        watching.cancel()
+        return self.registers.is_usable
+
+
+async def test_register_keeps_the_first_value() -> None:
+    store = Store()
+    one, other = Array(store, ARRAYS[0]), Array(store, ARRAYS[1])
+    await one.poll()
+    assert await other.poll() and await one.poll()
+    values = [await array.registers.set_if_absent("r", array.serial) for array in (one, other, one)]
+    assert values == [ARRAYS[0]] * 3
+
+
+async def test_witness_is_unusable_until_the_arrays_have_connected() -> None:
+    array = Array(Store(PEER))
+    array.connected = False
+    assert not await array.poll()
+    assert await array.registers.set_if_absent("r", array.serial) is None
+
+
+@pytest.mark.parametrize("how", ["restored", "emptied"])
+async def test_witness_that_lost_data_is_unusable_until_the_arrays_reconnect(how: str) -> None:
+    store = Store(PEER)
+    array = Array(store)
+    assert await array.poll()
+    before = dict(store.data)
+    assert await array.poll()
+    store.data = before if how == "restored" else Store(PEER).data
+    array.connected = False
+    assert not await array.poll()
+    assert await array.registers.set_if_absent("r", array.serial) is None
+    array.connected = True
+    assert await array.poll()  # enrolled again
+    assert await array.registers.set_if_absent("r", array.serial) == array.serial
+
+
+async def test_witness_is_unusable_for_an_array_with_rolled_back_state() -> None:
+    array = Array(Store(PEER))
+    assert await array.poll()
+    old = array.generations.generation
+    await array.poll()
+    array.generations.generation = old
+    array.connected = False
+    array.start()
+    assert not await array.poll()
+
+
+async def test_lost_response_to_a_generation_update_is_not_data_loss() -> None:
+    array = Array(Store(PEER))
+    assert await array.poll()
+    array.store.drops_responses = True
+    await array.poll()
+    array.store.drops_responses = array.connected = False
+    assert await array.poll()
+
+
+async def test_response_older_than_the_last_generation_is_not_data_loss() -> None:
+    """The response is in flight while the next poll increments the generation."""
+    array = Array(Store(PEER))
+    assert await array.poll()
+    array.connected = False
+    original = array.store.create_guarded
+
+    async def create(key: str, value: str, guard: str, expected: str) -> GuardedResult:
+        answer = await original(key, value, guard, expected)
+        assert await array.poll()
+        return answer
+
+    array.store.create_guarded = create  # type: ignore[method-assign]
+    assert await array.registers.set_if_absent("r", array.serial) == array.serial
+    assert await array.poll()
+
+
+@pytest.mark.parametrize("enrolled", [False, True])
+async def test_full_witness_is_unusable_even_though_it_can_be_read(enrolled: bool) -> None:
+    async def refused(key: str, old: str | None, new: str) -> str | None:
+        raise StoreUnreachable("database space exceeded")
+
+    array = Array(Store(PEER))
+    assert not enrolled or await array.poll()
+    array.store.compare_and_swap = refused  # type: ignore[method-assign]
+    assert not await array.poll(5)
+    assert array.registers.generation == 0 and "space exceeded" in array.registers.unusable_reason
+    assert array.generations.generation == 1 + enrolled
+    del array.store.compare_and_swap
+    array.connected = not enrolled
+    array.start()
+    assert await array.poll() and not array.registers.unusable_reason
+
+
+async def test_witness_that_returns_empty_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    array = Array(Store(PEER))
+    assert await array.poll() and await array.poll()
+    array.store.drops_requests, array.connected = True, False
+    await array.poll(3)
+    array.store.drops_requests, array.store.data = False, {}
+    await array.poll(3)
+    assert [text[:25] for text in caplog.messages] == ["the witness cannot be use", "witness: data lost: it wa"]
+
+
+async def test_one_failed_poll_does_not_make_the_witness_unusable() -> None:
+    array = Array(Store(PEER))
+    assert await array.poll()
+    array.store.drops_requests = True
+    assert await array.poll()
+    assert not await array.poll(2)
+
+
+@pytest.mark.parametrize("same", [True, False])
+async def test_arrays_verify_that_they_use_the_same_witness(same: bool) -> None:
+    """Until then, no register is set. The witness still counts as usable, or the arrays would stop using it."""
+    store = Store()
+    one, other = Array(store, ARRAYS[0]), Array(store if same else Store(), ARRAYS[1])
+    await one.poll()
+    await other.poll()
+    one.registers.on_peer_heartbeat(other.registers.generation, there=True)
+    assert one.registers.is_usable
+    assert await one.registers.set_if_absent("r", one.serial) is None
+    assert await one.poll() is same
+    assert await one.registers.set_if_absent("r", one.serial) == (one.serial if same else None)
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+async def test_witness_without_the_peers_generation_decides_nothing(has_restarted: bool) -> None:
+    """The peer is cut off from the previous witness, but could reach it again and win there."""
+    array = Array(Store(PEER))
+    assert await array.poll()
+    array.registers.on_peer_heartbeat(0, there=False)
+    array.store.data = {}
+    await array.poll()
+    assert array.registers.generation, "enrolled again"
+    if has_restarted:
+        array.start()
+    assert not await array.poll()
+    assert await array.registers.set_if_absent("r", array.serial) is None
+
+
+async def test_installations_that_share_a_witness_share_no_key() -> None:
+    store = Store("b", "d")
+    one, other = Array(store, "a", ("a", "b")), Array(store, "c", ("c", "d"))
+    assert await one.poll() and await other.poll() and await other.poll()
+    one.connected = False
+    assert await one.poll()
+    assert [await array.registers.set_if_absent("r", array.serial) for array in (one, other)] == ["a", "c"]

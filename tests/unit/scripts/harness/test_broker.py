@@ -1,0 +1,41 @@
+"""Startup, retained messages, last wills and shutdown of both mosquitto and the embedded MQTT broker."""
+
+import asyncio
+from pathlib import Path
+
+import aiomqtt
+import pytest
+
+from scripts.harness.broker import BrokerKind, start_broker
+from target.faults.proxy import CutMode, LinkProxy
+
+DEADLINE = 30.0
+
+
+@pytest.mark.parametrize("kind", [BrokerKind.EMBEDDED, pytest.param(BrokerKind.MOSQUITTO, marks=pytest.mark.system)])
+async def test_a_broker_keeps_presence_and_delivers_a_last_will(
+    kind: BrokerKind, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    if kind is BrokerKind.MOSQUITTO:
+        request.getfixturevalue("require_tool")("mosquitto")
+    broker, port = await start_broker(tmp_path, DEADLINE, kind)
+    cable = LinkProxy(("127.0.0.1", port))
+    await cable.listen()
+    try:
+        async with asyncio.timeout(DEADLINE), aiomqtt.Client("127.0.0.1", port) as listener:
+            will = aiomqtt.Will("host-10/presence", "gone", qos=1, retain=True)
+            dying = aiomqtt.Client(*cable.address, will=will)
+            await dying.__aenter__()
+            await dying.publish("host-10/presence", "alive", qos=1, retain=True)
+            await listener.subscribe("host-10/presence", qos=1)
+            messages = aiter(listener.messages)
+            assert (await anext(messages)).payload == b"alive"
+            cable.cut(CutMode.RESET)
+            assert (await anext(messages)).payload == b"gone"
+            with pytest.raises(aiomqtt.MqttError):
+                await anext(aiter(dying.messages))
+            await dying.__aexit__(None, None, None)
+    finally:
+        await cable.close()
+        await broker.end()
+    assert not broker.running
