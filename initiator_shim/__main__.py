@@ -25,9 +25,9 @@ from storage_model.errors import PairvolError, UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import Address
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
-from storage_model.process.accepting import log_accept_failures
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
+from storage_model.process.tcp import log_accept_failures
 from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
 
 _log = logging.getLogger("pairvol-shim")

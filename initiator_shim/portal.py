@@ -16,9 +16,9 @@ from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import PairvolError, UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import Address
-from storage_model.process.accepting import listen
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
+from storage_model.process.tcp import listen
 
 # Each host connection also needs a socket to the array. Together they stay below the usual limit of 1024 file
 # descriptors. Few discovery sessions are needed, because each lasts only milliseconds.

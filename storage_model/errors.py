@@ -5,6 +5,9 @@ Handlers raise, and one place per layer converts the exception into a response. 
 Reject or a Login Response.
 """
 
+import difflib
+from collections.abc import Iterable
+
 from storage_model.standards.scsi_sense_codes import format_sense
 
 
@@ -60,3 +63,9 @@ class CheckCondition(PairvolError):
         self.in_parameter_list = in_parameter_list
         self.bit_pointer = bit_pointer
         self.progress = progress
+
+
+def did_you_mean(word: str, known: Iterable[str]) -> str:
+    """Return the suffix ``: did you mean X?`` with the closest match for ``word``, or "" if none is close."""
+    found = difflib.get_close_matches(word, list(known), 1, 0.7)
+    return f": did you mean {found[0]}?" if found else ""

@@ -7,12 +7,12 @@ it.
 
 import math
 from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from initiator_shim.initiator.chap import RandomBytes
 from initiator_shim.initiator.login import InitiatorLogin, SessionParameters
 from initiator_shim.initiator.outgoing import PduSender
-from initiator_shim.initiator.pdu_reader import PduReader
 from initiator_shim.initiator.session_errors import CommandRejected, CommandTimeout, SessionError, SessionLost
 from initiator_shim.initiator.task import Completed, Ended, Event, Failed, LoggedIn, ScsiTask
 from storage_model.errors import LocalProtocolError, RemoteProtocolError
@@ -32,10 +32,12 @@ from storage_model.standards.iscsi_pdu import (
     decode_pdu,
     sense_from_segment,
 )
-from storage_model.standards.iscsi_stream import PduStream
+from storage_model.standards.iscsi_stream import PduStream, RawPdu
 from storage_model.standards.iscsi_text import format_text, parse_pairs
 from storage_model.standards.scsi_task import TaskFunction
 from storage_model.volume import Buffer
+
+_WORD_BYTES = 4
 
 MAX_QUEUED_COMMANDS = 4096
 MAX_TEXT_BYTES = 1 << 20
@@ -45,6 +47,34 @@ _MALFORMED = RejectReason.PROTOCOL_ERROR
 _ASYNC_LOGOUT_REQUESTED = 1  # RFC 7143 §11.9.1
 _ASYNC_CONNECTION_DROPPED = 2
 _ASYNC_ALL_CONNECTIONS_DROPPED = 3
+
+
+class PduReader:
+    """A PduStream wrapper that parses only one PDU at a time during login, when digests may still be switched on.
+
+    While ``in_login`` returns True, received data goes to the stream four bytes at a time; afterwards it goes in bulk.
+    Every PDU is a multiple of four bytes long (RFC 7143 §11.1), so no step crosses a PDU boundary.
+
+    A target may send its first full-feature PDU in the same TCP segment as the last Login Response. Whether that PDU
+    has a header digest is known only after the Login Response has been processed.
+    """
+
+    def __init__(self, stream: PduStream, in_login: Callable[[], bool]) -> None:
+        self.stream = stream
+        self._in_login = in_login
+        self._fed_bytes = 0
+
+    def receive_data(self, data: Buffer) -> Iterator[RawPdu]:
+        """Yield the PDUs that ``data`` completes. The caller must process each PDU before requesting the next."""
+        position = 0
+        while position < len(data) and self._in_login():
+            step = _WORD_BYTES - self._fed_bytes % _WORD_BYTES
+            word = bytes(data[position : position + step])
+            self._fed_bytes += len(word)
+            position += len(word)
+            yield from self.stream.receive_data(word)
+        if position < len(data):
+            yield from self.stream.receive_data(data[position:] if position else data)
 
 
 @dataclass(slots=True)

@@ -7,11 +7,13 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 
+from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
@@ -38,6 +40,7 @@ from initiator_shim.pairctl.exit_codes import (
     EX_ENORMT,
     EX_EWSTOT,
     EX_EWSUSE,
+    EX_VOLCUR,
     INTERRUPTED,
     OK,
     STATUS_CODE_VERBS,
@@ -47,13 +50,17 @@ from initiator_shim.pairctl.exit_codes import (
 )
 from initiator_shim.pairctl.health_view import format_findings, format_health, format_status
 from initiator_shim.pairctl.hints import general_hint
-from initiator_shim.pairctl.image_restore import wait_for_restore
 from initiator_shim.pairctl.operations import (
+    Reporter,
     change_pairs,
     check_copy_finished,
     find_pairs,
+    is_verifying,
     list_delete_losses,
+    set_copy_rate,
+    start_verify,
     take_over,
+    verify_outcome,
 )
 from initiator_shim.pairctl.progress import (
     CopyProgress,
@@ -63,24 +70,66 @@ from initiator_shim.pairctl.progress import (
     redraw,
 )
 from initiator_shim.pairctl.takeover import TakeoverResult, format_takeover_outcomes
-from initiator_shim.pairctl.verify_and_rate import is_verifying, set_copy_rate, start_verify, verify_outcome
 from storage_model.errors import PairvolError, UserError
 from storage_model.faults.syntax import parse_fault
 from storage_model.health.evaluate import select_pairs
-from storage_model.health.report import Health
+from storage_model.health.report import Health, list_names
 from storage_model.nexus import ITNexus
 from storage_model.options.sizes import parse_copy_rate
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, Refusal
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
-from storage_model.protocol.pair_status import StatusFlag
+from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
 from storage_model.protocol.typed_json import decode_dataclass
 from storage_model.standards.scsi_sense import AscAscq
 
 _POLL_SECONDS = 0.2
 _FOLLOW_SECONDS = 1.0
 _MIN_INTERVAL_SECONDS = 0.05
+
+
+async def wait_for_restore(
+    executor: CommandExecutor, before: Sequence[PairUnit], timeout: float, report: Reporter
+) -> int:
+    """Show the progress of the restore that a takeover has started, until it ends. Return OK or the exit status.
+
+    ``before`` has the status of the selected pairs before the takeover. Their whole groups may be restored.
+    """
+    images = [image for unit in before if (image := unit.status.image) and image.state.is_restore_due]
+    if not images:
+        return OK
+    selected = {unit.status.pair_name for unit in before}
+    groups, shown = {unit.status.group_name for unit in before}, ""
+    while True:
+        pairs = [unit.status for unit in await find_pairs(executor, timeout) if unit.status.group_name in groups]
+        running = [each.image for each in pairs if each.image and each.image.state is ImageState.RESTORING]
+        if not running:
+            break
+        done, total = sum(each.restored_bytes for each in running), sum(each.restore_bytes for each in running)
+        line = f"restoring the resync image: {100 * done // total} %" if total else "checking the resync image"
+        if line != shown:
+            report(f"takeover: {line}")
+            shown = line
+        await asyncio.sleep(_POLL_SECONDS)
+    if failed := list(filter(_has_failed, pairs)):
+        problem = failed[0].image.problem if failed[0].image else ""
+        names = list_names([each.pair_name for each in failed])
+        report(f"takeover {names}: cannot restore the resync image: {problem}; see pairctl status")
+        return EX_VOLCUR
+    if any(each.image and each.image.state is ImageState.RESTORABLE for each in pairs if each.pair_name in selected):
+        return OK  # no forced takeover was needed
+    taken_at = datetime.fromtimestamp(images[0].created_at).isoformat(" ")
+    report(
+        f"takeover: restored the data from before the resync of {taken_at}; the WWIDs are new, so rescan the hosts"
+        " (see recovery.md#site-loss-during-a-resync)"
+    )
+    return OK
+
+
+def _has_failed(status: PairStatus) -> bool:
+    """Return True for a pair whose takeover has committed, but whose restore has failed."""
+    return status.image is not None and status.image.state.has_restore_failed
 
 
 def _print_error(text: str) -> None:

@@ -6,11 +6,10 @@ The table has the layout of CCI's ``pairdisplay``.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.health.report import list_names
-from storage_model.options.suggestion import did_you_mean
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_json import pair_as_json
 from storage_model.protocol.pair_status import PairStatus, StatusFlag

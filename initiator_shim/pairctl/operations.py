@@ -8,7 +8,7 @@ from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status, send_pair_control
 from initiator_shim.pairctl.display import PairUnit, is_in_target_state
-from initiator_shim.pairctl.exit_codes import EX_EWSUSE, OK, exit_code_text, refusal_exit_code
+from initiator_shim.pairctl.exit_codes import EX_EWSUSE, EX_INVSTP, EX_VOLCUR, OK, exit_code_text, refusal_exit_code
 from initiator_shim.pairctl.hints import format_suspended_since, refusal_hint
 from initiator_shim.pairctl.takeover import (
     TakeoverImpossible,
@@ -19,10 +19,18 @@ from initiator_shim.pairctl.takeover import (
     takeover_exit_code,
 )
 from storage_model.nexus import ITNexus
+from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal, Side
-from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
+from storage_model.protocol.pair_cdb import (
+    RATE_LENGTH,
+    PairControlOut,
+    PairOption,
+    PairOut,
+    encode_claim,
+    encode_copy_rate,
+)
 from storage_model.protocol.pair_json import good_side, sides_needing_force
-from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
 
 _VERBS = {
     PairOut.CREATE: (PairVerb.CREATE, PairVerb.CREATE),
@@ -335,3 +343,72 @@ async def _send_takeover_step(
 
 def _report_takeover_error(report: Reporter, name: str, exit_code: int, text: str) -> None:
     report(f"takeover {name}: {exit_code} {exit_code_text(exit_code)}: {text}")
+
+
+async def start_verify(executor: CommandExecutor, units: Sequence[PairUnit], timeout: float, report: Reporter) -> int:
+    """Start a verify of each pair that is not already being verified, and return the exit status.
+
+    In a group, no verify is started unless every such pair is a P-VOL in PAIR.
+    """
+    units = [unit for unit in units if unit.status.verify is not VerifyState.RUNNING]
+    for unit in units if len(units) > 1 else ():
+        if unit.status.role is not PairRole.P_VOL or unit.status.state is not PairState.PAIR:
+            hint = refusal_hint("verify", Refusal.IS_S_VOL if unit.status.role is PairRole.S_VOL else None, unit.status)
+            report(f"verify {unit.status.pair_name}: {EX_INVSTP} {exit_code_text(EX_INVSTP)}: not a P-VOL in PAIR;"
+                 f" no verify was started for the group{hint}")  # fmt: skip
+            return EX_INVSTP
+    return await _send_to_each(executor, units, PairControlOut(PairOut.VERIFY), b"", "verify", timeout, report)
+
+
+async def set_copy_rate(
+    executor: CommandExecutor, units: Sequence[PairUnit], rate: int, timeout: float, report: Reporter
+) -> int:
+    """Set each pair's copy rate, in bytes per second (0: unlimited), and return the exit status."""
+    command = PairControlOut(PairOut.SET_COPY_RATE, parameter_list_length=RATE_LENGTH)
+    exit_code = await _send_to_each(executor, units, command, encode_copy_rate(rate), "rate", timeout, report)
+    for unit in units if exit_code == OK else ():
+        if unit.status.role is PairRole.S_VOL:
+            report(f"rate {unit.status.pair_name}: no effect until a swap; set the rate on the P-VOL's array")
+    return exit_code
+
+
+async def _send_to_each(
+    executor: CommandExecutor,
+    units: Sequence[PairUnit],
+    command: PairControlOut,
+    parameter_list: bytes,
+    verb: str,
+    timeout: float,
+    report: Reporter,
+) -> int:
+    for unit in units:
+        try:
+            await send_pair_control(executor, unit.lun, command, parameter_list, timeout)
+        except PairRefused as refused:
+            exit_code = refusal_exit_code(refused.refusal)
+            hint = refusal_hint(verb, refused.refusal, unit.status)
+            report(f"{verb} {unit.status.pair_name}: {exit_code} {exit_code_text(exit_code)}: {refused}{hint}")
+            return exit_code
+    return OK
+
+
+def is_verifying(units: Sequence[PairUnit]) -> bool:
+    """Return True if any of the pairs is being verified."""
+    return any(unit.status.verify is VerifyState.RUNNING for unit in units)
+
+
+def verify_outcome(status: PairStatus) -> tuple[int, str]:
+    """Return the exit status and the summary line of a verify that is no longer running."""
+    name, total = status.pair_name, format_bytes(status.size_bytes)
+    compared = format_bytes(status.verified_bytes)
+    if status.verify is not VerifyState.ENDED:
+        return EX_INVSTP, f"{name}: verify aborted after {compared} of {total}: state change, link loss or disk error"
+    busy = f", {format_bytes(status.verify_busy_bytes)} skipped (being written)" if status.verify_busy_bytes else ""
+    if not status.verify_differing_bytes:
+        return OK, f"{name}: {compared} compared, equal{busy}"
+    differing = format_bytes(status.verify_differing_bytes)
+    return (
+        EX_VOLCUR,
+        f"{name}: {compared} compared, {differing} in regions that differ{busy};"
+        f" to repair, run pairctl split {name}, then pairctl resync --good p {name} (or --good s)",
+    )

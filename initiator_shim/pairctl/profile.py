@@ -8,9 +8,8 @@ from typing import Any
 
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.chap import ChapCredentials
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.options.secret import Secret, SecretSource, make_secret
-from storage_model.options.suggestion import did_you_mean
 from storage_model.process.secret_files import read_secret, read_secret_file
 
 _DEFAULT_NAME = "pairctl"

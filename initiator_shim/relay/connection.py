@@ -19,7 +19,7 @@ from initiator_shim.relay.relay import Event, LoginStarted, Relay
 from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import RemoteProtocolError
 from storage_model.options.address import Address, is_loopback
-from storage_model.process.loopback_tcp import connect_loopback
+from storage_model.process.tcp import connect_loopback
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.volume import Buffer
 

@@ -9,9 +9,8 @@ from typing import Self
 from scripts.harness.processes import ChildProcess, free_port
 from scripts.harness.waiting import wait_until
 from target.faults.proxy import LinkProxy
-from target.replication.witness.endpoint import Endpoint
 from target.replication.witness.etcd import Etcd
-from target.replication.witness.registers import StoreUnreachable
+from target.replication.witness.registers import Endpoint, StoreUnreachable
 
 _DATA_DIRECTORY = "witness"
 """The subdirectory in which either kind of witness persists its keys."""

@@ -6,8 +6,7 @@ from enum import Enum, IntEnum
 from functools import cache
 from typing import NamedTuple
 
-from storage_model.errors import UserError
-from storage_model.options.suggestion import did_you_mean
+from storage_model.errors import UserError, did_you_mean
 from storage_model.protocol.pair_cdb import PairIn, PairOut
 from storage_model.standards import scsi_cdb
 from storage_model.standards.scsi_cdb import OperationCode, decode_block_cdb

@@ -8,12 +8,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from enum import IntEnum
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.faults import requests
 from storage_model.faults.fault import MAX_FAULTS, MAX_SECONDS, Effect, Fault, Match, Schedule, matches_host
 from storage_model.faults.requests import RequestKind, RequestType, normalise_words, select_requests
 from storage_model.options.address import format_address, split_address
-from storage_model.options.suggestion import did_you_mean
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseKey

@@ -4,7 +4,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from storage_model.health.facts import Service, SiteFacts
-from storage_model.health.image_findings import check_dropped_image
 from storage_model.health.pair_findings import check_pair, check_protection
 from storage_model.health.report import Finding, Health, Kind, Level, SiteSummary, VolumeSummary, list_names
 from storage_model.health.service_findings import check_disks, check_service
@@ -15,11 +14,11 @@ from storage_model.health.site_findings import (
     check_site,
     check_witness,
 )
-from storage_model.health.snapshot_findings import check_snapshots
+from storage_model.health.snapshot_findings import check_dropped_image, check_snapshots
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_json import seconds_left
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 

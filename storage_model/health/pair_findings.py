@@ -3,14 +3,14 @@
 from collections.abc import Iterator
 
 from storage_model.health.facts import RESTORE_CAUSE, Service
-from storage_model.health.image_findings import check_resync_image
 from storage_model.health.report import Finding, Fix, Kind
 from storage_model.health.service_findings import suggest_replacement
+from storage_model.health.snapshot_findings import check_resync_image
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.extents import Extents
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, sides_needing_force
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 

@@ -1,10 +1,13 @@
-"""The findings on an operator's snapshots and their exports."""
+"""The findings on an operator's snapshots, their exports, and resync images."""
 
 from collections.abc import Iterator
 
 from storage_model.health.facts import SiteFacts, SnapshotFacts
-from storage_model.health.report import Finding, Fix, Kind, site_argument
+from storage_model.health.report import Finding, Fix, Kind, Level, site_argument
+from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_status import ImageState, StatusFlag
 
 
 def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
@@ -39,3 +42,41 @@ def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) ->
 def _format_command(verb: str, site: SiteFacts, snapshot: SnapshotFacts) -> str:
     """Return a command that works at either site. The other site may have a snapshot of the same name."""
     return f"pairctl snapshot {verb} {snapshot.scope} {snapshot.name} --site {site_argument(site.name)}"
+
+
+def check_resync_image(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding that says what a forced takeover would do with a replica that a resync has partly overwritten."""
+    if view.status is None or (image := view.status.image) is None or view.is_armed:
+        return
+    site, name = view.site, view.status.group_name or view.status.pair_name
+    if image.state is ImageState.RESTORABLE:
+        detail = f"it uses {format_bytes(image.used_bytes)}; a forced takeover would restore it, under a new WWID"
+        text = f"{site} keeps a resync image of its earlier data"
+        yield view.report(Kind.RESYNC_IMAGE, text, detail, site=site, since=image.created_at)
+    elif image.state is ImageState.RESTORING:
+        done = f"{format_bytes(image.restored_bytes)} of {format_bytes(image.restore_bytes)} done"
+        detail = done if image.restore_bytes else "its checksums are being checked"
+        text = f"{site} is restoring its resync image"
+        yield view.report(Kind.RESYNC_IMAGE, text, detail, site=site, level=Level.NO_SERVICE)
+    elif image.state.has_restore_failed:
+        fixes = []
+        if view.has(StatusFlag.LINK_UP):
+            fixes.append(Fix(f"To keep the data of {view.peer}", f"pairctl resync {name} --good s --force"))
+        elif image.state is ImageState.RESTORE_FAILED:
+            fixes.append(Fix("After fixing the cause", f"pairctl takeover {name} --force"))
+        text = f"{site} cannot restore its resync image"
+        yield view.report(Kind.IMAGE_RESTORE_FAILED, text, image.problem, *fixes, site=site, level=Level.NO_SERVICE)
+
+
+def check_dropped_image(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding for each replica of a pair that is being resynced without a resync image."""
+    if view.status is None or view.status.state is PairState.PAIR:  # the peer's report can be a second old
+        return
+    image = view.status.image  # it shows a loss before the pair record does
+    local = image.problem if image is not None and image.state is ImageState.DROPPED else view.volume.image_problem
+    fixes = [Fix("To follow the resync", "pairctl watch")] if view.is_replicating else []
+    for site, problem in ((view.site, local), (view.peer, "" if view.remote is None else view.remote.image_problem)):
+        if problem:
+            detail = f"{problem}; {site} has no consistent copy until the resync has finished"
+            text = f"the resync image at {site} was dropped"
+            yield view.report(Kind.RESYNC_IMAGE_DROPPED, text, detail, *fixes, site=site)

@@ -13,6 +13,7 @@ from the register's name.
 """
 
 from dataclasses import replace
+from enum import IntEnum
 
 from storage_model.pair.record import PairEpoch, PairRecord, is_handover
 from storage_model.pair.request import PairRequest, make_takeover_epoch
@@ -112,3 +113,34 @@ def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, nu
     newest = replace(record, committed=record.prepared or record.committed)
     value = make_takeover_epoch(newest, PairRequest(PairVerb.TAKEOVER, serial), other_serial=other_serial)
     return replace(value, epoch=number, is_forced=False, arbiter=" ".join(possible_arbiters(record)))
+
+
+class Protection(IntEnum):
+    """The protection of a pair against a site loss. If several reasons apply, the first one listed is used."""
+
+    NONE = 0
+    """The pair is not stretched, or does not exist (SMPL)."""
+    PROTECTED = 1
+    DISCONNECTED = 2
+    NOT_IN_SYNC = 3
+    DISK_FAULT = 4
+    WITNESS_UNUSABLE = 5
+    WITNESS_UNUSABLE_AT_PEER = 6
+    ARBITER_PENDING = 7
+
+    @property
+    def text(self) -> str:
+        """The explanation for operators."""
+        return _TEXTS[self]
+
+
+_TEXTS = {
+    Protection.NONE: "the pair is not stretched, or not created",
+    Protection.PROTECTED: "if either array is lost, the other takes over",
+    Protection.DISCONNECTED: "the replicas are not connected",
+    Protection.NOT_IN_SYNC: "the pair, or another pair of its group, is not in PAIR",
+    Protection.DISK_FAULT: "a disk of the pair or of its group is stalled or has failed",
+    Protection.WITNESS_UNUSABLE: "this array cannot use the witness",
+    Protection.WITNESS_UNUSABLE_AT_PEER: "the peer cannot use the witness",
+    Protection.ARBITER_PENDING: "the arrays have not yet committed the witness as the arbiter",
+}

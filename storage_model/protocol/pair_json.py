@@ -3,8 +3,8 @@
 from typing import Final
 
 from storage_model.pair.extents import Extents
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import ImageStatus, PairStatus, StatusFlag, VerifyState
 
 OTHER_SIDE: Final = {"p": "s", "s": "p"}

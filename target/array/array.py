@@ -24,13 +24,12 @@ from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.volume import VolumeError
 from target.array.backends import Backends, BackingStore, get_volume_id, persistent_volume_id, set_paired
-from target.array.health.monitor import HealthMonitor
+from target.array.health import HealthMonitor
 from target.array.offline_volumes import OfflineSet, OfflineVolumes
 from target.array.report import build_array_report
+from target.array.served_volume import StagedVolume, VolumeFilters, find_hold, make_unit
 from target.array.snapshots.exports import SnapshotExports
 from target.array.snapshots.restore import Restores
-from target.array.units import StagedVolume, find_hold, make_unit
-from target.array.volume_filters import VolumeFilters
 from target.configuration.array_identity import choose_serial, default_iqn
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import LinkSecurity, load_access_rules, load_link_security, load_witness
@@ -44,16 +43,15 @@ from target.configuration.volume_files import base_directory, check_no_misplaced
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.events.command_log import CommandLog
-from target.events.recorder import EventHistory
+from target.events.history import EventHistory
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
 from target.replication.data_path.status_report import build_pair_status
-from target.replication.link.certificates import list_expiry_dates
 from target.replication.link.rpc import RpcHandler, reject_call
+from target.replication.link.tls import list_expiry_dates
 from target.replication.replica.throttle import Throttle
-from target.replication.witness.registers import NoWitness, WitnessClient
-from target.replication.witness.replaceable import ReplaceableWitness
+from target.replication.witness.registers import NoWitness, ReplaceableWitness, WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskResult
@@ -182,7 +180,7 @@ class Array:
             raise
 
     def _create_pair_factory(self) -> None:
-        from target.array.pair_factory import PairFactory  # see target.cli.deferred_imports
+        from target.array.pair_factory import PairFactory  # see import_deferred_modules
 
         self._pair_factory = PairFactory(
             self.metadata,
@@ -193,7 +191,7 @@ class Array:
         )
 
     def _create_peer(self, config: RemoteCopyConfig, security: LinkSecurity) -> Peer:
-        from target.array.peer import Peer  # see target.cli.deferred_imports
+        from target.array.peer import Peer  # see import_deferred_modules
 
         assert self._store is not None
         ports = self._server.port_groups, self._server.peer_port_groups

@@ -102,7 +102,7 @@ class Backends:
         return volume
 
     async def _open_image(self, config: VolumeConfig, array: ArrayConfig) -> RbdVolume:
-        from target.ceph.gateway import Gateway  # see target.cli.deferred_imports
+        from target.ceph.gateway import Gateway  # see import_deferred_modules
         from target.ceph.rbd_image import ImageName
         from target.ceph.record import Member
 
@@ -128,7 +128,7 @@ class Backends:
         The unit then shares its reservations and other SCSI state with the other arrays that serve the image.
         """
         if gateway := self._gateways.pop(store, None):
-            from target.ceph.gateway_unit import GatewayUnit  # see target.cli.deferred_imports
+            from target.ceph.gateway_unit import GatewayUnit  # see import_deferred_modules
 
             GatewayUnit(gateway, server, unit)
 

@@ -18,7 +18,7 @@ from storage_model.protocol.pair_status import HostService, PairStatus, StatusFl
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Buffer, NotReady, VolumeError
 from target.array.backends import Backends, BackingStore
-from target.array.units import make_identity
+from target.array.served_volume import make_identity
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair, find_conflicts
 from target.configuration.volumes import VolumeConfig

@@ -39,8 +39,7 @@ from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica, ReplicaHooks
 from target.replication.replica.throttle import Throttle
 from target.scsi.device_server import DeviceServer
-from target.scsi.peer_commands import PeerCommands
-from target.scsi.unit.active_nexuses import ActiveNexuses
+from target.scsi.peer_commands import ActiveNexuses, PeerCommands
 from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
@@ -51,8 +50,7 @@ from target.state.wwid_store import reset_if_other_volume
 from target.volumes.bitmap_file import BitmapFile
 from target.volumes.block_device import is_missing_device
 from target.volumes.file_volume import FileVolume
-from target.volumes.pair_marker import PairMarker
-from target.volumes.volume_identity import read_volume_id
+from target.volumes.volume_identity import PairMarker, read_volume_id
 
 log = logging.getLogger("pairvol.array")
 

@@ -33,7 +33,6 @@ from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
 from target.replication.witness.registers import KeyValueStore, NoWitness, WitnessRegisters
 from target.runtime.machine_identity import read_boot_id
-from target.runtime.poll_timer import PollTimer
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
 
@@ -42,6 +41,28 @@ log = logging.getLogger("pairvol.array")
 STOP_CHECKPOINT_TIMEOUT_SECONDS = 1.0  # how long a shutdown waits for the write-intent logs to be cleared
 _NO_ARRAY = "none"
 """An expected identity that no array has."""
+
+
+class PollTimer:
+    """A replacement for ``asyncio.sleep`` in one polling loop."""
+
+    def __init__(self) -> None:
+        self._expired: asyncio.Future[None] | None = None
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for ``seconds``, or until :meth:`expire` is called."""
+        loop = asyncio.get_running_loop()
+        self._expired = loop.create_future()
+        timer = loop.call_later(seconds, self.expire)
+        try:
+            await self._expired
+        finally:
+            timer.cancel()
+
+    def expire(self) -> None:
+        """End the current :meth:`sleep`. Does nothing while the loop is polling, so that polls never overlap."""
+        if self._expired is not None and not self._expired.done():
+            self._expired.set_result(None)
 
 
 class Peer:

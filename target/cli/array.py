@@ -11,25 +11,24 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import NoReturn
 
-from storage_model import __version__
-from storage_model.errors import UserError
+from storage_model import __version__, checksum
+from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import Address, is_loopback
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
-from storage_model.options.suggestion import did_you_mean
-from storage_model.process.accepting import log_accept_failures
 from storage_model.process.locations import default_state_dir
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
+from storage_model.process.tcp import log_accept_failures
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
 from target.array.fault_control.fault_files import FaultFileWatcher, read_fault_files
 from target.array.reload import Reloader
 from target.cli.control_socket import send_command, serving_commands
-from target.cli.deferred_imports import import_deferred_modules
 from target.configuration.access import check_luns, parse_access_option, parse_discovery_option
 from target.configuration.config import (
     DEFAULT_PORTAL,
@@ -58,6 +57,17 @@ from target.runtime.signals import handle_signals
 from target.runtime.site_log import log_site_names
 from target.state.drop_in_store import DropInStore
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
+
+DEFERRED_MODULES = (
+    "target.ceph.gateway_unit",
+    "target.ceph.rbd_snapshots",
+    "target.management.join_service",
+    "target.management.table",
+    "target.array.pair_factory",
+    "target.array.snapshots.pairs",
+    "target.array.snapshots.pairs",
+    "target.array.peer",
+)
 
 log = logging.getLogger("pairvol.array")
 
@@ -125,6 +135,21 @@ exit status:
   0  stopped by a signal, or --check or --reload succeeded
   2  invalid arguments or configuration, a startup failure, or a rejected reload
 """
+
+
+def import_deferred_modules() -> None:
+    """The modules that an array imports only when it needs them, because imports are most of its start time.
+
+    A *scratch array* has neither a configuration file nor a state directory, and is typically started for one test. It
+    never has a peer or pairs, and imports the management commands when the first one arrives, and CRC32C at the first
+    digest.
+
+    Every other array imports all of these modules before it serves hosts. A later import would block the event loop,
+    and after an in-place upgrade it would mix the code of two versions.
+    """
+    checksum.load()
+    for name in DEFERRED_MODULES:
+        import_module(name)
 
 
 class _Parser(argparse.ArgumentParser):
@@ -487,7 +512,7 @@ async def _serve_joins(management: ManagementService, config: ArrayConfig) -> As
     if config.state_dir is None:
         yield
         return
-    from target.management.join_service import JoinService  # see target.cli.deferred_imports
+    from target.management.join_service import JoinService  # see import_deferred_modules
 
     joins = JoinService(management.new_context)
     try:

@@ -9,9 +9,8 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Any
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.options.secret import SecretSource, is_env_var_name
-from storage_model.options.suggestion import did_you_mean
 from storage_model.standards.iscsi_chap import MAX_NAME_BYTES
 from target.configuration.table import ConfigTable
 

@@ -7,6 +7,7 @@ import re
 import tomllib
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -20,17 +21,38 @@ from target.configuration.login import LoginValues, parse_login
 from target.configuration.pairs import PairConfig, parse_pairs
 from target.configuration.portals import PortalGroupConfig, all_portal_groups, parse_portal_groups
 from target.configuration.remote_copy import SERIAL_PATTERN, RemoteCopyConfig, parse_remote_copy
-from target.configuration.systemd_credentials import expand_credentials
 from target.configuration.table import ConfigTable as _Table
 from target.configuration.table import parse_address
 from target.configuration.volumes import VolumeConfig, check_name, parse_volumes
 from target.configuration.web import WebConfig, parse_web
 from target.configuration.witness import WitnessConfig, parse_witness
 
+_PREFIX = re.compile(r"\$(CREDENTIALS_DIRECTORY|\{CREDENTIALS_DIRECTORY\})/")
+
 DEFAULT_PORTAL = "127.0.0.1:3260"
 DEFAULT_BACKGROUND_RATE = 128 << 20
 MINIMUM_BACKGROUND_RATE = 1 << 20
 _IQN = re.compile(r"iqn\.\d{4}-\d{2}\.[a-z0-9.-]+(:[A-Za-z0-9.:_-]+)?|eui\.[0-9A-Fa-f]{16}|naa\.[0-9A-Fa-f]{16,32}")
+
+
+def expand_credentials(value: Any, directory: str | None, source: str, key: str = "") -> Any:
+    """Return parsed TOML in which ``directory`` replaces a leading ``$CREDENTIALS_DIRECTORY`` in ``*_file`` keys.
+
+    Raises UserError if a key uses the variable and ``directory`` is None.
+    """
+    if isinstance(value, dict):
+        prefix = f"{key}." if key else ""
+        return {name: expand_credentials(item, directory, source, prefix + name) for name, item in value.items()}
+    if isinstance(value, list):
+        return [expand_credentials(item, directory, source, key) for item in value]
+    if not (isinstance(value, str) and key.endswith("_file") and (match := _PREFIX.match(value))):
+        return value
+    if directory is None:
+        raise UserError(
+            f"{source}: {key} = {value!r}: CREDENTIALS_DIRECTORY is not set; add LoadCredential= to the systemd unit,"
+            " or set the variable to the directory that holds the file"
+        )
+    return f"{directory}/{value[match.end() :]}"
 
 
 @dataclass(frozen=True, slots=True)

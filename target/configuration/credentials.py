@@ -10,10 +10,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
-from storage_model.options.suggestion import did_you_mean
 from storage_model.process.secret_files import check_private_key, read_secret
 from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig
 from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig

@@ -3,8 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from storage_model.errors import UserError
-from storage_model.options.suggestion import did_you_mean
+from storage_model.errors import UserError, did_you_mean
 from storage_model.standards.iscsi_text import NO, NONE, YES
 from target.configuration.table import ConfigTable
 

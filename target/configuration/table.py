@@ -3,10 +3,9 @@
 from pathlib import PurePath
 from typing import Any
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import Address, split_address
 from storage_model.options.secret import SecretSource, is_env_var_name
-from storage_model.options.suggestion import did_you_mean
 
 
 class ConfigTable:

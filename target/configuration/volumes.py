@@ -5,9 +5,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.options.sizes import parse_size
-from storage_model.options.suggestion import did_you_mean
 from target.configuration.table import ConfigTable
 
 MAX_VOLUMES = 4096

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 from storage_model.errors import UserError
 from storage_model.options.secret import SecretSource
 from target.configuration.table import ConfigTable
-from target.replication.witness.endpoint import Endpoint
+from target.replication.witness.registers import Endpoint
 
 DEFAULT_PORT = 2379
 MAX_ENDPOINTS = 16

@@ -9,7 +9,7 @@ from storage_model.pair.states import Refusal
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from target.events.event import make_printable
+from target.events.history import make_printable
 from target.iscsi.portal import IscsiPortal
 from target.scsi.unit.logical_unit import LogicalUnit
 

@@ -50,8 +50,7 @@ from target.iscsi.events import (
 )
 from target.iscsi.fast_path import FastPath, FastPathProvider
 from target.iscsi.fast_path_digests import DigestFastPath
-from target.iscsi.login import LoginNegotiation
-from target.iscsi.login_phase import LoginPhase
+from target.iscsi.login import LoginNegotiation, LoginPhase
 from target.iscsi.outgoing import SendQueue
 from target.iscsi.outstanding_commands import BufferUsage, Command, OutstandingCommands
 from target.iscsi.session import CommandWindow, SessionParameters

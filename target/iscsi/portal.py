@@ -4,6 +4,9 @@ import asyncio
 import errno
 import logging
 import os
+import pwd
+import socket
+import struct
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -13,22 +16,25 @@ from typing import TYPE_CHECKING, NamedTuple
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import split_address
-from storage_model.process.accepting import listen
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
+from storage_model.process.locations import short_socket_path
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
+from storage_model.process.tcp import listen
 from target.faults.injector import FaultInjector
-from target.iscsi.access import AccessControl
-from target.iscsi.admin_socket import AdminConnection, bind_admin_socket
+from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
 from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
-from target.iscsi.receive_buffers import ReceiveBuffers
 from target.iscsi.session import SessionKey, SessionTable
-from target.iscsi.transport import PortalConnection, socket_address
+from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
 from target.runtime.memory_tuning import MallocTrimmer
+from target.scsi.unit.lun_mask import LunMask, Role
 
 if TYPE_CHECKING:
     from target.iscsi.tracing import Trace
+
+
+_PEER_CREDENTIALS = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
 log = logging.getLogger("pairvol.iscsi")
 
@@ -41,6 +47,40 @@ FIRST_BURST_BY_CONNECTIONS = ((128, 262144), (512, 65536), (4096, 8192))
 # Shutdown waits in seconds: for requested logouts, for running commands, and for tasks that hang even after their
 # connection is aborted. The array must exit within 2 s of a signal.
 GRACEFUL_STOP_SECONDS, IMMEDIATE_STOP_SECONDS = (1.0, 0.4, 0.2), (0.0, 1.0, 0.5)
+
+
+def bind_admin_socket(path: Path) -> socket.socket:
+    """Bind a socket to ``path``, replacing that of an earlier run. Needs the state directory's lock. Raises OSError."""
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        with suppress(FileNotFoundError):
+            path.unlink()
+        with short_socket_path(path) as alias:
+            listener.bind(alias)
+        os.chmod(path, 0o600)  # before listen(), so that no other user can connect in between
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+class AdminConnection(PortalConnection):
+    """A connection on the admin socket. Neither access rules nor redirections apply to it.
+
+    The file's mode restricts it to the array's user and root, who could change the configuration anyway.
+    """
+
+    def _identify(self, transport: asyncio.BaseTransport) -> tuple[str, TargetDescription, AccessControl] | None:
+        option = socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size
+        _, uid, _ = _PEER_CREDENTIALS.unpack(transport.get_extra_info("socket").getsockopt(*option))
+        try:
+            self.local_user = pwd.getpwuid(uid).pw_name
+        except KeyError:
+            self.local_user = f"user {uid}"
+        self.host = self.peer = "admin socket"
+        address = "localhost:0"
+        target = replace(self._portal.describe_target(self.portal_group_tag, address), portals=(), redirect="")
+        return address, target, AccessControl([AccessRule(mask=LunMask(role=Role.ADMIN))])
 
 
 class _Listener(NamedTuple):

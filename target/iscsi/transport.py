@@ -7,11 +7,12 @@ from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
 from functools import partial
 from time import monotonic, time
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from storage_model.nexus import ITNexus, normalise_name
 from storage_model.options.address import format_address
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.standards.iscsi_codes import BHS_LENGTH
 from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
@@ -32,9 +33,7 @@ from target.iscsi.events import (
 )
 from target.iscsi.fault_effects import RequestFaults
 from target.iscsi.outstanding_commands import BufferUsage, Command
-from target.iscsi.receive_buffers import ConnectionBuffer, ReceiveBuffers
 from target.iscsi.session import SessionKey, SessionParameters, SessionTable
-from target.iscsi.session_ping import SessionPing
 from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
 from target.runtime.event_loop import BUSY_POLL_SECONDS
@@ -43,6 +42,15 @@ from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, reset_connection, send_now
 from target.scsi.unit.lun_mask import NO_RULES, LunMask
 from target.scsi.unit.task import TaskOutcome
+
+PING_TIMEOUT_SECONDS = 2.0
+
+BUFFER_BYTES: Final = BHS_LENGTH + (256 << 10)
+"""The size of a receive buffer: one BHS and 256 KiB of immediate data. Digests reduce the data that fits."""
+_MAX_SHORT_PDU_BYTES: Final = 8 << 10
+_RECEIVE_BYTES: Final = 128 << 10
+"""The default receive size. For long writes it is rounded down to whole PDUs, but to at least one."""
+_MAX_SPARE_BUFFERS: Final = 4
 
 log = logging.getLogger("pairvol.iscsi")
 
@@ -63,6 +71,134 @@ and the retry reports the actual error.
 MULTI_NEXUS_FUNCTIONS = (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET, *TARGET_RESETS)
 
 T = TypeVar("T")
+
+
+class SessionPing:
+    """The on-demand pings of one session. Concurrent callers share one ping, and a timeout does not end the session.
+
+    It keeps no reference to its connection, so that a closed connection is freed without the garbage collector.
+    """
+
+    def __init__(self) -> None:
+        self._ended: asyncio.Event | None = None
+        self._sent_at = float("-inf")
+        self._reply: asyncio.Future[bool] | None = None
+
+    async def confirm(self, send: Callable[[], None], last_received: Callable[[], float]) -> bool:
+        """Return True if the initiator sends anything after this call, within ``PING_TIMEOUT_SECONDS``.
+
+        ``send`` sends a NOP-In. ``last_received`` returns the event loop's time of the initiator's latest PDU.
+        """
+        loop = asyncio.get_running_loop()
+        asked_at = loop.time()
+        if self._ended is None:
+            if last_received() < self._sent_at:
+                return False  # silent since the previous ping; waiting again would only block the replication link
+            self._ended, self._sent_at = asyncio.Event(), asked_at
+            loop.call_later(PING_TIMEOUT_SECONDS, self._on_timeout, self._ended)
+            send()
+        if self._ended is not None:
+            await self._ended.wait()
+        return last_received() >= asked_at
+
+    async def request_reply(self, send: Callable[[], None]) -> bool:
+        """Send a NOP-In with ``send``, and wait for the reply itself. Return False if the connection ends first."""
+        reply = self._reply = self._reply or asyncio.get_running_loop().create_future()
+        send()
+        return await asyncio.shield(reply)
+
+    def end(self, *, is_answered: bool = False) -> None:
+        """Wake the callers, because the reply has arrived or the connection has ended."""
+        reply, self._reply = self._reply, None
+        if reply is not None:
+            reply.set_result(is_answered)
+        self._end_confirmation()
+
+    def _end_confirmation(self) -> None:
+        ended, self._ended = self._ended, None
+        if ended is not None:
+            ended.set()
+
+    def _on_timeout(self, ping: asyncio.Event) -> None:
+        if ping is self._ended:
+            self._end_confirmation()
+
+
+class ReceiveBuffers:
+    """The receive buffer pool of one portal. A connection that never logs in takes no buffer from it."""
+
+    def __init__(self) -> None:
+        self._spare: list[memoryview] = []
+        self.shared = _new_buffer()
+
+    def take(self) -> memoryview:
+        """Hand the shared receive buffer to the caller for private use, and install another as the shared one."""
+        taken, self.shared = self.shared, self._spare.pop() if self._spare else _new_buffer()
+        return taken
+
+    def release(self, buffer: memoryview) -> None:
+        """Return a buffer to the pool. Its contents stay valid until the current event-loop callback returns."""
+        if len(buffer) == BUFFER_BYTES and len(self._spare) < _MAX_SPARE_BUFFERS:
+            self._spare.append(buffer)
+
+    def replace_all(self) -> None:
+        """Replace all buffers, because a callback that is stalled on disk I/O may still read the old ones."""
+        self._spare.clear()
+        self.shared = _new_buffer()
+
+
+def _new_buffer() -> memoryview:
+    return memoryview(bytearray(BUFFER_BYTES))
+
+
+class ConnectionBuffer:
+    """One connection's receive state: the incomplete PDU, if any, and the size of the next receive.
+
+    Only an incomplete fast-path command must be retained. A short one is copied aside and prepended to the next
+    receive. A long one gets a private buffer, into which its remainder is received.
+    """
+
+    def __init__(self, buffers: ReceiveBuffers) -> None:
+        self._buffers = buffers
+        self._receive_bytes = _RECEIVE_BYTES
+        self._short_partial = b""  # the start of an incomplete short PDU
+        self._long_partial: memoryview | None = None  # private buffer of an incomplete long PDU
+        self._filled_bytes = self._pdu_bytes = 0
+
+    def get_buffer(self) -> memoryview:
+        """Return the buffer into which the next bytes must be received."""
+        if self._long_partial is not None:
+            return self._long_partial[self._filled_bytes : self._pdu_bytes]
+        buffer, partial = self._buffers.shared[: self._receive_bytes], self._short_partial
+        if not partial:
+            return buffer
+        buffer[: len(partial)] = partial
+        return buffer[len(partial) :]
+
+    def commit(self, count: int) -> memoryview | None:
+        """Record ``count`` received bytes and return the data to process, or None if a long PDU is still incomplete."""
+        if self._long_partial is None:
+            partial, self._short_partial = self._short_partial, b""
+            return self._buffers.shared[: len(partial) + count]
+        self._filled_bytes += count
+        if self._filled_bytes < self._pdu_bytes:
+            return None
+        private, self._long_partial = self._long_partial, None
+        self._buffers.release(private)
+        return private[: self._pdu_bytes]
+
+    def save_partial(self, beginning: memoryview, pdu_bytes: int) -> None:
+        """Keep ``beginning``, the received part of an incomplete PDU, until the rest arrives.
+
+        ``pdu_bytes`` is the length of the whole PDU.
+        """
+        if pdu_bytes <= _MAX_SHORT_PDU_BYTES:
+            self._short_partial, self._receive_bytes = bytes(beginning), _RECEIVE_BYTES
+            return
+        private = self._buffers.take() if pdu_bytes > BUFFER_BYTES // 2 else memoryview(bytearray(pdu_bytes))
+        self._long_partial, self._filled_bytes, self._pdu_bytes = private, len(beginning), pdu_bytes
+        self._long_partial[: self._filled_bytes] = beginning
+        self._receive_bytes = max(_RECEIVE_BYTES // pdu_bytes, 1) * pdu_bytes
 
 
 def socket_address(name: Any) -> str:

@@ -13,23 +13,33 @@ from collections.abc import Callable
 from dataclasses import asdict, fields
 from pathlib import Path, PurePath
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import Address, split_address
-from storage_model.options.suggestion import did_you_mean
 from storage_model.volume import VolumeError
 from target.configuration.table import parse_address
 from target.configuration.volumes import check_name
 from target.management.context import Arguments, Context
 from target.management.setup.bundle import build_bundle
-from target.management.setup.documents import CERTIFICATE, PEER_CERTIFICATE, PRIVATE_KEY, link_document, peer_serial_of
-from target.management.setup.exchange import IssuerUnavailable, JoinServer, Message, server_context
-from target.management.setup.joining import JoinRequest, record_joined, redeem
+from target.management.setup.exchange import (
+    IssuerUnavailable,
+    JoinRequest,
+    JoinServer,
+    Message,
+    record_joined,
+    redeem,
+    server_context,
+)
 from target.management.setup.site_directory import (
+    CERTIFICATE,
+    PEER_CERTIFICATE,
+    PRIVATE_KEY,
     IssuedToken,
     SetupRecord,
     SiteDirectory,
     digest,
     is_certificate_for,
+    link_document,
+    peer_serial_of,
     read_file,
 )
 from target.management.setup.token import JoinToken, renewal_hint

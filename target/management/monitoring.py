@@ -9,8 +9,7 @@ from storage_model.health.report import Level
 from storage_model.protocol.management import MAX_REPLY_BYTES, JsonObject
 from target.array.array import Array
 from target.configuration.config import ArrayConfig
-from target.events.event import Event, select_events
-from target.events.event_log import MAX_EVENTS
+from target.events.history import MAX_EVENTS, Event, select_events
 from target.management.context import Arguments, Context
 from target.management.web.status import report_array
 

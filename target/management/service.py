@@ -262,7 +262,7 @@ class ManagementService:
 
 def _load_tables() -> tuple[Mapping[str, Command], Mapping[str, Command]]:
     """Return the commands, and the steps that the peer may run, by name."""
-    from target.management.table import COMMANDS, PEER_STEPS  # see target.cli.deferred_imports
+    from target.management.table import COMMANDS, PEER_STEPS  # see import_deferred_modules
 
     return COMMANDS, PEER_STEPS
 

@@ -17,7 +17,7 @@ from target.configuration.config import ArrayConfig
 from target.management.context import Arguments, Context
 from target.management.link import check_not_overridden
 from target.management.setup.site_directory import SiteDirectory, read_file
-from target.replication.link.certificates import is_self_signed
+from target.replication.link.tls import is_self_signed
 
 _POLL_SECONDS = 0.1
 

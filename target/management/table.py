@@ -1,18 +1,6 @@
 """The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
 
-from target.management import (
-    configuration,
-    hosts,
-    link,
-    monitoring,
-    portal,
-    profile,
-    rekey,
-    site,
-    snapshot_restore,
-    snapshots,
-    witness,
-)
+from target.management import configuration, hosts, link, monitoring, site, snapshots, witness
 from target.management.context import Command
 from target.management.volume import add, grow, remove, replace, steps
 
@@ -22,13 +10,12 @@ COMMANDS: dict[str, Command] = {
     "health": Command(monitoring.report_health, is_read_only=True),
     "link move": Command(link.move),
     "link reconnect": Command(link.reconnect),
-    "link rekey": Command(rekey.rekey),
-    "profile": Command(profile.build_profile, local_only=True, is_read_only=True),
-    "portal set": Command(portal.set_portals),
+    "link rekey": Command(link.rekey),
+    "profile": Command(configuration.build_profile, local_only=True, is_read_only=True),
+    "portal set": Command(configuration.set_portals),
     "reload": Command(configuration.reload),
     "site replace": Command(site.replace_site, local_only=True),
     **snapshots.COMMANDS,
-    **snapshot_restore.COMMANDS,
     "volume add": Command(add.add_volume),
     "volume grow": Command(grow.grow_volume),
     "volume list": Command(remove.list_volumes, is_read_only=True),
@@ -42,14 +29,12 @@ PEER_STEPS: dict[str, Command] = {
     "array.read": Command(monitoring.read_report, is_read_only=True),
     "events.read": Command(monitoring.read_events, is_read_only=True),
     **link.STEPS,
-    **rekey.STEPS,
     **snapshots.STEPS,
-    **snapshot_restore.STEPS,
     "volume.check_source": Command(replace.check_source, is_read_only=True),
     "volume.replace": Command(replace.replace_for_peer),
     **steps.STEPS,
     **grow.STEPS,
-    "profile.read": Command(profile.read_account, is_read_only=True),
+    "profile.read": Command(configuration.read_account, is_read_only=True),
     **hosts.PEER_STEPS,
     **witness.STEPS,
 }

@@ -1,6 +1,6 @@
 """The command ``witness set``: makes another etcd cluster the witness of both arrays. [IO]
 
-The command only tests and distributes the settings. ``target.replication.witness.binding`` makes the change itself
+The command only tests and distributes the settings. ``target.replication.witness.registers`` makes the change itself
 safe, also if the command is interrupted after one site.
 """
 
@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from storage_model.errors import UserError
-from storage_model.pair.protection import Protection
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject
 from target.array.peer import Peer
 from target.configuration.credentials import load_witness

@@ -32,7 +32,7 @@ from target.scsi.unit.command_context import invalid_field
 from target.scsi.unit.command_row import CommandRow, ReservationRule
 from target.scsi.unit.logical_unit import LogicalUnit, UnitCoordinator
 from target.scsi.unit.lun_mask import LunMask
-from target.scsi.unit.reservation_check import is_conflict
+from target.scsi.unit.reservations import is_conflict
 from target.scsi.unit.task import PEER_NEXUS
 
 _CDB_WORDS: Final = Struct(">QQ")

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from storage_model.errors import CheckCondition
+from storage_model.nexus import ITNexus
 from storage_model.protocol.forward_frames import GOOD_OUTCOME, ForwardedCommand, ForwardedOutcome
 from storage_model.protocol.unit_frames import UnitParameters
 from storage_model.standards.scsi_cdb import OperationCode
@@ -15,7 +16,7 @@ from storage_model.volume import Buffer, MediumFailure, VolumeError
 from target.runtime.background_tasks import gather_all
 from target.scsi.check_condition import end_task
 from target.scsi.device_server import DeviceServer
-from target.scsi.unit.command_context import CommandContext
+from target.scsi.unit.command_context import CommandContext, CommandServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import abort
@@ -165,3 +166,36 @@ def _merge_changeable_bits(layout: ModePageLayout, page: bytes) -> bytearray:
     return bytearray(layout.default[:header]) + bytes(
         default & ~mask | received & mask for default, mask, received in bits
     )
+
+
+class ActiveNexuses:
+    """The interface through which a pair checks whether a nexus still uses an LU, and reserves the LU for a nexus.
+
+    Implements ``owner_nexus.UnitNexuses``.
+    """
+
+    def __init__(self, server: CommandServer, lu: LogicalUnit) -> None:
+        self._server = server
+        self._lu = lu
+
+    def is_active(self, nexus: ITNexus) -> bool:
+        """Return True if the nexus is attached to the LU or still has tasks in it.
+
+        An EXTENDED COPY sent to another LU may still write to this LU after the nexus was detached from it.
+        """
+        return nexus in self._lu.unit_attentions.nexuses or bool(self._lu.tasks.find_by_nexus(nexus))
+
+    def is_draining(self, nexus: ITNexus) -> bool:
+        return self.is_active(nexus) and not self._server.is_logged_in(nexus)
+
+    def reserve_for(self, nexus: ITNexus) -> None:
+        """Try to give ``nexus`` the SCSI-2 reservation, because it has inherited the ownership of a quorum volume.
+
+        Has no effect while the LU's reservation lock is held. The holder of that lock is changing the reservation and
+        assumes that the LU stays unreserved.
+        """
+        if not self._lu.aptpl.lock.locked():
+            self._lu.reservation.reserve(nexus)
+
+    def ping(self, nexus: ITNexus) -> None:
+        self._server.probe_nexus(nexus)

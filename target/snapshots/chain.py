@@ -10,9 +10,9 @@ import re
 from asyncio import Lock, Semaphore, Task, create_task, gather, shield
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, takewhile
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotRecord, SnapshotState
 from storage_model.volume import (
     Buffer,
@@ -25,11 +25,16 @@ from storage_model.volume import (
     Volume,
     VolumeError,
 )
-from target.snapshots.copy_ahead import MAX_AHEAD_REGIONS, choose_ahead
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
 from target.snapshots.overlay import Overlays
 from target.snapshots.side_file import SideFile, SideFileDamaged, count_regions, has_copies, list_runs, side_file_bytes
 from target.snapshots.write_back import write_back
+
+MAX_AHEAD_REGIONS = 256
+"""The most regions (16 MiB) that are being copied ahead. A host's write may have to wait for them."""
+_GROWTH = 4
+_MAX_GAP_REGIONS = 16 * PAGE_REGIONS
+"""The distance (4 GiB) at which the search for the next dirty region ends."""
 
 _BATCH_REGIONS = 32
 """The most regions that one copy holds in memory, and makes durable with one pair of flushes."""
@@ -40,6 +45,39 @@ _SCAN_REGIONS = 1 << 15
 """The part of the bitmaps that a scan examines before it yields to the event loop."""
 _MAX_STATUS_BYTES = 1 << 30
 """The longest range that one call of ``block_status`` examines."""
+
+
+def choose_ahead(expected: DirtyBitmap, region: int, is_copied: Callable[[int], bool]) -> list[int]:
+    """Return the ``expected`` regions to copy after ``region``, which a write needs now.
+
+    ``is_copied`` returns True for a region that is preserved, or is being copied.
+
+    A resync overwrites its dirty regions in ascending runs. Copying them to the side file in batches saves two flushes
+    per write. But a resync that compares checksums skips most dirty regions, so the window grows only with the number
+    of dirty regions in a row that were needed.
+    """
+    if region not in expected:
+        return []
+    streak = takewhile(is_copied, islice(_walk_back(expected, region), MAX_AHEAD_REGIONS // _GROWTH))
+    window = islice(_walk_forward(expected, region), _GROWTH * len(list(streak)))
+    return [each for each in window if not is_copied(each)]
+
+
+def _walk_forward(bitmap: DirtyBitmap, region: int) -> Iterator[int]:
+    while (found := bitmap.next_dirty(region + 1, region + _MAX_GAP_REGIONS)) is not None:
+        yield (region := found)
+
+
+def _walk_back(bitmap: DirtyBitmap, region: int) -> Iterator[int]:
+    last = region // PAGE_REGIONS
+    for page in range(last, max(last - _MAX_GAP_REGIONS // PAGE_REGIONS, -1), -1):
+        bits = int.from_bytes(bitmap.page_bytes(page), "little")
+        if page == last:
+            bits &= (1 << region % PAGE_REGIONS) - 1
+        while bits:
+            bit = bits.bit_length() - 1
+            bits ^= 1 << bit
+            yield page * PAGE_REGIONS + bit
 
 
 class SnapshotChain:

@@ -8,13 +8,15 @@ import json
 import logging
 import sqlite3
 import uuid
-from collections.abc import Collection, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from threading import Lock
 from types import TracebackType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -29,7 +31,11 @@ from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.sanitize_state import MediumOperation
-from target.state.group_commit import GroupCommit
+
+Statement = TypeVar("Statement")
+
+_MAX_WRITES = 64
+"""The limit for one commit, so that it fits into the space that is reserved for the write-ahead log."""
 
 log = logging.getLogger("pairvol.array")
 
@@ -108,6 +114,43 @@ _RECOVERY_HINT = (
 )
 
 _Statement: TypeAlias = tuple[str, tuple[object, ...]]
+
+
+@dataclass(slots=True)
+class _Write(Generic[Statement]):
+    statements: Sequence[Statement]
+    is_done: bool = False
+    error: Exception | None = None
+
+
+class GroupCommit(Generic[Statement]):
+    """Merges queued writes, in order. ``commit`` executes statements in one durable transaction, and blocks."""
+
+    def __init__(self, commit: Callable[[Sequence[Statement]], None]) -> None:
+        self._commit = commit
+        self._queue: deque[_Write[Statement]] = deque()  # one entry per job that the worker thread has yet to run
+
+    def enqueue(self, statements: Sequence[Statement]) -> Callable[[], None]:
+        """Queue a write, and return the job that completes it. One thread must run all the jobs, in order.
+
+        The job blocks until the write is durable. If a commit fails, the jobs of all its writes raise the error.
+        """
+        write = _Write(statements)
+        self._queue.append(write)
+        return partial(self._complete, write)
+
+    def _complete(self, write: _Write[Statement]) -> None:
+        while not write.is_done:
+            writes = [self._queue.popleft() for _ in range(min(len(self._queue), _MAX_WRITES))]
+            error = None
+            try:
+                self._commit([statement for each in writes for statement in each.statements])
+            except Exception as raised:
+                error = raised
+            for each in writes:
+                each.is_done, each.error = True, error
+        if write.error is not None:
+            raise write.error
 
 
 class ServedFile(NamedTuple):

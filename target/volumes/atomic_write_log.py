@@ -15,8 +15,7 @@ from zlib import crc32
 
 from storage_model.errors import UserError
 from storage_model.volume import Buffer
-from target.volumes.file_system import sync_parent_directory
-from target.volumes.flagged_io import write_durably
+from target.volumes.file_system import sync_parent_directory, write_durably
 
 _MAGIC = b"PVATOMIC"
 _HEADER = Struct(">8sQII")  # magic, volume offset, data length, CRC-32 of offset, length and data

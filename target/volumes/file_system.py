@@ -1,21 +1,88 @@
-"""File system helpers: page cache queries, detection of tmpfs and ramfs, and directory syncs. [IO]"""
+"""File system calls: flagged reads and writes, page cache queries, the map of data and holes, and directory syncs. [IO]
+
+A Python that was built against an old C library, such as conda-forge's, rejects all flags of ``os.preadv`` and
+``os.pwritev``. The C library that it runs with usually has preadv2(2) and pwritev2(2), so they are called directly. If
+it lacks them too (glibc before 2.26, musl before 1.2.5), no read counts as cached and fdatasync(2) follows each write.
+"""
 
 import ctypes
 import errno
 import os
 import stat
-from collections.abc import Iterable
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from threading import Lock
+from typing import Final
 
-from target.volumes.flagged_io import read_cached
+from storage_model.volume import Buffer, Extent
+
+RWF_DSYNC: Final = 0x02  # linux/fs.h; the same on every architecture
+RWF_NOWAIT: Final = 0x08
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+# On 32-bit machines glibc's functions of the plain names take a 32-bit offset. Those of musl never do.
+_preadv2 = getattr(_LIBC, "preadv64v2", None) or getattr(_LIBC, "preadv2", None)
+_pwritev2 = getattr(_LIBC, "pwritev64v2", None) or getattr(_LIBC, "pwritev2", None)
+_BufferStart = ctypes.c_char * 0
 
 PAGE_BYTES = 4096
 _MAX_FOLIO_BYTES = 2 << 20
 _CACHESTAT = 451
 """The system call number of cachestat(2) on every architecture, available since Linux 6.5."""
-_LIBC = ctypes.CDLL(None, use_errno=True)
 _CachestatRange = ctypes.c_uint64 * 2  # off, len
 _Cachestat = ctypes.c_uint64 * 5  # in pages: nr_cache, nr_dirty, nr_writeback, and two unused counters
+
+MAX_EXTENTS = 4096
+"""The maximum number of extents per query. The caller continues a truncated result from its end."""
+
+
+def read_cached(descriptor: int, buffers: Sequence[bytearray | memoryview], offset_bytes: int) -> int:
+    """Read from the page cache without waiting for the disk; return the number of bytes, which may be short.
+
+    Raises OSError: EAGAIN if the first page is not cached, EOPNOTSUPP if the system cannot read without waiting.
+    """
+    try:
+        return os.preadv(descriptor, buffers, offset_bytes, RWF_NOWAIT)
+    except NotImplementedError:
+        if _preadv2 is None:
+            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP)) from None
+    return _call_libc(_preadv2, descriptor, buffers, offset_bytes, RWF_NOWAIT)
+
+
+def write_durably(descriptor: int, data: Buffer, offset_bytes: int) -> int:
+    """Write to stable storage; return the number of bytes, which may be short.
+
+    Raises OSError, also for an earlier write-back error anywhere in the file, as fdatasync(2) does.
+    """
+    try:
+        return os.pwritev(descriptor, (data,), offset_bytes, RWF_DSYNC)
+    except NotImplementedError:
+        pass
+    if _pwritev2 is not None:  # ctypes takes the address of writable buffers only, hence the copy
+        return _call_libc(_pwritev2, descriptor, (bytearray(data),), offset_bytes, RWF_DSYNC)
+    done = os.pwrite(descriptor, data, offset_bytes)
+    os.fdatasync(descriptor)
+    return done
+
+
+def _call_libc(
+    function: Callable[..., int],
+    descriptor: int,
+    buffers: Sequence[bytearray | memoryview],
+    offset_bytes: int,
+    flags: int,
+) -> int:
+    """Call preadv2 or pwritev2, and retry after a signal as the ``os`` module does."""
+    vector = (ctypes.c_size_t * (2 * len(buffers)))()  # struct iovec: address, length
+    for index, buffer in enumerate(buffers):
+        vector[2 * index] = ctypes.addressof(_BufferStart.from_buffer(buffer))
+        vector[2 * index + 1] = len(buffer)
+    while (done := function(descriptor, vector, len(buffers), ctypes.c_int64(offset_bytes), flags)) < 0:
+        if (code := ctypes.get_errno()) != errno.EINTR:
+            raise OSError(code, os.strerror(code))
+    return done
 
 
 class PageCache:
@@ -117,3 +184,89 @@ def sync_parent_directory(path: Path) -> None:
         os.fsync(directory)
     finally:
         os.close(directory)
+
+
+class FileExtents:
+    """Thread-safe extent queries on one file. Hole punching must be wrapped in :meth:`punching_hole`.
+
+    SEEK_HOLE scans to the end of the data, possibly the whole file. The last data range is therefore cached, so that
+    piecewise queries of a long extent scan it only once.
+    """
+
+    def __init__(self, descriptor: int, block_length: int) -> None:
+        self._descriptor = descriptor
+        self._block_length = block_length
+        self._lock = Lock()
+        self._generation = 0
+        self._cached_data_range = range(0)  # known to be data; invalidated by hole punching
+
+    @contextmanager
+    def punching_hole(self) -> Iterator[None]:
+        """Invalidate the cached data range before and after the caller punches a hole."""
+        self._invalidate()
+        try:
+            yield
+        finally:
+            self._invalidate()  # a concurrent query may have cached the old state
+
+    def _invalidate(self) -> None:
+        with self._lock:
+            self._generation += 1
+            self._cached_data_range = range(0)
+
+    def query(self, offset_bytes: int, length_bytes: int) -> list[Extent]:
+        """Return contiguous, ascending, block-aligned extents of the range, at most MAX_EXTENTS of them."""
+        extents: list[Extent] = []
+        position, end = offset_bytes, offset_bytes + length_bytes
+        while position < end and len(extents) < MAX_EXTENTS:
+            data = min(self._next_data(position), end)
+            # A partly allocated block counts as mapped.
+            data -= data % self._block_length
+            if data > position:
+                extents.append(Extent(position, data - position, is_mapped=False))
+                position = data
+                continue
+            hole = min(self._next_hole(position), end)
+            hole = min(-(-hole // self._block_length) * self._block_length, end)
+            if extents and extents[-1].is_mapped:  # the next data begins inside the block where the last ended
+                first = extents.pop().offset_bytes
+                extents.append(Extent(first, hole - first, is_mapped=True))
+            else:
+                extents.append(Extent(position, hole - position, is_mapped=True))
+            position = hole
+        return extents
+
+    def find_allocated(self, extents: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Return the parts of the page-aligned byte ranges (start, end) that have data, rounded outwards to pages."""
+        allocated = []
+        for position, end in extents:
+            while position < end and (start := self._next_data(position)) < end:
+                hole = max(self._next_hole(start), start + 1)  # a concurrent unmap may have removed the data
+                position = min(hole + -hole % PAGE_BYTES, end)
+                allocated.append((start & -PAGE_BYTES, position))
+        return allocated
+
+    def _next_data(self, position: int) -> int:
+        return position if position in self._cached_data_range else self._seek(position, os.SEEK_DATA)
+
+    def _next_hole(self, position: int) -> int:
+        cached = self._cached_data_range
+        if position in cached:
+            return cached.stop
+        generation = self._generation
+        hole = self._seek(position, os.SEEK_HOLE)
+        with self._lock:
+            if generation == self._generation:
+                self._cached_data_range = range(position, hole)
+        return hole
+
+    def _seek(self, position: int, whence: int) -> int:
+        """Call lseek, returning sys.maxsize if there is no match. No other I/O depends on the file position."""
+        try:
+            return os.lseek(self._descriptor, position, whence)
+        except OSError as error:
+            if error.errno == errno.ENXIO:  # no data after this
+                return sys.maxsize
+            if error.errno == errno.EINVAL:  # a block device reports no holes: treat all of it as data
+                return position if whence == os.SEEK_DATA else sys.maxsize
+            raise

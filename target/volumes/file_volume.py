@@ -38,10 +38,8 @@ from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
 from target.volumes.block_device import is_block_device
-from target.volumes.file_extents import FileExtents
 from target.volumes.file_opening import extend_file, file_size, lock_and_size, open_descriptor, preallocate
-from target.volumes.file_system import PageCache, is_on_memory_fs
-from target.volumes.flagged_io import read_cached, write_durably
+from target.volumes.file_system import FileExtents, PageCache, is_on_memory_fs, read_cached, write_durably
 from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.uncached_reads import UncachedReads
 from target.volumes.unflushed_writes import MAX_EXACT_RANGES, UnflushedWrites

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from threading import Lock, Thread
 
 from storage_model.errors import UserError
 from target.runtime.machine_identity import machine_identity
@@ -22,6 +23,8 @@ from target.volumes.file_system import sync_parent_directory
 
 VOLUME_ID_XATTR = "user.pairvol.identity"
 _VOLUME_ID_PATTERN = re.compile(rb"[0-9a-f]{32}")
+
+PAIR_XATTR = "user.pairvol.paired"
 
 
 def sidecar_path(volume: Path) -> Path:
@@ -142,3 +145,31 @@ def _write_sidecar(path: Path, new_id: str, *, new: bool) -> str:
         if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):  # an image in a read-only location
             return sha256(f"{machine_identity()} {path.resolve()}".encode()).hexdigest()[:32]
         raise UserError(f"volume file {path}: cannot store its volume ID in {sidecar}: {error.strerror}") from None
+
+
+class PairMarker:
+    """The marker of one file. ``is_set`` is its state when the object is created, and then the last requested state.
+
+    The state directory can be lost while the file survives. The file may then hold old data under the pair's WWID, and
+    only the marker shows that. It is best effort, because not every file system has extended attributes.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lock = Lock()
+        self.is_set = False
+        with suppress(OSError):
+            self.is_set = bool(os.getxattr(path, PAIR_XATTR))
+
+    def update(self, is_set: bool) -> None:
+        """Set or remove the marker in the background, because the disk may be stalled."""
+        if is_set != self.is_set:
+            self.is_set = is_set
+            Thread(target=self._write, name="pair-marker", daemon=True).start()
+
+    def _write(self) -> None:
+        with self._lock, suppress(OSError):
+            if self.is_set:
+                os.setxattr(self._path, PAIR_XATTR, b"1")
+            else:
+                os.removexattr(self._path, PAIR_XATTR)

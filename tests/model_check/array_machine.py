@@ -30,7 +30,7 @@ from target.replication.data_path.paired_volume import PairedVolume
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.scsi.device_server import DeviceServer
-from target.scsi.unit.active_nexuses import ActiveNexuses
+from target.scsi.peer_commands import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import TaskSet

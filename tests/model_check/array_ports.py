@@ -7,8 +7,8 @@ from functools import partial
 
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import Buffer, Extent, MediumFailure
+from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.control.group import PairGroup
-from target.replication.control.resync_backoff import ResyncBackoff
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import LinkScheduler, Traffic, Transfer
 from target.replication.replica.replica import Replica

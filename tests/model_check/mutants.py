@@ -30,7 +30,7 @@ from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 from target.scsi.commands import pair_control
-from target.scsi.unit.active_nexuses import ActiveNexuses
+from target.scsi.peer_commands import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit
 from tests.model_check.mutant import Mutant, Patches
 from tests.model_check.scope import SCOPES

@@ -24,8 +24,7 @@ from target.replication.control.reservations import PairReservations
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.failover import arbiter_selection, monitor, tiebreak
 from target.replication.failover.forced_takeover import ForcedTakeover
-from target.replication.failover.monitor import enable_failover
-from target.replication.failover.power_loss import fence_unless_clean
+from target.replication.failover.monitor import enable_failover, fence_unless_clean
 from target.replication.link.heartbeat import Heartbeat
 from target.replication.replica.replica import Replica
 from target.replication.witness.registers import GuardedResult

@@ -29,10 +29,10 @@ from target.replication.failover.forced_takeover import ForcedTakeover
 from target.replication.failover.self_fencing import SelfFencing
 from target.replication.failover.tiebreak import Tiebreak
 from target.replication.link.heartbeat import Heartbeat
-from target.replication.replica.clean_flag import CleanFlag
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
+from target.replication.replica.save_state import CleanFlag
 from target.replication.witness.registers import WitnessRegisters
 from target.scsi import forwarding
 from target.scsi.unit.block_range_lock import BlockRange, BlockRangeLock

@@ -26,23 +26,23 @@ from storage_model.pair.states import FenceLevel
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import Backends
-from target.array.health.monitor import HealthMonitor
+from target.array.health import HealthMonitor
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
-from target.events.recorder import EventHistory
+from target.events.history import EventHistory
 from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.replication.control.control import PairControl
 from target.replication.replica import active_extents, dirty_regions
-from target.replication.replica.disk_watchdog import WatchedIo
+from target.replication.replica.disk_health import WatchedIo
 from target.replication.resync import copy_task
-from target.replication.witness.endpoint import Endpoint
+from target.replication.witness.registers import Endpoint
 from target.scsi.unit.block_range_lock import BlockRange
-from target.state.group_commit import GroupCommit
+from target.state.metadata_store import GroupCommit
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
 from tests.simulation.event_loop import PROCESS, Process
 from tests.simulation.features import Features

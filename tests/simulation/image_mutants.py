@@ -9,7 +9,7 @@ import storage_model.pair.request
 import target.snapshots.chain
 from storage_model.pair.states import PairState
 from target.replication.replica.replica_group import ReplicaGroup
-from target.replication.resync import image_restore, images
+from target.replication.resync import images
 from target.replication.resync.images import ResyncImages
 from target.snapshots.side_file import SideFile
 from target.snapshots.snapshot_volume import SnapshotVolume
@@ -95,7 +95,7 @@ IMAGE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "write-before-bit-flush": ((SideFile, "store", _stored_without_flush(2)),),
     "fast-path-bypasses-image": ((SnapshotVolume, "_can_write_now", _unchecked),),
     "image-released-before-group": ((ReplicaGroup, "_save", _released_in_pair),),
-    "restored-regions-unmarked": ((image_restore, "DirtyBitmap", _always_empty),),
+    "restored-regions-unmarked": ((images, "DirtyBitmap", _always_empty),),
     "restore-not-flushed": ((target.snapshots.chain, "write_back", _restored_without_flush),),
     "restore-keeps-wwid": ((storage_model.pair.request, "make_takeover_epoch", _wwid_kept),),
 }

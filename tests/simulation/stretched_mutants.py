@@ -9,15 +9,15 @@ from typing import Any
 import target.replication.control.control
 import target.replication.control.requests
 import target.replication.data_path.status_report
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.control.scsi2_reserve import ReserveHolder
 from target.replication.data_path.forwarded_writes import ForwardedWrites
-from target.replication.failover.partition import PartitionClaims
 from target.replication.failover.self_fencing import SelfFencing
+from target.replication.failover.tiebreak import PartitionClaims
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica

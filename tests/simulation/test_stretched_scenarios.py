@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from target.replication.control.resync_backoff import ResyncBackoff
+from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.data_path.read_batch import ReadBatches
 from tests.chaos.stretched.history import Kind
 from tests.simulation.features import DATA, Features

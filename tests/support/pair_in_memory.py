@@ -35,8 +35,7 @@ from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Throttle
 from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.device_server import DeviceServer
-from target.scsi.peer_commands import PeerCommands
-from target.scsi.unit.active_nexuses import ActiveNexuses
+from target.scsi.peer_commands import ActiveNexuses, PeerCommands
 from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations

@@ -9,7 +9,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.failover.monitor import enable_failover
-from target.replication.failover.partition import PartitionClaims
+from target.replication.failover.tiebreak import PartitionClaims
 from target.replication.link.heartbeat import Heartbeat
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.group_in_memory import Group

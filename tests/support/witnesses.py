@@ -9,10 +9,9 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess, WitnessProcess
-from target.replication.witness.endpoint import Endpoint
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import StoreUnreachable
+from target.replication.witness.registers import Endpoint, StoreUnreachable
 
 
 @pytest.fixture(name="witness", params=["embedded", pytest.param("etcd", marks=pytest.mark.system)])

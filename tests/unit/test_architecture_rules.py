@@ -106,10 +106,10 @@ def test_process_package_may_import_os_and_aiomqtt_but_not_pyscsi() -> None:
 @pytest.mark.parametrize(
     "statement",
     [
-        "from storage_model.process.accepting import listen",
+        "from storage_model.process.tcp import listen",
         "from storage_model.process import accepting",
         "from storage_model import process",
-        "if TYPE_CHECKING:\n    import storage_model.process.accepting",
+        "if TYPE_CHECKING:\n    import storage_model.process.tcp",
     ],
 )
 def test_only_io_files_may_import_the_process_package(statement: str) -> None:

@@ -1,4 +1,4 @@
-"""The commands ``pairctl link rekey``, ``link move`` and ``link reconnect``. [IO]"""
+"""The commands ``pairctl link rekey``, ``move``, ``reconnect`` and ``portal set``. [IO]"""
 
 import argparse
 
@@ -32,6 +32,23 @@ def _format_reconnect(result: JsonObject) -> str:
     return f"{text}; not in PAIR again yet: {', '.join(result['pending'])}" if result["pending"] else text
 
 
+def _add_portal_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "addresses",
+        nargs="+",
+        metavar="ADDRESS[:PORT]",
+        help="all addresses to listen on (default port: the current one)",
+    )
+    parser.add_argument("--tag", type=int, metavar="N", help="the portal group, if the array has several")
+
+
+def _format_portals(result: JsonObject) -> str:
+    text = f"{result['site']} accepts iSCSI logins at {', '.join(result['portals'])}"
+    if not result["removed"]:
+        return text
+    return f"{text}\nSessions at {', '.join(result['removed'])} stay open, but their hosts cannot log in there again."
+
+
 COMMANDS = [
     CliCommand(
         "link rekey",
@@ -51,5 +68,12 @@ COMMANDS = [
         "link reconnect",
         "replace the connection by one with the current settings; hosts pause briefly",
         _format_reconnect,
+    ),
+    CliCommand(
+        "portal set",
+        "change the iSCSI addresses of this site",
+        _format_portals,
+        _add_portal_arguments,
+        lambda args: {"addresses": args.addresses, "tag": args.tag},
     ),
 ]

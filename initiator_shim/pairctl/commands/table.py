@@ -5,12 +5,8 @@ from initiator_shim.pairctl.commands import (
     events,
     hosts,
     link,
-    portal,
     site,
-    snapshot_exports,
     snapshots,
-    volume_grow,
-    volume_replace,
     volumes,
     witness,
 )
@@ -18,14 +14,10 @@ from initiator_shim.pairctl.commands import (
 COMMANDS = [
     *events.COMMANDS,
     *volumes.COMMANDS,
-    *volume_grow.COMMANDS,
-    *volume_replace.COMMANDS,
     *snapshots.COMMANDS,
-    *snapshot_exports.COMMANDS,
     *hosts.COMMANDS,
     *site.COMMANDS,
     *link.COMMANDS,
-    *portal.COMMANDS,
     *witness.COMMANDS,
     *configuration.COMMANDS,
 ]

@@ -1,10 +1,11 @@
-"""The commands ``pairctl volume add``, ``volume remove`` and ``volume list``. [IO]"""
+"""The commands ``pairctl volume add``, ``remove``, ``list``, ``grow`` and ``replace``. [IO]"""
 
 import argparse
 import os
 
 from initiator_shim.pairctl.commands.registry import CliCommand, format_table
 from initiator_shim.pairctl.exit_codes import OK
+from storage_model.options.sizes import format_exact_size
 from storage_model.protocol.management import JsonObject
 
 _NOT_REPLICATED = 1
@@ -16,6 +17,20 @@ with volume remove.
 
 example:
   pairctl volume add db 100G --stretched --group shop"""
+
+_GROW_EPILOG = """\
+Enlarge a block device, an NBD export or an RBD image first, at both sites; SIZE is then optional.
+Volumes cannot shrink. Repeat the command to complete it after a crash.
+
+example:
+  pairctl volume grow db 200G"""
+
+_REPLACE_EPILOG = """\
+The replica gets a new backing store, and is copied from the other site. The WWID and the reservations stay, and the old
+file is left as it is. Repeat the command to complete it after a crash.
+
+example:
+  pairctl volume replace db --site paris"""
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -85,6 +100,49 @@ def _format_list(result: JsonObject) -> str:
     return format_table(rows)
 
 
+def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    parser.add_argument("size", metavar="SIZE", nargs="?", help="new total size (default: that of the backing store)")
+
+
+def _format_grown(result: JsonObject) -> str:
+    size, old_size = (format_exact_size(result[key]) for key in ("size_bytes", "old_size_bytes"))
+    change = f"has grown from {old_size} to {size}" if result["is_changed"] else f"already has {size}"
+    return "\n".join(
+        (
+            f"volume {result['name']} {change} at {' and '.join(result['sites'])}",
+            "On each Linux host that uses it, run these commands, and then grow the file system:",
+            "  iscsiadm -m session --rescan",
+            f"  multipathd resize map {result['wwid']}",
+            "  multipathd reconfigure",
+        )
+    )
+
+
+def _add_replace_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    parser.add_argument("--site", required=True, help="name or serial number of the site whose disk is replaced")
+    parser.add_argument(
+        "--file", metavar="PATH", help="new file or block device; only on that site's machine (default: NAME.N.img)"
+    )
+    parser.add_argument("--overwrite", action="store_true", help="use --file although it has data")
+    parser.add_argument("--force", action="store_true", help="accept the loss of writes that only this replica has")
+    parser.add_argument("--no-wait", action="store_true", help="return as soon as the copy has started")
+
+
+def _build_replace_request(args: argparse.Namespace) -> JsonObject:
+    keys = ("name", "site", "overwrite", "force", "no_wait")
+    return {key: getattr(args, key) for key in keys} | {"file": args.file and os.path.abspath(args.file)}
+
+
+def _format_replaced(result: JsonObject) -> str:
+    outcome = "replaced" if result["is_changed"] else "was already replaced (to move it again, give --file)"
+    lines = [f"volume {result['name']} at {result['site']} {outcome}: {result['file']}, {result['state']}"]
+    if result["old"] not in (None, result["file"]):
+        lines.append(f"  {result['old']} is no longer used, and was not erased")
+    return "\n".join(lines)
+
+
 COMMANDS = [
     CliCommand(
         "volume add",
@@ -103,4 +161,20 @@ COMMANDS = [
         lambda args: {"name": args.name, "erase": args.erase, "force": args.force},
     ),
     CliCommand("volume list", "list the volumes of this site", _format_list),
+    CliCommand(
+        "volume grow",
+        "enlarge a volume while hosts use it, at both sites",
+        _format_grown,
+        _add_grow_arguments,
+        lambda args: {"name": args.name, "size": args.size},
+        epilog=_GROW_EPILOG,
+    ),
+    CliCommand(
+        "volume replace",
+        "give one site's replica a new disk, and resync it",
+        _format_replaced,
+        _add_replace_arguments,
+        _build_replace_request,
+        epilog=_REPLACE_EPILOG,
+    ),
 ]

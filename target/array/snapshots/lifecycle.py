@@ -36,7 +36,7 @@ async def create_snapshot(array: ServedVolumes, name: str, snapshot: str) -> lis
             if find_unit(array, volume).is_restoring:
                 raise UserError(f"volume {volume} is being restored; complete that first (see pairctl snapshot list)")
         if controls := find_controls(array, volumes):
-            from target.array.snapshots.snapshot_point import check_snapshot_point  # see target.cli.deferred_imports
+            from target.array.snapshots.pairs import check_snapshot_point  # see import_deferred_modules
 
             check_snapshot_point([control.replica for control in controls])
 

@@ -111,7 +111,7 @@ class Restores:
 
     def find_pairs(self, volumes: Sequence[str]) -> RestoredPairs:
         """Return the pairs that a restore of ``volumes`` affects. Raises UserError."""
-        from target.array.snapshots.pairs import RestoredPairs  # see target.cli.deferred_imports
+        from target.array.snapshots.pairs import RestoredPairs  # see import_deferred_modules
 
         restored, peer = find_controls(self._array, volumes), self._array.peer
         if len({id(each.group) for each in restored}) > 1:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from storage_model.errors import UserError
-from storage_model.options.suggestion import did_you_mean
+from storage_model.errors import UserError, did_you_mean
 from storage_model.snapshot import SnapshotRecord
 from target.configuration.config import ArrayConfig
 

@@ -10,8 +10,7 @@ from storage_model.process.secret_files import read_secret
 from target.configuration.config import ArrayConfig
 from target.configuration.document import config_document
 from target.configuration.drop_ins import Document
-from target.management.setup.documents import CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD
-from target.management.setup.site_directory import read_file
+from target.management.setup.site_directory import CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD, read_file
 from target.replication.link.authentication import MIN_KEY_BYTES
 from target.state.drop_in_store import SECRETS_DIRECTORY
 

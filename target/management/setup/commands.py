@@ -17,20 +17,21 @@ from storage_model.protocol.management import JsonObject
 from target.configuration.array_identity import generate_serial
 from target.configuration.drop_ins import Document
 from target.management.setup.bundle import Bundle
-from target.management.setup.documents import (
+from target.management.setup.exchange import IssuerUnavailable, record_joined, redeem
+from target.management.setup.options import LINK_PORT
+from target.management.setup.site_directory import (
     ADMIN_SECRET,
     CERTIFICATE,
     PEER_CERTIFICATE,
     PRIVATE_KEY,
     WEB_PASSWORD,
+    SetupRecord,
+    SiteDirectory,
     admin_document,
+    digest,
     portal_of,
     site_document,
 )
-from target.management.setup.exchange import IssuerUnavailable
-from target.management.setup.joining import record_joined, redeem
-from target.management.setup.options import LINK_PORT
-from target.management.setup.site_directory import SetupRecord, SiteDirectory, digest
 from target.management.setup.token import JoinToken
 from target.state.drop_in_store import SECRETS_DIRECTORY
 

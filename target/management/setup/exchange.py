@@ -7,18 +7,32 @@ if the server's certificate has the fingerprint in the token. The token's secret
 import asyncio
 import json
 import logging
+import os
 import socket
 import ssl
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Any, TypeAlias
 
 from storage_model.errors import PairvolError, UserError
 from storage_model.options.address import Address
-from storage_model.process.accepting import listen
 from storage_model.process.log_rate_limit import LogRateLimit
-from target.management.setup.token import JoinToken, certificate_fingerprint
+from storage_model.process.tcp import listen
+from target.management.setup.bundle import Bundle
+from target.management.setup.site_directory import (
+    PEER_CERTIFICATE,
+    SetupRecord,
+    SiteDirectory,
+    digest,
+    link_document,
+    peer_serial_of,
+)
+from target.management.setup.token import JoinToken, certificate_fingerprint, renewal_hint
+from target.replication.link.tls import SiteCertificate
+from target.volumes.block_device import is_block_device
 
 log = logging.getLogger("pairvol.join")
 
@@ -215,3 +229,69 @@ def _describe(error: Exception) -> str:
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
     return "timeout" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRequest:
+    """The request of the site ``site``, whose link is at ``listen`` and presents ``certificate``."""
+
+    secret: str
+    retry_secret: str
+    """Derived from the site's private key. It lets only this site repeat the request after a crash."""
+    site: str
+    listen: str
+    certificate: str
+    volumes: dict[str, int]
+    """The size in bytes of each backing store that the site has chosen, by volume name; 0 for a new file."""
+    devices: list[str]
+    """The volumes whose chosen store is a block device, which may be larger than the volume."""
+    has_joined: bool
+    """True if the site has completed a join before, and so may hold pair records."""
+
+
+async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: SetupRecord) -> tuple[Bundle, bytes]:
+    """Join the issuer of ``token``, and return this site's configuration and the issuer's certificate. Can be repeated.
+
+    Store that certificate last. Until then the site trusts only itself, so it cannot connect with half of its volumes.
+    Raises UserError if the issuer refuses, or IssuerUnavailable.
+    """
+    retry_secret = digest(own.private_key.encode())
+    sizes = {name: await asyncio.to_thread(_measure, path) for name, path in record.files.items()}
+    devices = [name for name, path in record.files.items() if is_block_device(Path(path))]
+    request = JoinRequest(
+        token.secret.hex(), retry_secret, site, record.listen, own.certificate, sizes, devices, bool(record.joined_with)
+    )
+    try:
+        reply = await send_request(token, asdict(request))
+    except IssuerUnavailable:
+        if time.time() < token.expires_at:
+            raise
+        lost = site if token.is_replacement else ""
+        raise UserError(f"the join token has expired; {renewal_hint(token.issuer, lost)}") from None
+    Bundle(reply["drop_ins"], reply["secrets"]).check_received(token.issuer)
+    link = link_document(record.listen, str(token.address), token.issuer, peer_serial_of(token.serial))
+    link["remote_copy"] |= reply["drop_ins"].pop("link", {}).get("remote_copy", {})
+    bundle = Bundle({"link": link, **reply["drop_ins"]}, reply["secrets"])
+    bundle.add_secret(PEER_CERTIFICATE, own.certificate.encode())
+    for name, path in record.files.items():
+        (volume,) = bundle.drop_ins[f"volume-{name}"]["volumes"]
+        volume["file"] = path
+    return bundle, reply["certificate"].encode()
+
+
+def _measure(path: str) -> int:
+    """Return the size of a file or block device in bytes, or 0 if it does not exist. Raises UserError."""
+    try:
+        with open(path, "rb", buffering=0) as store:
+            return store.seek(0, os.SEEK_END)
+    except FileNotFoundError:
+        return 0
+    except OSError as error:
+        raise UserError(f"--file {path}: {error.strerror}") from None
+
+
+def record_joined(directory: SiteDirectory, token: JoinToken) -> SetupRecord:
+    """Record that the join is complete, and discard the token. Return the new record. Blocks; raises UserError."""
+    record = SetupRecord(joined_with=digest(token.secret))
+    directory.save_record(record)
+    return record

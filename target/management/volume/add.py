@@ -14,10 +14,10 @@ from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_exact_size, parse_size
-from storage_model.pair.protection import Protection
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject
 from storage_model.standards.scsi_sense import SenseKey
 from target.configuration.lun_history import first_free

@@ -9,8 +9,7 @@ import time
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 
-from storage_model.errors import UserError
-from storage_model.options.suggestion import did_you_mean
+from storage_model.errors import UserError, did_you_mean
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairVerb
 from storage_model.protocol.management import JsonObject

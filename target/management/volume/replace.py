@@ -2,18 +2,31 @@
 
 The replica is durably marked as rolled back before its store changes, so it serves no host and is no resync source
 after a crash at any point. The drop-in is written next, and the resync starts last.
+
+I/O that hangs on the old disk can be neither cancelled nor awaited, and it holds the replica's gates and locks. The
+replica is therefore abandoned together with that I/O, and a new one takes its place in the group.
 """
 
 import asyncio
 import logging
 import os
+import re
+import shutil
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from storage_model.errors import UserError
-from storage_model.pair.record import PairRefused
+from storage_model.pair.record import PairRefused, with_rolled_back
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.management import JsonObject
+from storage_model.volume import Volume, VolumeError
+from target.array.array import Array
+from target.array.backends import BackingStore, is_stalled
 from target.array.snapshots.scope import find_unit
 from target.configuration.config import ArrayConfig
 from target.configuration.drop_ins import Document
@@ -21,18 +34,32 @@ from target.configuration.pairs import PairConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.context import Arguments, Context
-from target.management.volume.new_store import choose_new_file, is_generated_name, is_store_intact, prepare_new_file
 from target.management.volume.steps import is_this_site
-from target.management.volume.store_swap import hosts_held, mark_offline_replica, swap_store
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
     check_dispensable,
     check_settled,
     find_source_problem,
+    hand_over_p_vol,
+    locked_for_store_change,
     start_rebuild,
 )
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.resync.data_scan import has_data
+from target.runtime.worker_threads import WorkerThreads
+from target.volumes.block_device import is_block_device, is_missing_device
+from target.volumes.file_system import sync_parent_directory
+from target.volumes.file_volume import FileVolume
+from target.volumes.volume_identity import generate_volume_id, read_volume_id
+
+OLD_DISK_TIMEOUT_SECONDS = 3.0
+NEW_DISK_TIMEOUT_SECONDS = 30.0
+MAX_GENERATED_NAMES = 1000
+
+T = TypeVar("T")
+
+_closing: set[asyncio.Task[None]] = set()
+"""The tasks that close replaced stores. No other task awaits them, because a dead disk may never respond."""
 
 log = logging.getLogger("pairvol.management")
 
@@ -41,6 +68,177 @@ PROGRESS_SECONDS = 2.0
 CATCH_UP_SECONDS = 5.0
 SETTLE_SECONDS = 10.0
 """The time to wait for the start of the copy to show at this site, and for the arbiter after the copy."""
+
+
+def is_generated_name(path: Path, volume: str) -> bool:
+    """Return True if :func:`choose_new_file` could have chosen ``path`` for the volume."""
+    return re.fullmatch(rf"{re.escape(volume)}\.[0-9]+\.img", path.name) is not None
+
+
+async def is_store_intact(store: BackingStore) -> bool:
+    """Return True if ``store`` is a file or device that responds, and is still the one at its path."""
+    if not isinstance(store, FileVolume) or is_stalled(store):
+        return False
+    path, volume_id = store.path, store.volume_id
+    with suppress(OSError, UserError):
+        return await _run(lambda: is_block_device(path) or (path.exists() and read_volume_id(path) == volume_id))
+    return False
+
+
+async def choose_new_file(state_dir: Path, volume: VolumeConfig, old: Path | None, size_bytes: int) -> Path:
+    """Return an unused path: beside the old file if that is missing, or else in the state directory. Raises UserError.
+
+    An empty file that an interrupted command has left behind is used again.
+
+    The old store's disk may hang, so every system call that could reach it runs on a daemon thread, with a timeout.
+    """
+    directory, needed_bytes = state_dir, size_bytes
+    with suppress(OSError):
+        if old is not None and await _run(partial(_is_missing_file, old)):
+            directory = old.parent
+    is_moving = old is None or old.parent != directory
+    with suppress(OSError):
+        if is_moving and volume.thin and old is not None and await _run(old.is_file):
+            needed_bytes = (await _run(old.stat)).st_blocks * 512
+    if is_moving and (await _run(partial(shutil.disk_usage, state_dir))).free < needed_bytes:
+        raise UserError(f"{state_dir} has no space for volume {volume.name}; run the command at that site with --file")
+    for number in range(2, MAX_GENERATED_NAMES):
+        path = directory / f"{volume.name}.{number}.img"
+        with suppress(UserError):
+            if path != old and not await _is_in_use(path, volume, size_bytes):
+                return path
+    raise UserError(f"{directory} has no unused name for volume {volume.name}; choose one with --file")
+
+
+def _is_missing_file(path: Path) -> bool:
+    return not os.path.lexists(path) and path.parent.is_dir() and not is_missing_device(path)
+
+
+async def prepare_new_file(path: Path, volume: VolumeConfig, size_bytes: int, *, overwrite: bool) -> None:
+    """Create ``path`` as a sparse file, or check that the existing file or device may be overwritten.
+
+    Raises UserError.
+    """
+    if await _is_in_use(path, volume, size_bytes) and not overwrite:
+        raise UserError(f"--file {path} has data; choose another file, or add --overwrite to discard it")
+    try:
+        await _run(partial(_create_if_empty, path, size_bytes), NEW_DISK_TIMEOUT_SECONDS)
+    except OSError as error:
+        raise UserError(f"{path}: {error.strerror or 'the disk does not respond'}; choose another --file") from None
+
+
+async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
+    """Return True if ``path`` has data. Raises UserError if it is locked by an array or has the wrong size."""
+
+    def open_existing() -> FileVolume | None:
+        if is_missing_device(path):
+            raise UserError(f"--file {path}: no such device")
+        if not is_block_device(path):
+            size = path.stat().st_size if path.exists() else 0
+            if not size:
+                return None
+            if size != size_bytes:
+                raise UserError(f"--file {path} has {size} bytes, but the volume has {size_bytes}; name a new file")
+        return FileVolume.open(path, size_bytes, volume.block_length, read_only=True)
+
+    try:
+        if (store := await _run(open_existing, NEW_DISK_TIMEOUT_SECONDS)) is None:
+            return False
+        try:
+            return await has_data(store)
+        finally:
+            await store.close()
+    except (OSError, VolumeError) as error:
+        raise UserError(f"--file {path} cannot be read: {error}; choose another file") from None
+
+
+def _create_if_empty(path: Path, size_bytes: int) -> None:
+    if is_block_device(path) or (path.exists() and path.stat().st_size):
+        return
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK, 0o600)
+    try:
+        os.ftruncate(descriptor, size_bytes)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+    sync_parent_directory(path)
+
+
+async def _run(work: Callable[[], T], seconds: float = OLD_DISK_TIMEOUT_SECONDS) -> T:
+    """Run ``work`` on its own thread. Raises its exception, or TimeoutError (an OSError) after ``seconds``."""
+    thread = WorkerThreads(1, "new-store")
+    try:
+        async with asyncio.timeout(seconds):
+            return await thread.run(work)
+    finally:
+        thread.abandon()
+
+
+@asynccontextmanager
+async def hosts_held(array: Array, volume: VolumeConfig) -> AsyncIterator[None]:
+    """Make the hosts of a served volume retry during the block. Raises UserError if their commands do not end."""
+    unit = array.units[volume.lun]
+    if volume.name not in array.volumes:
+        yield
+        return
+    unit.tasks.close()
+    try:
+        is_stalled = array.filters.is_stalled
+        if not (is_stalled(volume.name) or await array.try_drain(unit) or is_stalled(volume.name)):
+            raise UserError(f"volume {volume.name}: timed out waiting for commands in flight; repeat the command")
+        yield
+    finally:
+        unit.tasks.open()
+
+
+async def swap_store(array: Array, control: PairControl, volume: VolumeConfig, *, force: bool) -> None:
+    """Continue the pair of ``control`` on the store of ``volume``, as a rolled-back replica. Raises UserError.
+
+    The caller holds off the hosts and reloads.
+    """
+    assert array.peer is not None
+    name, old = control.replica.identity.name, array.volumes[volume.name]
+    config = _with_volume(array.config, volume)
+    store = await array.open_volume(volume, config)
+    try:
+        await hand_over_p_vol(control)
+        async with locked_for_store_change(control, force=force):
+            await _renew_wwid(array, name)
+            await array.filters.attach(volume, store, "the backing store of the volume was replaced")
+            control.abandon()
+            array.set_config(config)
+            array.set_store(volume, store)
+            array.peer.controls[name].continue_from(control)
+    finally:
+        is_swapped = array.volumes[volume.name] is store
+        closing = asyncio.create_task(_close(old, control) if is_swapped else _close(store))
+        _closing.add(closing)
+        closing.add_done_callback(_closing.discard)
+    array.peer.link.advertise_pairs(())
+    control.group.send_status()
+
+
+async def mark_offline_replica(array: Array, name: str) -> None:
+    """Durably mark the replica of the offline pair ``name`` as rolled back, before it comes online on a new store."""
+    await array.metadata.save_pairs({name: with_rolled_back(array.metadata.load_pair(name), array.config.serial)})
+    await _renew_wwid(array, name)
+
+
+async def _renew_wwid(array: Array, name: str) -> None:
+    """Give the pair's old store a WWID of its own, in case an operator serves it again to recover data."""
+    volume_id = array.metadata.load_known_pairs()[name].parameters.volume
+    await array.metadata.save_wwid(volume_id, generate_volume_id())
+
+
+def _with_volume(config: ArrayConfig, volume: VolumeConfig) -> ArrayConfig:
+    return replace(config, volumes=tuple(volume if each.name == volume.name else each for each in config.volumes))
+
+
+async def _close(store: Volume, control: PairControl | None = None) -> None:
+    if control is not None:
+        await control.stop()
+    with suppress(VolumeError):  # the data is no longer needed
+        await store.close()
 
 
 async def replace_volume(context: Context, arguments: Arguments) -> JsonObject:

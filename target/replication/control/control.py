@@ -2,8 +2,9 @@
 
 import logging
 from asyncio import create_task
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from enum import IntFlag
 from typing import Any, Protocol
 
 from storage_model.nexus import ITNexus
@@ -11,18 +12,17 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
-from storage_model.protocol.link_frames import Frame, FrameType, ReadyFlag
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Buffer, InTransition
+from storage_model.volume import Buffer, InTransition, VolumeError
 from target.replication.control.group import PairGroup
 from target.replication.control.growth import Growth
 from target.replication.control.lu_sync import SharedUnit
 from target.replication.control.messages import encode_refusal
-from target.replication.control.overwrite_guard import check_overwrite, find_usage
 from target.replication.control.pair import Pair, check_pairable
 from target.replication.control.quorum_owner import QuorumOwner
 from target.replication.control.reservations import RESERVATION_FRAMES, PairReservations
@@ -31,10 +31,12 @@ from target.replication.data_path.confirmed_reads import handle_confirm
 from target.replication.data_path.copy_report import handle_report
 from target.replication.data_path.forwarded_commands import ForwardingUnit
 from target.replication.data_path.status_report import build_pair_status
+from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic, Transfer
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ClosedGates
 from target.replication.replica.throttle import VerifyProgress
+from target.replication.resync.data_scan import has_data
 from target.replication.resync.verify_task import VerifyTask
 from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.task import ScsiTask
@@ -52,6 +54,67 @@ _VERIFY_REFUSALS = {
     PairState.PSUE: Refusal.SUSPENDED_BY_ERROR,
 }
 """The refusal of a verify request, for each state other than PAIR."""
+
+
+class Usage(IntFlag):
+    """The signs that an unpaired volume is in use.
+
+    It runs before the request, without locks, so that the search for data does not delay the hosts of the source.
+    """
+
+    NONE = 0
+    DATA = 1
+    HOSTS = 2
+    """Hosts know the volume by its WWID, which changes if it becomes an S-VOL."""
+
+
+async def find_usage(replica: Replica, requester: ITNexus | None = None) -> Usage:
+    """Return the usage of the local volume, ignoring the session ``requester``. Unreadable blocks count as data."""
+    is_served = not replica.is_rolled_back
+    usage = Usage.HOSTS if is_served and any(host != requester for host in replica.hooks.list_hosts()) else Usage.NONE
+    try:
+        return usage | Usage.DATA if await has_data(replica.volume) else usage
+    except VolumeError:
+        return usage | Usage.DATA
+
+
+async def check_overwrite(pairs: Sequence[Pair], request: PairRequest, requester: ITNexus) -> None:
+    """Raise PairRefused if creating ``pairs`` would overwrite a volume that is in use.
+
+    Without a copy, the operator declares the volumes identical; that is refused only if it is evidently wrong.
+    """
+    if any(pair.replica.role is not PairRole.SMPL for pair in pairs):
+        raise PairRefused(Refusal.ALREADY_PAIRED)
+    for pair in pairs:
+        pair.handshake.check_connected()
+    target = await _find_combined_usage(pairs, requester, is_local=request.remote_p_vol)
+    if not target:
+        return
+    source = await _find_combined_usage(pairs, requester, is_local=not request.remote_p_vol)
+    if request.no_copy and (Usage.DATA in source or Usage.DATA not in target):
+        return
+    if not source or Usage.DATA in target & ~source:
+        raise PairRefused(Refusal.WRONG_DIRECTION)
+    raise PairRefused(Refusal.HAS_DATA if Usage.DATA in target else Refusal.HAS_HOSTS)
+
+
+async def _find_combined_usage(pairs: Sequence[Pair], requester: ITNexus, *, is_local: bool) -> Usage:
+    combined = Usage.NONE
+    for replica in (pair.replica for pair in pairs):  # one at a time, to limit memory and disk load
+        combined |= await (find_usage(replica, requester) if is_local else _query_peer(replica))
+        if Usage.DATA in combined:
+            break
+    return combined
+
+
+async def _query_peer(replica: Replica) -> Usage:
+    try:
+        reply = await replica.link.request(replica.make_frame(FrameType.READY, flags=ReadyFlag.REPORT_USAGE))
+    except LinkDown:
+        raise PairRefused(Refusal.PEER_UNREACHABLE) from None
+    if reply.flags != Answer.DONE:
+        raise PairRefused(Refusal.NOT_CONFIGURED)
+    return Usage(reply.length_bytes & (Usage.DATA | Usage.HOSTS))
 
 
 class PairedUnit(SharedUnit, ForwardingUnit, Protocol):

@@ -4,7 +4,7 @@ The survivor takes three durable steps, which it repeats from the start after a 
 
 1. It retires the identity of the lost peer. That array is refused from now on, and stops serving hosts as soon as the
    link or the witness shows it its retirement.
-2. It commits an epoch for each pair that marks the peer's replica as empty (``storage_model.pair.replacement``).
+2. It commits an epoch for each pair that marks the peer's replica as empty (``storage_model.pair.record``).
 3. It opens the link to the first array that has the peer's serial number and no pair records.
 """
 

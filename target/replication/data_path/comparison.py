@@ -27,7 +27,7 @@ from storage_model.pair.digests import (
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents, intersect_extents, merge_extents
 from storage_model.pair.states import PairRole, PairState, Side
-from storage_model.protocol.digest_frames import DigestFlag, decode_regions, encode_regions
+from storage_model.protocol.copy_frames import DigestFlag, decode_regions, encode_regions
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.volume import Buffer, MediumFailure, ScannableVolume
 from target.replication.data_path.holes import check_done

@@ -7,7 +7,7 @@ has found, because either may have the P-VOL when an operator repairs them.
 from storage_model.pair.extents import Extents, cover_extents
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.copy_report import CopyReport
+from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.link_frames import Frame, FrameType
 from target.replication.replica.replica import Replica
 

@@ -4,7 +4,7 @@ from storage_model.errors import RemoteProtocolError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents, intersect_extents, merge_extents
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
-from storage_model.protocol.hole_frames import decode_holes, encode_holes
+from storage_model.protocol.copy_frames import decode_holes, encode_holes
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
 from storage_model.volume import Buffer, Volume
 from target.replication.link.interface import LinkDown

@@ -13,7 +13,7 @@ from storage_model.pair.extents import merge_extents
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.pair.zeros import split_at_zeros
-from storage_model.protocol.digest_frames import DigestFlag
+from storage_model.protocol.copy_frames import DigestFlag
 from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
     Answer,
@@ -29,7 +29,7 @@ from target.replication.data_path.host_access import check_read, check_unmirrore
 from target.replication.data_path.in_doubt_writes import LocalWrites
 from target.replication.data_path.write_batch import MAX_BATCH_BYTES, KeptData, WriteBatch, describe_mirror_failure
 from target.replication.link.interface import LinkDown
-from target.replication.replica.disk_watchdog import DiskStalled
+from target.replication.replica.disk_health import DiskStalled
 from target.replication.replica.replica import Replica
 from target.replication.replica.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
 from target.runtime.background_tasks import BackgroundTasks

@@ -11,7 +11,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import PairRole, PairState, Side
 from storage_model.pair.zeros import find_zero_mask, omit_zeros
-from storage_model.protocol.copy_report import CopyReport
+from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
     Answer,

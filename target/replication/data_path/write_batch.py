@@ -12,7 +12,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag, writes_frame
 from storage_model.volume import Buffer, DirectVolume, InTransition, VolumeError
 from target.replication.link.interface import LinkDown
-from target.replication.replica.disk_watchdog import DiskStalled
+from target.replication.replica.disk_health import DiskStalled
 from target.replication.replica.replica import Replica
 from target.scsi.unit.block_range_lock import BlockRange
 

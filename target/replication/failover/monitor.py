@@ -38,32 +38,39 @@ heartbeat loop                 array      sends heartbeats; ticks the disk watch
 =============================  =========  ==================================================================
 
 A group's tasks end with ``PairGroup.stop``, because a reload can remove its last pair while the array runs.
+
+Power loss: an array may take part in a tiebreak afterwards only if it had no unflushed writes.
+``target.replication.replica.save_state`` keeps the evidence for each replica.
 """
 
+import logging
 from asyncio import Task, create_task, gather
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
 from typing import Protocol
 
-from storage_model.pair.protection import Protection
-from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
+from storage_model.pair.states import Arbiter, PairState
+from storage_model.pair.tiebreak import Protection
+from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, IDLE_FLUSH_SECONDS
 from storage_model.protocol.link_frames import Frame, HeartbeatFlag, heartbeat_frame
+from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.control.pair import Pair
 from target.replication.failover.arbiter_selection import ArbiterSelection, WitnessHealth
 from target.replication.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
-from target.replication.failover.partition import PartitionClaims
-from target.replication.failover.power_loss import fence_unless_clean, flush_when_idle
-from target.replication.failover.protection import assess_protection
 from target.replication.failover.self_fencing import SelfFencing
-from target.replication.failover.tiebreak import Tiebreak, Witness
+from target.replication.failover.tiebreak import PartitionClaims, Tiebreak, Witness
 from target.replication.link.heartbeat import Heartbeat
 from target.replication.link.interface import ReplicationLink
 from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
 from target.replication.witness.registers import WitnessRegisters
 from target.runtime.background_tasks import BackgroundTasks
+
+log = logging.getLogger("pairvol.pair")
 
 
 class StretchedWitness(Witness, WitnessHealth, TakeoverRegisters, Protocol):
@@ -261,3 +268,53 @@ def _quorum_site(replicas: Iterable[Replica]) -> str:
     """Return the serial number of the array that has the owners of all owned stretched quorum volumes; else ""."""
     sites = {each.quorum_owner.serial for each in replicas if each.identity.is_stretched and each.quorum_owner}
     return sites.pop() if len(sites) == 1 else ""
+
+
+async def fence_unless_clean(replicas: ReplicaGroup, peer_serial: str) -> None:
+    """After a power loss or a machine crash, self-fence the group if any failover-ready replica had unflushed writes.
+
+    Acknowledged writes that were in the page cache then exist only at the peer.
+    """
+    ready = [name for name, replica in replicas.items() if replica.is_failover_ready]
+    if unclean := [name for name in ready if not replicas[name].record.is_clean]:
+        log.warning("pair %s: the machine stopped with unflushed writes; waiting for the peer", ", ".join(unclean))
+        await replicas.self_fence(peer_serial)
+    elif ready:
+        log.info("pair %s: the machine stopped with all writes flushed; this replica has lost none", ", ".join(ready))
+
+
+async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Awaitable[None]]) -> None:
+    """Until cancelled, flush each failover-ready replica whose writes have stopped, which records it as clean."""
+    while True:
+        await sleep(IDLE_FLUSH_SECONDS)
+        for replica in [each for each in replicas.values() if each.saving.clean.poll_idle()]:
+            replica.saving.clean.enable()
+            if replica.is_failover_ready and not (replica.record.is_clean or replica.watched_disk.is_stalled):
+                with suppress(VolumeError):  # the replica has handled it as a disk error
+                    await replica.flush()
+
+
+def assess_protection(group: PairGroup, *, has_witness: bool, has_peer_witness: bool) -> Protection:
+    """Return PROTECTED if either array could take over ``group``, or else the reason why one of them could not.
+
+    The keyword arguments state whether each array's latest poll found the witness usable. An array that is isolated
+    because of its state directory has dropped the link, so its peer reports DISCONNECTED too.
+    """
+    replicas = [replica for replica in group.replicas.members if not replica.record.committed.is_joining]
+    if group.replicas.is_isolated or group.replicas.is_partitioned or not all(each.is_connected for each in replicas):
+        return Protection.DISCONNECTED
+    if any(each.state is not PairState.PAIR or each.record.rolled_back for each in replicas):
+        return Protection.NOT_IN_SYNC
+    if group.replicas.has_disk_fault or any(_has_bad_disk(group.pairs[each.identity.name]) for each in replicas):
+        return Protection.DISK_FAULT
+    if not has_witness:
+        return Protection.WITNESS_UNUSABLE
+    if not has_peer_witness:
+        return Protection.WITNESS_UNUSABLE_AT_PEER
+    if any(each.current.arbiter is not Arbiter.WITNESS or each.is_in_doubt for each in replicas):
+        return Protection.ARBITER_PENDING
+    return Protection.PROTECTED
+
+
+def _has_bad_disk(pair: Pair) -> bool:
+    return bool(pair.replica.record.disk_failed) or pair.replica.watched_disk.is_stalled or pair.s_vol.is_stalled

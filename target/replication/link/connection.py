@@ -7,6 +7,7 @@ import socket
 import ssl
 import time
 from asyncio.trsock import TransportSocket
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from math import inf
 from typing import Protocol, cast
@@ -14,9 +15,8 @@ from typing import Protocol, cast
 from storage_model.options.secret import Secret
 from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
 from storage_model.protocol.hello_frames import Hello
-from storage_model.protocol.link_frames import HEADER_LENGTH, TAG_LENGTH, Frame, FrameType
+from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, TAG_LENGTH, Frame, FrameType
 from storage_model.volume import Buffer
-from target.replication.link.backpressure import AnswerBacklog
 from target.replication.link.interface import LinkDown
 from target.replication.link.probe import LinkProbe
 from target.replication.link.protocol import LinkEvent, LinkOpened, LinkProtocol, RequestsDone
@@ -25,6 +25,12 @@ from target.replication.link.send_window import SendWindow
 from target.replication.link.tls import LinkTls, certificate_mismatch, detach_unless_tls
 from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.socket_writing import send_now
+
+MAX_INFLIGHT_READS = 32
+MAX_BACKLOG_BYTES = 2 * MAX_INFLIGHT_READS * MAX_READ_LENGTH
+"""Twice the data of a peer's in-flight READs, to leave a margin for its other requests."""
+_OVERHEAD_BYTES = 256
+"""Approximate memory used by the Python objects of one answer. Most answers have no payload."""
 
 RECEIVE_BUFFER_BYTES = 256 << 10
 _MAX_HANDLERS = 1024
@@ -49,6 +55,41 @@ _TRANSPORT_CHUNK_BYTES = 64 << 10
 """Maximum bytes passed to the asyncio transport at once when the socket is full. The transport copies them."""
 _HOUSEKEEPING_SECONDS = 0.4
 """Minimum interval at which an unused send window shrinks and reservations for unsent data expire."""
+
+
+class AnswerBacklog:
+    """The memory held by unsent answers, tracked by stream offset. Only used while the socket is congested.
+
+    A correct peer limits its requests in flight (:data:`MAX_INFLIGHT_READS`), so it never reaches the backlog limit. A
+    peer that exceeds the limit is disconnected. Pausing reads instead could deadlock, with each array waiting for the
+    other to read.
+    """
+
+    def __init__(self) -> None:
+        self._stream_offset = 0
+        self._answers: deque[tuple[int, int]] = deque()
+        self._bytes = 0
+
+    @property
+    def is_over_limit(self) -> bool:
+        """Whether the unsent answers exceed ``MAX_BACKLOG_BYTES``."""
+        return self._bytes > MAX_BACKLOG_BYTES
+
+    def add(self, frame: Frame) -> None:
+        """Add the memory of ``frame``, an answer or notification that joins the send queue, to the backlog."""
+        size = HEADER_LENGTH + len(frame.payload) + _OVERHEAD_BYTES
+        self._answers.append((self._stream_offset, size))
+        self._bytes += size
+
+    def on_queued(self, length_bytes: int) -> None:
+        """Record that ``length_bytes`` of any frames were added to the send queue, to track positions in the stream."""
+        self._stream_offset += length_bytes
+
+    def set_unsent_bytes(self, length_bytes: int) -> None:
+        """Remove the answers that have been sent from the backlog. ``length_bytes`` are still in the send queue."""
+        left = self._stream_offset - length_bytes
+        while self._answers and (not length_bytes or self._answers[0][0] < left):
+            self._bytes -= self._answers.popleft()[1]
 
 
 class ConnectionOwner(Protocol):

@@ -28,8 +28,7 @@ from storage_model.pair.timeouts import (
     PEER_REQUEST_STALL_SECONDS,
     STRETCHED_PEER_REQUEST_STALL_SECONDS,
 )
-from storage_model.process.accepting import ACCEPT_BATCH_SIZE, start_accepting
-from storage_model.process.loopback_tcp import disable_loopback_pacing, disable_tcp_pacing
+from storage_model.process.tcp import ACCEPT_BATCH_SIZE, disable_loopback_pacing, disable_tcp_pacing, start_accepting
 from storage_model.protocol.hello_frames import (
     KEY_FEATURE,
     PROBE_FEATURE,
@@ -40,8 +39,12 @@ from storage_model.protocol.hello_frames import (
 )
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.volume import VolumeError
-from target.replication.link.backpressure import MAX_INFLIGHT_READS
-from target.replication.link.connection import RECEIVE_BUFFER_BYTES, LinkConnection, describe_network_error
+from target.replication.link.connection import (
+    MAX_INFLIGHT_READS,
+    RECEIVE_BUFFER_BYTES,
+    LinkConnection,
+    describe_network_error,
+)
 from target.replication.link.inflight_limit import InflightLimit
 from target.replication.link.interface import LinkDown
 from target.replication.link.probe import LinkProbe

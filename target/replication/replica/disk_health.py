@@ -1,6 +1,25 @@
-"""In-memory failure state of a replica's disk. The durable part is ``PairRecord.disk_failed``. [C]"""
+"""The failure state of a replica's disk, and the watchdog that fails over a stretched pair when that disk stalls. [C]
 
-from storage_model.volume import CachedVolume, Volume
+A frozen file system or a dead NFS server can block a system call indefinitely. If the peer has all data, the watchdog
+fails the I/O in flight and reports the disk as failed. The abandoned I/O can still reach the disk at any time, so its
+regions stay dirty and all new I/O is rejected until it has completed.
+"""
+
+import logging
+from asyncio import Future, Task, create_task
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
+from storage_model.volume import AtomicVolume, Buffer, CachedVolume, Extent, InTransition, Volume
+from target.runtime.background_tasks import BackgroundTasks
+
+log = logging.getLogger("pairvol.pair")
+
+
+T = TypeVar("T")
+_SLOW_TICKS = 2
 
 
 class DiskHealth:
@@ -57,3 +76,159 @@ class DiskHealth:
         """
         self._knows_all_losses = False
         return self._cached_volume is not None and self._cached_volume.clear_lost_writes()
+
+
+class DiskStalled(InTransition):
+    """Local disk I/O has timed out. The host must retry while the peer takes over."""
+
+
+class WatchedIo:
+    """A disk operation in flight. ``on_timeout`` is called if the watchdog abandons it."""
+
+    __slots__ = ("deadline_tick", "has_timed_out", "on_timeout")
+
+    def __init__(self, deadline_tick: int, on_timeout: Callable[[DiskStalled], None]) -> None:
+        self.deadline_tick = deadline_tick
+        self.on_timeout = on_timeout
+        self.has_timed_out = False
+
+
+class DiskWatchdog:
+    """A wrapper around ``volume`` that fails disk I/O with DiskStalled if it takes too long.
+
+    If ``watched`` is False, I/O is passed through without a timeout. ``may_fail`` returns whether the pair can
+    currently continue without this disk; if it cannot, overdue I/O keeps waiting. The ``failed`` callback is run after
+    a timeout. The I/O methods also raise the errors of ``Volume``.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        volume: Volume,
+        may_fail: Callable[[], bool],
+        failed: Callable[[DiskStalled], Coroutine[Any, Any, None]],
+        on_recovered: Callable[[], None] = lambda: None,
+        *,
+        watched: bool,
+    ) -> None:
+        self.on_recovered = on_recovered
+        """Called when the disk has at last completed all operations that had timed out."""
+        self._name = name
+        self._volume = volume
+        self._can_fail_over = may_fail
+        self._on_stalled = failed
+        self._is_enabled = watched
+        self._tasks = BackgroundTasks(name)
+        self._operations: set[Task[Any]] = set()
+        self._ticks = 0
+        self._in_flight: set[WatchedIo] = set()
+        self._timed_out_count = 0  # abandoned operations that have not completed yet
+
+    @property
+    def is_stalled(self) -> bool:
+        """True while an operation that has timed out is still pending at the disk, and so may yet change its data."""
+        return self._timed_out_count > 0
+
+    @property
+    def is_slow(self) -> bool:
+        """True while a request has been pending for a second. A flush gets as much longer as its timeout is."""
+        return any(io.deadline_tick - self._ticks < DISK_IO_TIMEOUT_TICKS - _SLOW_TICKS for io in self._in_flight)
+
+    def check_not_stalled(self) -> None:
+        """Raise DiskStalled if an operation that has timed out is still pending at the disk."""
+        if self._timed_out_count:
+            raise DiskStalled("disk I/O is stalled")
+
+    def begin_io(
+        self, on_timeout: Callable[[DiskStalled], None], timeout_ticks: int = DISK_IO_TIMEOUT_TICKS
+    ) -> WatchedIo:
+        """Start the timeout of one disk operation, and return a handle to pass to :meth:`end_io` when it completes.
+
+        ``on_timeout`` is called if the watchdog abandons the operation. The disk must not be stalled already.
+        """
+        io = WatchedIo(self._ticks + timeout_ticks, on_timeout)
+        self._in_flight.add(io)
+        return io
+
+    def end_io(self, io: WatchedIo) -> None:
+        """Stop watching an operation that has succeeded or failed, even after its timeout."""
+        if not io.has_timed_out:
+            self._in_flight.remove(io)
+            return
+        self._timed_out_count -= 1
+        if not self._timed_out_count:
+            log.warning("pair %s: local disk recovered; all stalled I/O has completed", self._name)
+            self.on_recovered()
+
+    def tick(self) -> None:
+        """Advance time by one heartbeat interval, and abandon all I/O in flight if any operation is overdue.
+
+        Time is counted in ticks instead of read from a clock, so that a paused machine does not look like a stalled
+        disk.
+        """
+        self._ticks += 1
+        if not any(io.deadline_tick < self._ticks for io in self._in_flight) or not self._can_fail_over():
+            return
+        log.error("pair %s: local disk I/O is stalled; the pair continues on the peer without this disk", self._name)
+        error = DiskStalled("disk I/O is stalled")
+        abandoned, self._in_flight = self._in_flight, set()
+        self._timed_out_count += len(abandoned)
+        self._tasks.add(create_task(self._on_stalled(error)))
+        for io in abandoned:
+            io.has_timed_out = True
+            io.on_timeout(error)
+
+    def read(self, offset_bytes: int, length_bytes: int) -> Awaitable[Buffer]:
+        """Read from the volume, with a timeout."""
+        return self._run_with_timeout(self._volume.read(offset_bytes, length_bytes))
+
+    def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> Awaitable[None]:
+        """Write to the volume, with a timeout."""
+        return self._run_with_timeout(self._volume.write(offset_bytes, data, fua=fua))
+
+    def write_atomic(self, offset_bytes: int, data: Buffer) -> Awaitable[None]:
+        """Write atomically to the volume, which must be an ``AtomicVolume``, with a timeout."""
+        return self._run_with_timeout(cast(AtomicVolume, self._volume).write_atomic(offset_bytes, data))
+
+    def flush(self) -> Awaitable[None]:
+        """Flush the volume, with the longer timeout for flushes."""
+        return self._run_with_timeout(self._volume.flush(), DISK_FLUSH_TIMEOUT_TICKS)
+
+    def unmap(self, offset_bytes: int, length_bytes: int) -> Awaitable[None]:
+        """Deallocate a byte range, with a timeout."""
+        return self._run_with_timeout(self._volume.unmap(offset_bytes, length_bytes))
+
+    def block_status(self, offset_bytes: int, length_bytes: int) -> Awaitable[Sequence[Extent]]:
+        """Return the allocation of a byte range, with a timeout."""
+        return self._run_with_timeout(self._volume.block_status(offset_bytes, length_bytes))
+
+    def _run_with_timeout(
+        self, operation: Coroutine[Any, Any, T], timeout_ticks: int = DISK_IO_TIMEOUT_TICKS
+    ) -> Awaitable[T]:
+        if not self._is_enabled:
+            return operation
+        result: Future[T] = Future()
+        if self._timed_out_count:
+            operation.close()
+            result.set_exception(DiskStalled("disk I/O is stalled"))
+            return result
+        io = self.begin_io(partial(_fail_future, result), timeout_ticks)
+        task = create_task(operation)  # a separate task, because the disk may block the task that runs it
+        self._operations.add(task)
+        task.add_done_callback(partial(self._on_io_done, io, result))
+        return result
+
+    def _on_io_done(self, io: WatchedIo, result: "Future[T]", task: Task[T]) -> None:
+        self._operations.remove(task)
+        self.end_io(io)
+        if task.cancelled():  # the array is shutting down
+            result.cancel()
+        elif error := task.exception():
+            _fail_future(result, error)
+        elif not result.done():
+            result.set_result(task.result())
+
+
+def _fail_future(result: "Future[Any]", error: BaseException) -> None:
+    if not result.done():  # the waiter may have been cancelled
+        result.set_exception(error)

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from storage_model.pair.states import PairState
-from storage_model.protocol.copy_report import CopyReport
+from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame
 from target.replication.link.heartbeat import Heartbeat

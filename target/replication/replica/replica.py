@@ -14,7 +14,6 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import RecordsByPair
 from storage_model.pair.change_log import describe_change, describe_lost_record
 from storage_model.pair.extents import Extents
-from storage_model.pair.protection import Protection
 from storage_model.pair.record import (
     MIRRORED_STATES,
     Owner,
@@ -27,13 +26,13 @@ from storage_model.pair.record import (
 )
 from storage_model.pair.replica_state import DataState, PairIdentity, ReadMode, WriteMode, compute_replica_state
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.pair_status import ImageStatus
 from storage_model.volume import Buffer, InTransition, Volume, VolumeError
 from target.replication.link.interface import LinkDown, ReplicationLink
 from target.replication.replica.dirty_regions import DirtyRegions
-from target.replication.replica.disk_health import DiskHealth
-from target.replication.replica.disk_watchdog import DiskWatchdog
+from target.replication.replica.disk_health import DiskHealth, DiskWatchdog
 from target.replication.replica.owner_nexus import OwnerNexus
 from target.replication.replica.peer_state import PeerState
 from target.replication.replica.save_state import SaveState

@@ -11,10 +11,9 @@ from dataclasses import replace
 from typing import Protocol
 
 from storage_model.pair.agreement import EpochsByPair, RecordsByPair, lock_order
-from storage_model.pair.protection import Protection
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record, suspend_record, with_swap_in_doubt
 from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.tiebreak import is_failover_ready, possible_arbiters
+from storage_model.pair.tiebreak import Protection, is_failover_ready, possible_arbiters
 from storage_model.protocol.pair_status import ImageStatus
 from storage_model.volume import MediumFailure, VolumeError
 from target.replication.replica.replica import Replica
@@ -101,7 +100,7 @@ class ReplicaGroup(dict[str, Replica]):
         self.images: GroupImages | None = None
         """The group's resync images; None in tests and models that have no snapshots."""
         self.get_protection: Callable[[], Protection] = _not_stretched
-        """Returns whether a failover would succeed now (``target.replication.failover.protection``)."""
+        """Returns whether a failover would succeed now (``target.replication.failover.monitor``)."""
         self.on_saved: Callable[[], None] | None = None
         """Called after changed records have been applied."""
         self.is_partitioned = False

@@ -28,7 +28,7 @@ from storage_model.pair.digests import BLOCK_BYTES, DIGEST_BYTES, SPAN_REGIONS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import UNREADABLE_MAX_BACKOFF_SECONDS, UNREADABLE_POLL_SECONDS
-from storage_model.protocol.digest_frames import DigestFlag
+from storage_model.protocol.copy_frames import DigestFlag
 from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.volume import DirectVolume, MediumFailure, VolumeError
 from target.replication.data_path.comparison import (

@@ -12,7 +12,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents, cover_extents, subtract_extent
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.digest_frames import DigestFlag
+from storage_model.protocol.copy_frames import DigestFlag
 from storage_model.volume import VolumeError
 from target.replication.data_path.comparison import find_differences
 from target.replication.data_path.copy_report import send_report

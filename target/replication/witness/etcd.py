@@ -11,9 +11,8 @@ from contextlib import contextmanager
 from typing import NamedTuple, Self
 
 from target.replication.witness.cluster import Cluster
-from target.replication.witness.endpoint import Endpoint
 from target.replication.witness.member import NOT_ETCD_MESSAGE, Credentials, Document, Member
-from target.replication.witness.registers import GuardedResult, StoreUnreachable
+from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
 from target.runtime.batching import Batcher
 
 _MAX_READS = 128

@@ -7,18 +7,33 @@ not taken over any of the mirroring pairs, and the array has written a new gener
 
 The arrays exchange their generations in heartbeats. An array uses a witness only if it finds the peer's generation
 there too, because the peer could otherwise win the same tiebreak at another witness. A change of the
-configured endpoints needs a stronger check, which ``target.replication.witness.binding`` describes.
+configured endpoints needs a stronger check (see below).
 
 An array that has replaced its peer overwrites the generation of the retired one, which then cannot write any register.
 
 Keys contain the arrays' random identities, not their serial numbers, so that installations can share one etcd.
+
+Witness generations alone cannot keep two arrays from using different witnesses while the witness is being replaced.
+The new witness may be a copy of the old one, or have been used before, and
+then holds plausible generations of both arrays. An array that is configured with a new endpoint therefore uses no
+register until it has *verified* the witness:
+
+1. Before its first write there, it durably records that it has no verified witness.
+2. It sees the peer's generation increase there, which proves that the peer writes to this witness now.
+3. The peer then confirms that it has not taken over, so no result at the previous witness matters.
+
+Of two arrays with different witnesses, the one that changed last cannot pass step 2, whatever the order of reloads,
+crashes and link losses. The old witness is never consulted.
 """
 
 import logging
+from asyncio import create_task
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
+from storage_model.options.address import format_address
 from storage_model.pair.timeouts import (
     WITNESS_FAST_POLL_INTERVAL_SECONDS,
     WITNESS_FAST_POLLS,
@@ -27,7 +42,7 @@ from storage_model.pair.timeouts import (
     WITNESS_POLLS_PER_GENERATION,
 )
 from storage_model.volume import VolumeError
-from target.replication.witness.binding import BindingStore, WitnessBinding
+from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.witness")
 
@@ -38,6 +53,65 @@ _MISMATCH_MESSAGE = "witness: the peer uses a different witness; configure the s
 _UNVERIFIED_MESSAGE = (
     "witness: the endpoints have changed; the witness is not used until the peer is connected and uses it too"
 )
+
+T = TypeVar("T")
+
+
+class BindingStore(Protocol):
+    """Local persistent storage for the endpoints of the verified witness."""
+
+    def load_witness_endpoints(self) -> frozenset[str] | None:
+        """Return the stored URLs, or None if this array has never written to a witness."""
+        ...
+
+    async def save_witness_endpoints(self, endpoints: frozenset[str]) -> None:
+        """Durably store the URLs. Raises VolumeError."""
+        ...
+
+
+class WitnessBinding:
+    """The configured endpoints of the witness, and whether this array has verified that the peer uses it too."""
+
+    def __init__(self, store: BindingStore) -> None:
+        self._store = store
+        self._verified = store.load_witness_endpoints()
+        self._endpoints = frozenset[str]()
+        self._changes = 0
+        self._first_peer_generation: int | None = None
+
+    @property
+    def is_verified(self) -> bool:
+        """True if the configured endpoints belong to the verified witness. An array's first witness needs no check."""
+        return self._verified is None or self._endpoints <= self._verified
+
+    def configure(self, endpoints: frozenset[str]) -> None:
+        """Set the URLs to which requests go from now on."""
+        self._endpoints, self._changes = endpoints, self._changes + 1
+        self.restart()
+
+    def restart(self) -> None:
+        """Discard the peer's generation that a verification in progress has seen."""
+        self._first_peer_generation = None
+
+    async def prepare_write(self) -> None:
+        """Do step 1. Call this immediately before writing a generation. Raises VolumeError."""
+        if self._verified is None and self._endpoints:
+            await self._save(self._endpoints)
+        if self._verified and not self.is_verified:
+            await self._save(frozenset())
+
+    async def verify(self, peer_generation: int, confirm_mirroring: Callable[[], Awaitable[bool]]) -> None:
+        """Try steps 2 and 3 with the peer's generation that was just read from the witness. Raises VolumeError."""
+        endpoints, changes = self._endpoints, self._changes
+        if self._first_peer_generation is None:
+            self._first_peer_generation = peer_generation
+        elif peer_generation > self._first_peer_generation and await confirm_mirroring() and changes == self._changes:
+            await self._save(endpoints)
+            log.info("witness: both arrays use %s; it can now decide tiebreaks", ", ".join(sorted(endpoints)))
+
+    async def _save(self, endpoints: frozenset[str]) -> None:
+        await self._store.save_witness_endpoints(endpoints)
+        self._verified = endpoints
 
 
 class StoreUnreachable(Exception):
@@ -414,3 +488,79 @@ def _retirement(*, by: str) -> str:
 
 def _parse_generation(found: str | None) -> int:
     return int(found) if found is not None and found.isdecimal() else 0
+
+
+class ReplaceableWitness:
+    """A ``WitnessClient`` that forwards to the current client. ``endpoints`` has the URLs of that client."""
+
+    def __init__(self) -> None:
+        self._client: WitnessClient = NoWitness()
+        self.endpoints = frozenset[str]()
+        self._requests = Counter[WitnessClient]()  # in flight
+        self._closing = BackgroundTasks("witness")
+
+    def replace(self, client: WitnessClient, endpoints: frozenset[str]) -> None:
+        """Send all further requests to ``client``. The old client is closed once its requests have ended."""
+        old, self._client, self.endpoints = self._client, client, endpoints
+        self._close_if_unused(old)
+
+    @property
+    def endpoint_errors(self) -> dict[str, str | None]:
+        """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
+        return self._client.endpoint_errors
+
+    @property
+    def certificates(self) -> Mapping[str, Sequence[bytes]]:
+        """The certificates on which the connections depend, in DER format, by label."""
+        return self._client.certificates
+
+    async def close(self) -> None:
+        """Cancel the requests in flight, and close the connections."""
+        for client in dict.fromkeys((self._client, *self._requests)):
+            await client.close()
+        await self._closing.stop()
+
+    async def read(self, key: str) -> str | None:
+        """Return the key's value, or None."""
+        return await self._request(lambda client: client.read(key))
+
+    async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
+        """Return the key's value, or None, by the URL of each endpoint that responds."""
+        return await self._request(lambda client: client.read_at_each_endpoint(key))
+
+    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
+        """Set the key to ``new`` if its value is ``old`` (None: absent). Return the resulting value."""
+        return await self._request(lambda client: client.compare_and_swap(key, old, new))
+
+    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
+        """Set ``key`` to ``value`` if it is absent and the key ``guard`` has the value ``expected``, atomically."""
+        return await self._request(lambda client: client.create_guarded(key, value, guard, expected))
+
+    async def _request(self, send: Callable[[WitnessClient], Awaitable[T]]) -> T:
+        client, endpoints = self._client, self.endpoints
+        self._requests[client] += 1
+        try:
+            result = await send(client)
+        finally:
+            self._requests[client] -= 1
+            self._close_if_unused(client)
+        if endpoints != self.endpoints:  # the caller would take the response for that of the new witness
+            raise StoreUnreachable("the endpoints have just changed")
+        return result
+
+    def _close_if_unused(self, client: WitnessClient) -> None:
+        if client is not self._client and not self._requests[client]:
+            del self._requests[client]
+            self._closing.add(create_task(client.close()))
+
+
+class Endpoint(NamedTuple):
+    """The host and port of an etcd member. ``tls`` selects HTTPS."""
+
+    host: str
+    port: int
+    tls: bool = False
+
+    @property
+    def url(self) -> str:
+        return f"{'https' if self.tls else 'http'}://{format_address((self.host, self.port))}"

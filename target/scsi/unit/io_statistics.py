@@ -1,8 +1,11 @@
-"""Command counts, byte counts and latency histograms of a logical unit, collected once they are enabled."""
+"""The counters of a logical unit: commands, bytes, latency histograms and medium errors."""
 
 from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final
+
+from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_log import LogPage
 
 LATENCY_BUCKETS_SECONDS: Final = (
     0.0001,
@@ -21,6 +24,10 @@ LATENCY_BUCKETS_SECONDS: Final = (
     30.0,
 )
 """Upper bounds of the histogram buckets, from a page cache hit to the default command timeout of Linux."""
+
+_VERIFY_OPCODES = frozenset({OperationCode.VERIFY_10, OperationCode.VERIFY_12, OperationCode.VERIFY_16})
+_COUNTER_PAGES = (LogPage.WRITE_ERROR_COUNTERS, LogPage.READ_ERROR_COUNTERS, LogPage.VERIFY_ERROR_COUNTERS)
+MAXIMUM_COUNT = (1 << 64) - 1
 
 
 class IoCounters:
@@ -68,3 +75,30 @@ class IoStatistics:
     def discard(self, work: object) -> None:
         """Forget a task or batch without counting it."""
         self._in_flight.pop(id(work), None)
+
+
+class ErrorCounters:
+    """The number of uncorrected write, read and verify errors, by log page. Updated only on the error path.
+
+    Corrected errors are not counted, because the backing store does not report them.
+    """
+
+    __slots__ = ("uncorrected",)
+
+    def __init__(self) -> None:
+        self.uncorrected = dict.fromkeys(_COUNTER_PAGES, 0)
+
+    def count(self, operation_code: int, *, writes: bool) -> None:
+        """Count one command that failed with MEDIUM ERROR."""
+        if writes:
+            page = LogPage.WRITE_ERROR_COUNTERS
+        elif operation_code in _VERIFY_OPCODES:
+            page = LogPage.VERIFY_ERROR_COUNTERS
+        else:
+            page = LogPage.READ_ERROR_COUNTERS
+        self.uncorrected[page] = min(self.uncorrected[page] + 1, MAXIMUM_COUNT)
+
+    def reset(self, page: LogPage | None = None) -> None:
+        """Reset the counter of one page, or all counters if ``page`` is None (LOG SELECT)."""
+        for each in _COUNTER_PAGES if page is None else (page,):
+            self.uncorrected[each] = 0

@@ -19,7 +19,6 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import BatchVolume, Buffer, DirectVolume, VectoredVolume, Volume
-from target.scsi.unit.aptpl import Aptpl, ReservationStore
 from target.scsi.unit.background_operation import (
     BackgroundOperation,
     NullOperationStore,
@@ -31,9 +30,8 @@ from target.scsi.unit.block_range_lock import BlockRange, BlockRangeLock
 from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.copy_operations import CopyOperations
 from target.scsi.unit.diagnostic_buffers import DiagnosticBuffers
-from target.scsi.unit.error_counters import ErrorCounters
-from target.scsi.unit.io_statistics import IoStatistics
-from target.scsi.unit.reservation_check import ConflictLog
+from target.scsi.unit.io_statistics import ErrorCounters, IoStatistics
+from target.scsi.unit.reservations import Aptpl, ConflictLog, ReservationStore
 from target.scsi.unit.task import ScsiTask
 from target.scsi.unit.task_set import TaskSet
 from target.scsi.unit.unit_attention import UnitAttentions

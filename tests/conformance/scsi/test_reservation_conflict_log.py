@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from storage_model.nexus import ITNexus
-from target.scsi.unit.reservation_check import MAX_LOGGED_NEXUSES
+from target.scsi.unit.reservations import MAX_LOGGED_NEXUSES
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 from tests.conformance.scsi.persistent_reserve import (
     CONFLICT,

@@ -16,7 +16,10 @@ NOT_FOR_SCRATCH_ARRAYS = """
 """.split()
 LOADED_BY_CONFIGURATION = {
     f"target.{name}"
-    for name in "check event_bus iscsi.tracing testbed.http_control web.server witness.etcd witness.member".split()
+    for name in """
+        array.fault_control.http_control cli.check events.mqtt iscsi.tracing management.web.server
+        replication.witness.etcd replication.witness.member
+    """.split()
 }
 """Modules that an option or a setting loads when it takes effect."""
 

@@ -17,9 +17,9 @@ from scripts.harness.sites import SERIALS
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
-from storage_model.pair.protection import Protection
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject
-from target.replication.link.certificates import generate_certificate
+from target.replication.link.tls import generate_certificate
 from tests.support.link_certificates import Authority
 from tests.support.management import local_pairctl, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays

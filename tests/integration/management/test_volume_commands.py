@@ -16,8 +16,8 @@ from initiator_shim.initiator.session_errors import SessionError
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject
 from target.state.drop_in_store import DropInStore
 from tests.support.management import local_pairctl, manage

@@ -18,8 +18,8 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag

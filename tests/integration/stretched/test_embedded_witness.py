@@ -14,11 +14,10 @@ import pytest
 from scripts.harness.processes import ChildProcess
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
-from target.replication.witness import embedded, member, transactions
+from target.replication.witness import embedded, member
 from target.replication.witness.embedded import EmbeddedWitness
-from target.replication.witness.endpoint import Endpoint
 from target.replication.witness.etcd import Etcd
-from target.replication.witness.registers import StoreUnreachable
+from target.replication.witness.registers import Endpoint, StoreUnreachable
 
 DEADLINE = 30.0
 RANGE = b"POST /v3/kv/range HTTP/1.0\r\n"
@@ -78,12 +77,12 @@ async def test_failed_write_is_reported_and_not_applied(witness: EmbeddedWitness
 
 
 async def test_key_count_and_entry_size_are_limited(store: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transactions, "MAX_KEYS", 1)
+    monkeypatch.setattr(embedded, "MAX_KEYS", 1)
     await store.compare_and_swap("first", None, "1")
     with pytest.raises(StoreUnreachable, match="space exceeded"):
         await store.compare_and_swap("second", None, "1")
     with pytest.raises(StoreUnreachable, match="too large"):
-        await store.compare_and_swap("first", "1", "x" * transactions.MAX_ENTRY_BYTES)
+        await store.compare_and_swap("first", "1", "x" * embedded.MAX_ENTRY_BYTES)
     assert await store.compare_and_swap("first", "1", "2") == "2"
     assert await store.read("second") is None
 

@@ -14,10 +14,10 @@ import pytest
 from scripts.harness.configuration import PairSpec, section
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess
-from storage_model.pair.protection import Protection
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
-from target.replication.witness.endpoint import Endpoint
+from target.replication.witness.registers import Endpoint
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 from tests.support.witnesses import enable_authentication

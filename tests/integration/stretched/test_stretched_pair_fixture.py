@@ -20,8 +20,8 @@ from initiator_shim.pairctl.__main__ import main as pairctl
 from initiator_shim.pyscsi_commands import Reserve6
 from initiator_shim.pyscsi_device import PyscsiDevice, ReservationConflict
 from storage_model.errors import UserError
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.testing import ArrayPair, Site, StretchedPair
 

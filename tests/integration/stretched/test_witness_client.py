@@ -19,10 +19,9 @@ from target.faults.proxy import CutMode, LinkProxy
 from target.replication.link.tls import read_certificates
 from target.replication.witness import cluster, member
 from target.replication.witness.embedded import EmbeddedWitness
-from target.replication.witness.endpoint import Endpoint
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials, Member
-from target.replication.witness.registers import GuardedResult, StoreUnreachable
+from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
 

@@ -13,10 +13,9 @@ from scripts.harness.processes import free_port
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.secret import Secret
 from target.replication.witness import member
-from target.replication.witness.endpoint import Endpoint
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import GuardedResult, StoreUnreachable
+from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 
 Document = dict[str, Any]

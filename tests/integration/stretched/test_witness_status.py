@@ -18,8 +18,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.credentials import load_witness
 from target.configuration.witness import WitnessConfig
 from target.faults.proxy import CutMode
-from target.replication.witness.endpoint import Endpoint
-from target.replication.witness.registers import NoWitness
+from target.replication.witness.registers import Endpoint, NoWitness
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 from tests.support.pairctl import pairctl
 

@@ -5,8 +5,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.health.facts import DiskState
-from target.array.health.file_systems import measure_file_systems
-from target.array.health.history import History
+from target.array.health import History, measure_file_systems
 
 
 def test_state_keeps_its_first_time_until_it_changes_or_is_no_longer_observed() -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from storage_model.errors import UserError
-from target.array.units import make_identity
+from target.array.served_volume import make_identity
 from target.cli.array import load_configuration
 from target.configuration.config import parse_config, parse_document
 from target.configuration.document import config_document

@@ -14,10 +14,16 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.waiting import wait_until
-from target.events import event_log, recorder
-from target.events.event import MAX_TEXT_LENGTH, Event, select_events
-from target.events.event_log import MAX_EVENTS, RECENT_EVENTS, EventLog
-from target.events.recorder import EventHistory
+from target.events import history
+from target.events.history import (
+    MAX_EVENTS,
+    MAX_TEXT_LENGTH,
+    RECENT_EVENTS,
+    Event,
+    EventHistory,
+    EventLog,
+    select_events,
+)
 
 log = logging.getLogger("pairvol.pair")
 _numbers = count()
@@ -116,7 +122,7 @@ async def test_flapping_link_and_refused_clients_do_not_displace_other_events(tm
 async def test_events_wait_in_memory_while_the_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    attempts, append = [], event_log._append_to_file
+    attempts, append = [], history._append_to_file
 
     def fail_three_times(path: Path, events: Sequence[Event]) -> None:
         attempts.append(path)
@@ -124,8 +130,8 @@ async def test_events_wait_in_memory_while_the_disk_is_full(
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         append(path, events)
 
-    monkeypatch.setattr(event_log, "_append_to_file", fail_three_times)
-    monkeypatch.setattr(event_log, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(history, "_append_to_file", fail_three_times)
+    monkeypatch.setattr(history, "RETRY_SECONDS", 0.001)
     events = EventLog(path := tmp_path / "events.jsonl")
     events.add(event("first"))
     await wait_until(lambda: attempts, what="the first attempt")
@@ -144,8 +150,8 @@ async def test_stalled_disk_blocks_neither_logging_nor_shutdown(
         stalled.set()
         recovered.wait()
 
-    monkeypatch.setattr(event_log, "_append_to_file", stall)
-    monkeypatch.setattr(recorder, "CLOSE_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr("target.events.history._append_to_file", stall)
+    monkeypatch.setattr("target.events.history.CLOSE_TIMEOUT_SECONDS", 0.01)
     try:
         async with opened(tmp_path) as history:
             await wait_until(stalled.is_set, what="the first write")

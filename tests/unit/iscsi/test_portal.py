@@ -10,7 +10,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.process.loopback_tcp import LOOPBACK_CONGESTION_CONTROL
+from storage_model.process.tcp import LOOPBACK_CONGESTION_CONTROL
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     LoginStatus,

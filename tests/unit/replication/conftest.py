@@ -1,4 +1,4 @@
-"""Runs the tests of the control path and of failover under virtual time, so that a busy machine cannot make a timeout expire.
+"""Runs the control and failover tests under virtual time, so that a busy machine cannot make a timeout expire.
 
 Both arrays, their link and their disks live in one event loop here, without sockets or threads.
 """

@@ -15,7 +15,7 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.iscsi_pdu import DataInPdu
-from target.replication.replica.disk_watchdog import DiskStalled, DiskWatchdog
+from target.replication.replica.disk_health import DiskStalled, DiskWatchdog
 from target.runtime import handoff_check, loop_handoff
 from target.runtime.event_loop import new_event_loop
 from target.runtime.handoff_check import find_handoff_obstacle

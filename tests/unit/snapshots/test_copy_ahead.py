@@ -4,7 +4,7 @@ import asyncio
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.copy_ahead import MAX_AHEAD_REGIONS, choose_ahead
+from target.snapshots.chain import MAX_AHEAD_REGIONS, choose_ahead
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 

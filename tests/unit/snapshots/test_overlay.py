@@ -9,8 +9,8 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
+from target.array.snapshots.exports import ExportedVolume
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.exported_volume import ExportedVolume
 from target.snapshots.interfaces import SnapshotLost
 from tests.support.snapshot_storage import CachingFile, FakeCatalog, FakeSideFiles, Power
 

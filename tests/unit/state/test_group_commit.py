@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from target.state.group_commit import GroupCommit
+from target.state.metadata_store import GroupCommit
 
 
 def test_queued_writes_are_committed_together_and_in_order() -> None:

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 
 from storage_model.errors import UserError
 from storage_model.volume import MediumFailure
-from target.volumes.block_cipher import BlockCipher
-from target.volumes.encrypted_volume import EncryptedVolume, KeyFile, MemoryKey
+from target.volumes.encrypted_volume import BlockCipher, EncryptedVolume, KeyFile, MemoryKey
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.volume import Extent
-from target.volumes.file_extents import FileExtents
+from target.volumes.file_system import FileExtents
 from target.volumes.file_volume import FileVolume
 
 PIECE = 64 << 10

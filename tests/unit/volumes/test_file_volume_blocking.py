@@ -12,9 +12,8 @@ import pytest
 from storage_model.volume import MediumFailure
 from target.runtime import eager
 from target.volumes import file_volume
-from target.volumes.file_system import is_on_memory_fs
+from target.volumes.file_system import RWF_NOWAIT, is_on_memory_fs
 from target.volumes.file_volume import FileVolume
-from target.volumes.flagged_io import RWF_NOWAIT
 
 SIZE = 1 << 20
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from storage_model.volume import MediumFailure
-from target.volumes import file_volume, flagged_io
+from target.volumes import file_system, file_volume
+from target.volumes.file_system import RWF_DSYNC, RWF_NOWAIT, read_cached, write_durably
 from target.volumes.file_volume import FileVolume
-from target.volumes.flagged_io import RWF_DSYNC, RWF_NOWAIT, read_cached, write_durably
 from target.volumes.shared_flushes import SharedFlushes
 
 PAGE = b"p" * 4096
@@ -40,8 +40,8 @@ class System:
         monkeypatch.setattr(os, "pwritev", self._in_python(self._write))
         monkeypatch.setattr(os, "pread", self._read_bytes)
         monkeypatch.setattr(os, "fdatasync", self._sync)
-        monkeypatch.setattr(flagged_io, "_preadv2", self._in_libc(self._read) if provider == "libc" else None)
-        monkeypatch.setattr(flagged_io, "_pwritev2", self._in_libc(self._write) if provider == "libc" else None)
+        monkeypatch.setattr(file_system, "_preadv2", self._in_libc(self._read) if provider == "libc" else None)
+        monkeypatch.setattr(file_system, "_pwritev2", self._in_libc(self._write) if provider == "libc" else None)
 
     def _in_python(self, call: Callable[..., int]) -> Callable[..., int]:
         def function(descriptor, buffers, offset, flags=0):

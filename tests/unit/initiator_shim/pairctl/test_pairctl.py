@@ -23,6 +23,7 @@ from initiator_shim.pairctl.display import (
 )
 from initiator_shim.pairctl.exit_codes import refusal_exit_code, volchk_exit_code
 from initiator_shim.pairctl.hints import refusal_hint
+from initiator_shim.pairctl.operations import verify_outcome
 from initiator_shim.pairctl.progress import (
     CopyProgress,
     format_copy_details,
@@ -37,11 +38,10 @@ from initiator_shim.pairctl.takeover import (
     plan_takeover,
     takeover_exit_code,
 )
-from initiator_shim.pairctl.verify_and_rate import verify_outcome
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
 from tests.support.health import health_text, suggested_commands

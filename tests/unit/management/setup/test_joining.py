@@ -6,10 +6,10 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from target.management.setup import joining
+from target.management.setup import exchange
 from target.management.setup.site_directory import SetupRecord
 from target.management.setup.token import JoinToken
-from target.replication.link.certificates import SiteCertificate
+from target.replication.link.tls import SiteCertificate
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ async def test_issuer_cannot_name_files_or_change_settings_of_the_joining_site(
     drop_ins: dict, secrets: dict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reply = {"drop_ins": drop_ins, "secrets": secrets, "certificate": ""}
-    monkeypatch.setattr(joining, "send_request", AsyncMock(return_value=reply))
+    monkeypatch.setattr(exchange, "send_request", AsyncMock(return_value=reply))
     token = JoinToken("berlin", Address("192.0.2.1", 3262), bytes(16), "30097", 0, False, bytes(12))
     with pytest.raises(UserError, match="which only this site may set"):
-        await joining.redeem(token, "paris", SiteCertificate("", ""), SetupRecord("192.0.2.2:3262"))
+        await exchange.redeem(token, "paris", SiteCertificate("", ""), SetupRecord("192.0.2.2:3262"))

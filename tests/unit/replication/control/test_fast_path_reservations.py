@@ -9,7 +9,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
-from target.replication.replica.disk_watchdog import DiskWatchdog
+from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
 from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block

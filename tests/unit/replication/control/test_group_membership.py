@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from scripts.harness.waiting import wait_until
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
+from storage_model.pair.tiebreak import Protection
 from target.replication.failover.monitor import enable_failover
 from target.replication.link.heartbeat import Heartbeat
 from tests.support.group_in_memory import GROUP, Group, GroupSite

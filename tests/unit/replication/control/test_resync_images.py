@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from initiator_shim.pairctl import image_restore
+from initiator_shim.pairctl import __main__
 from initiator_shim.pairctl.display import PairUnit
 from initiator_shim.pairctl.exit_codes import EX_VOLCUR, OK
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -374,12 +374,12 @@ async def test_pairctl_waits_for_the_restore_and_reports_its_result(
         lines.append(line)
         volume.hold.set()
 
-    monkeypatch.setattr(image_restore, "find_pairs", find_pairs)
-    monkeypatch.setattr(image_restore, "_POLL_SECONDS", 0)
+    monkeypatch.setattr(__main__, "find_pairs", find_pairs)
+    monkeypatch.setattr(__main__, "_POLL_SECONDS", 0)
     before, volume.broken = await find_pairs(), is_broken
     volume.hold.clear()
     await interrupted.take_over(b)
-    exit_code = await image_restore.wait_for_restore(Mock(), before[:1], 1, report)
+    exit_code = await __main__.wait_for_restore(Mock(), before[:1], 1, report)
     assert re.fullmatch(r"takeover: restoring the resync image: [1-9]\d %", lines[0])
     assert exit_code == (EX_VOLCUR if is_broken else OK)
     assert ("cannot restore the resync image: EIO" if is_broken else "rescan the hosts") in lines[-1]

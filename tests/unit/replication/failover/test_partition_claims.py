@@ -9,7 +9,7 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
-from target.replication.failover.partition import PartitionClaims
+from target.replication.failover.tiebreak import PartitionClaims
 from tests.support.stretched_in_memory import Registers, Stretched, sleep
 
 

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from scripts.harness.waiting import wait_until
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.tiebreak import Protection
 from target.replication.failover import arbiter_selection
 from target.replication.failover.arbiter_selection import ArbiterSelection
-from target.replication.failover.protection import assess_protection
+from target.replication.failover.monitor import assess_protection
 from tests.support.pair_in_memory import Site
 from tests.support.stretched_in_memory import sleep, stretched_pair
 

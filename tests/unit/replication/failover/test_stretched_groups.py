@@ -9,8 +9,7 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
-from target.replication.failover.monitor import enable_failover
-from target.replication.failover.power_loss import fence_unless_clean
+from target.replication.failover.monitor import enable_failover, fence_unless_clean
 from target.replication.link.heartbeat import Heartbeat
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.group_in_memory import Group, GroupSite

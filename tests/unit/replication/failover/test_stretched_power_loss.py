@@ -10,9 +10,9 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import DirectVolume, MediumFailure
-from target.replication.failover import power_loss
-from target.replication.failover.power_loss import fence_unless_clean
-from target.replication.replica.clean_flag import MAX_SAVES_UNDER_LOAD
+from target.replication.failover import monitor
+from target.replication.failover.monitor import fence_unless_clean
+from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD
 from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.plain_write import submit_write
 from tests.support.stretched_in_memory import Registers, Stretched, read, try_on, write
@@ -27,7 +27,7 @@ def idle_seconds() -> float:
 
 @pytest.fixture
 async def pair(idle_seconds: float, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
-    monkeypatch.setattr(power_loss, "IDLE_FLUSH_SECONDS", idle_seconds)
+    monkeypatch.setattr(monitor, "IDLE_FLUSH_SECONDS", idle_seconds)
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
         site.disk.volume = VolatileVolume()

@@ -8,8 +8,8 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.protocol.link_frames import Frame, FrameType
-from target.replication.link import backpressure
-from target.replication.link.backpressure import MAX_INFLIGHT_READS, AnswerBacklog
+from target.replication.link import connection
+from target.replication.link.connection import MAX_INFLIGHT_READS, AnswerBacklog
 from target.replication.link.interface import LinkDown
 from tests.support.link_ends import MEBIBYTE, End, certificates, two_ends
 
@@ -18,7 +18,7 @@ LIMIT = 2 * MEBIBYTE
 
 @pytest.fixture(autouse=True)
 def small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backpressure, "MAX_BACKLOG_BYTES", LIMIT)
+    monkeypatch.setattr(connection, "MAX_BACKLOG_BYTES", LIMIT)
 
 
 def stop_reading(end: End, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from target.replication.link.certificates import SiteCertificate, generate_certificate
-from target.replication.link.tls import LinkTls, certificate_mismatch
+from target.replication.link.tls import LinkTls, SiteCertificate, certificate_mismatch, generate_certificate
 
 
 def load(folder: Path, own: SiteCertificate, *trusted: SiteCertificate) -> LinkTls:

@@ -6,8 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from target.replication.witness.registers import StoreUnreachable, WitnessRegisters
-from target.replication.witness.replaceable import ReplaceableWitness
+from target.replication.witness.registers import ReplaceableWitness, StoreUnreachable, WitnessRegisters
 from tests.support.witness_stores import GenerationStore, Store
 
 

@@ -21,8 +21,8 @@ from storage_model.health.facts import (
     WitnessFacts,
 )
 from storage_model.health.report import Health, Kind, Level
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from storage_model.protocol.typed_json import decode_dataclass
 from tests.support.pair_statuses import P_VOL

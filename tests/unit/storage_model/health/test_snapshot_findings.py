@@ -11,7 +11,7 @@ from storage_model.health.facts import FileSystemFacts, LinkFacts, SiteFacts, Sn
 from storage_model.health.report import Kind
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ImageState, ImageStatus
-from target.array.health.file_systems import measure_file_systems
+from target.array.health import measure_file_systems
 from tests.support.pair_statuses import P_VOL
 
 GIB = 1 << 30

@@ -1,4 +1,6 @@
-"""The snapshot filter of each volume of an array, from the opening of its backing store to the close. [IO]"""
+"""The logical unit and the snapshot filter of each volume that an array serves. [IO]"""
+
+from __future__ import annotations
 
 import asyncio
 import logging
@@ -8,28 +10,84 @@ from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotState
-from storage_model.volume import VolumeError
+from storage_model.standards.scsi_sense import AscAscq
+from storage_model.volume import Volume, VolumeError
 from target.array.backends import BackingStore, has_atomic_writes, is_stalled, persistent_volume_id
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.scsi.unit.logical_unit import LogicalUnit
+from target.replication.control.first_contact import FirstContact, Hold
+from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, check_has_no_side_files, directory_beside
 from target.snapshots.interfaces import SideFileStore, VolumeSnapshots
 from target.snapshots.memory_store import MemorySideFiles
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.closed_volumes import ClosedVolumes
-from target.state.metadata_store import MetadataStore
+from target.state.metadata_store import MetadataStore, VolumeReservationStore
 from target.volumes.block_device import is_block_device
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.network_volume import NetworkVolume
 
+if TYPE_CHECKING:
+    from target.replication.replica.replica import Replica
+
+
 log = logging.getLogger("pairvol.snapshot")
+
+
+class StagedVolume(NamedTuple):
+    """A volume that a reload has opened but that hosts cannot see yet."""
+
+    config: VolumeConfig
+    unit: LogicalUnit
+    volume_id: str
+
+
+def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
+    """Return the identity of an unpaired volume. A paired volume cannot set its vendor, product or revision."""
+    return UnitIdentity(wwid, designators=(), **config.inquiry_fields)
+
+
+def make_unit(
+    config: VolumeConfig, volume: Volume, volume_id: str, store: MetadataStore, *, is_persistent: bool
+) -> LogicalUnit:
+    """Create an unpaired logical unit, and restore its persistent reservations.
+
+    ``is_persistent`` is True if both the volume and ``store`` survive a restart. Otherwise the LU rejects APTPL.
+    """
+    reservation_store = VolumeReservationStore(store, volume_id)
+    unit = LogicalUnit(
+        config.lun,
+        volume,
+        make_identity(config, store.wwid_for(volume_id)),
+        reservation_store=reservation_store if is_persistent else None,
+        write_protected=config.write_protected,
+        removable=config.removable,
+        thin=config.thin,
+        physical_block_length=config.physical_block_length,
+    )
+    unit.reservation.apply(reservation_store.load())
+    return unit
+
+
+def find_hold(contact: FirstContact, replica: Replica, *, was_served: bool) -> Offline | None:
+    """Return the state of a replica's LU before the first contact with the peer, or None if it may serve hosts.
+
+    ``was_served`` is True if hosts could use the volume before the array had a peer.
+    """
+    if not replica.record.is_blank or replica.is_rolled_back or (was_served and contact.hold is Hold.STARTING):
+        return None
+    return {
+        Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
+        Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
+        Hold.REQUIRED: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
+    }.get(contact.hold)
 
 
 class VolumeFilters:
@@ -96,7 +154,7 @@ class VolumeFilters:
 
     def _make_rbd_snapshots(self, store: BackingStore, files: SideFileStore) -> VolumeSnapshots:
         """Return Ceph's snapshots. Copy-before-write would miss the writes of other gateways."""
-        from target.ceph.rbd_snapshots import RbdSnapshots  # see target.cli.deferred_imports
+        from target.ceph.rbd_snapshots import RbdSnapshots  # see import_deferred_modules
         from target.ceph.rbd_volume import RbdVolume
 
         assert isinstance(store, RbdVolume)

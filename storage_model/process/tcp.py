@@ -1,23 +1,38 @@
-"""TCP listeners that tolerate running out of file descriptors or memory in accept(2). [IO]
+"""TCP listeners that tolerate a shortage of file descriptors or memory, and the tuning of loopback connections. [IO]
 
 asyncio retries a failed accept every second, but it logs a traceback per attempt, makes ``backlog`` attempts at a time,
 and schedules a further retry for each of them. This module limits both the attempts and the log lines.
+
+Loopback has no bandwidth to estimate and no competing flows. With a pacing congestion control such as BBR, every 64 KiB
+still costs a timer interrupt. In a long transfer, that takes a fifth of the CPU time of each process involved and
+halves the throughput. Other connections keep the system's default congestion control.
 """
 
 import asyncio
 import errno
 import logging
+import socket
+from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
 from typing import Any
 
+from storage_model.options.address import is_loopback
 from storage_model.process.log_rate_limit import LogRateLimit
-from storage_model.process.loopback_tcp import disable_loopback_pacing
 
 ACCEPT_BATCH_SIZE = 1
 """The ``backlog`` argument for ``create_server``, which asyncio also uses as the number of accepts per wake-up."""
 _LISTEN_BACKLOG = 1024
 _LOG_LINES_PER_SECOND = 1 / 600
 _EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+
+LOOPBACK_CONGESTION_CONTROL = b"reno"
+"""A congestion control that does not pace, is built into every Linux kernel, and needs no privilege.
+
+It must be set before the connection is established, because pacing stays on once it has started. An accepted socket
+inherits the setting of the listening socket.
+"""
 
 
 async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> asyncio.Server:
@@ -61,3 +76,31 @@ def accept_failure_reason(context: Mapping[str, object]) -> str | None:
     if "socket" in context and isinstance(error, OSError) and error.errno in _EXHAUSTION_ERRNOS:
         return error.strerror or str(error)
     return None
+
+
+def disable_tcp_pacing(sock: socket.socket | TransportSocket) -> None:
+    """Select a non-pacing congestion control. Call before connect or listen; accepted sockets inherit it."""
+    with suppress(OSError):  # a failure only costs CPU time
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, LOOPBACK_CONGESTION_CONTROL)
+
+
+def disable_loopback_pacing(server: asyncio.Server) -> None:
+    """Disable pacing on the server's loopback sockets. Call before the server starts serving."""
+    for sock in server.sockets:
+        if is_loopback(sock.getsockname()[0]):
+            disable_tcp_pacing(sock)
+
+
+async def connect_loopback(host: str, port: int) -> socket.socket:
+    """Connect to a literal loopback address with pacing disabled. Raises OSError."""
+    family = socket.AF_INET6 if ip_address(host).version == 6 else socket.AF_INET
+    # Pass the protocol explicitly: asyncio sets TCP_NODELAY only if sock.proto is IPPROTO_TCP.
+    sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        sock.setblocking(False)
+        disable_tcp_pacing(sock)
+        await asyncio.get_running_loop().sock_connect(sock, (host, port))
+    except BaseException:
+        sock.close()
+        raise
+    return sock

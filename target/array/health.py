@@ -1,4 +1,4 @@
-"""The health monitor, which gathers the facts of an array, sends them to the peer and evaluates both. [IO]
+"""The health monitor, which gathers the facts of an array, sends them to the peer and evaluates both sets. [IO]
 
 A report uses only what is in memory, so it waits for neither a disk nor the peer.
 """
@@ -8,11 +8,15 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
+import stat
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -26,6 +30,7 @@ from storage_model.health.facts import (
     LinkFacts,
     Service,
     SiteFacts,
+    SnapshotFacts,
     VolumeFacts,
     WitnessFacts,
 )
@@ -35,13 +40,11 @@ from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_cdb import is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.protocol.typed_json import decode_dataclass, encode_dataclass
+from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from target.array.backends import BackingStore
-from target.array.health.file_systems import measure_file_systems
-from target.array.health.history import History
-from target.array.health.snapshots import list_snapshot_facts
 from target.array.offline_volumes import OfflineSet
+from target.array.served_volume import VolumeFilters
 from target.array.snapshots.exports import SnapshotExports
-from target.array.volume_filters import VolumeFilters
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
@@ -50,12 +53,22 @@ from target.replication.witness.registers import WitnessClient
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.snapshots.array_snapshots import ArraySnapshots
 from target.volumes.file_volume import FileVolume
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
     from target.replication.control.control import PairControl
     from target.replication.replica.replica import Replica
+
+
+_STAT_BLOCK_BYTES = 512
+
+DISK_WINDOW_SAMPLES = 10
+SLOW_DISK_SAMPLES = 5
+"""A disk is slow if it was blocked in this many samples of the window."""
+STALLED_DISK_SAMPLES = 5
+"""A disk is stalled if it was blocked in this many consecutive samples, up to the latest."""
 
 log = logging.getLogger("pairvol.array")
 
@@ -69,6 +82,106 @@ _SERVICES = {
     HostService.HELD: Service.HELD,
     HostService.NONE: Service.REFUSED,
 }
+
+
+def measure_file_systems(
+    state_dir: Path | None, volume_files: Iterable[Path], side_file_directories: Iterable[Path] = ()
+) -> tuple[FileSystemFacts, ...]:
+    """Return the space of each file system with one of these paths. Blocks for as long as a file system does.
+
+    Block devices are left out, and so are paths that cannot be examined.
+    """
+    found: dict[int, FileSystemFacts] = {}
+    for path in (*filter(None, [state_dir]), *volume_files):
+        try:
+            status = path.stat()
+            is_directory = stat.S_ISDIR(status.st_mode)
+            if not (is_directory or stat.S_ISREG(status.st_mode)):
+                continue
+            facts = found.get(status.st_dev) or _measure(path if is_directory else path.resolve().parent)
+        except OSError:
+            continue
+        holes = 0 if is_directory else max(0, status.st_size - status.st_blocks * _STAT_BLOCK_BYTES)
+        found[status.st_dev] = replace(
+            facts,
+            unallocated_bytes=facts.unallocated_bytes + holes,
+            has_state_directory=facts.has_state_directory or is_directory,
+        )
+    for path in side_file_directories:
+        with suppress(OSError):
+            device = path.stat().st_dev
+            found[device] = replace(found.get(device) or _measure(path), has_snapshots=True)
+    return tuple(found.values())
+
+
+def _measure(directory: Path) -> FileSystemFacts:
+    space = os.statvfs(directory)
+    return FileSystemFacts(str(directory), space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize)
+
+
+class History:
+    """States and disk samples, by key. :meth:`expire` removes the keys that are no longer observed."""
+
+    def __init__(self) -> None:
+        self._states: dict[Hashable, tuple[object, float]] = {}
+        self._observed: set[Hashable] = set()
+        self._blocked: dict[Hashable, int] = {}  # one bit per sample; the latest is bit 0
+
+    def since(self, key: Hashable, state: object, now: float) -> float:
+        """Record the state of ``key``, and return the time at which that state was first observed."""
+        self._observed.add(key)
+        known = self._states.get(key)
+        if known is None or known[0] != state:
+            known = self._states[key] = state, now
+        return known[1]
+
+    def expire(self) -> None:
+        """Remove the states that were not recorded since the previous call."""
+        for key in self._states.keys() - self._observed:
+            del self._states[key]
+        self._observed = set()
+
+    def add_disk_sample(self, blocked: set[str]) -> None:
+        """Record which volumes' disks are blocking a request now."""
+        window = (1 << DISK_WINDOW_SAMPLES) - 1
+        samples = {
+            name: (self._blocked.get(name, 0) << 1 | (name in blocked)) & window for name in {*blocked, *self._blocked}
+        }
+        self._blocked = {name: bits for name, bits in samples.items() if bits}
+
+    def assess_disk(self, name: str) -> DiskState:
+        """Return OK, SLOW or STALLED for the volume ``name``."""
+        bits, latest = self._blocked.get(name, 0), (1 << STALLED_DISK_SAMPLES) - 1
+        if bits & latest == latest:
+            return DiskState.STALLED
+        return DiskState.SLOW if bits.bit_count() >= SLOW_DISK_SAMPLES else DiskState.OK
+
+
+def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> Iterator[SnapshotFacts]:
+    """Yield one entry for each snapshot that is not deleted, oldest first."""
+    existing = (each for each in snapshots.list_records() if not each.state.is_deleted)
+    for _, group in groupby(existing, lambda record: record.number):
+        records = list(group)
+        yield SnapshotFacts(
+            records[0].scope,
+            records[0].name,
+            records[0].created_at,
+            sum(map(snapshots.get_used_bytes, records)),
+            is_resync_image=records[0].kind is SnapshotKind.RESYNC,
+            problem=next((each.problem for each in records if each.problem), ""),
+            exported_to=next((each.export.host for each in records if each.export), ""),
+            export_problem=_find_export_problem(snapshots, exports, records),
+            is_restore_failed=any(each.is_restore_failed for each in records),
+        )
+
+
+def _find_export_problem(snapshots: ArraySnapshots, exports: SnapshotExports, records: Sequence[SnapshotRecord]) -> str:
+    for record in records:
+        if record.export is not None and record.volume in snapshots.volumes and not exports.is_served(record):
+            if record.export.is_writable and snapshots.get_snapshots(record.volume).overlays.get(record.number) is None:
+                return f"the overlay of volume {record.volume} is missing or damaged"
+            return f"LUN {record.export.lun} now belongs to a volume"
+    return ""
 
 
 class ObservedArray(Protocol):

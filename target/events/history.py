@@ -1,0 +1,359 @@
+"""The event history of an array: a bounded list of events in a file, and the log handler that fills it. [IO]
+
+The file has one JSON object per line, and is deliberately outside the metadata store and its watchdog. If the disk is
+full or stalled, events stay in memory until it recovers; no caller waits, and the array does not isolate
+itself.
+
+An event is written at once, so it survives a crash of the process. Appends are not flushed, because a flush would
+compete with the metadata commits of the failover that it records.
+
+The log already has each state change with its cause, so every line of ``RECORDED_LOGGERS`` at level INFO or higher is
+an event, whatever ``--log-level`` is. If a process runs several arrays, a context variable selects the history: the
+tasks and callbacks of an array inherit it from :meth:`EventHistory.open`.
+"""
+
+import asyncio
+import json
+import logging
+import os
+import re
+import threading
+import time
+import zlib
+from collections import Counter
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from itertools import islice, takewhile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from storage_model import __version__
+
+MAX_TEXT_LENGTH = 1000
+_MAX_TIME = 1 << 35  # in the year 3058; later times cannot be formatted everywhere
+_WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
+
+log = logging.getLogger("pairvol.history")
+
+MAX_EVENTS = 5000
+"""The size at which the log is thinned out, to ``RECENT_EVENTS + OLDER_EVENTS``."""
+RECENT_EVENTS = 1000
+"""The number of latest events that are always kept."""
+OLDER_EVENTS = 3000
+RETRY_SECONDS = 5.0
+_MAX_FILE_BYTES = 32 << 20
+
+RECORDED_LOGGERS = tuple(
+    f"pairvol.{category}" for category in ("array", "join", "link", "management", "pair", "scsi", "witness")
+)
+"""The loggers whose lines are events. Logins (``pairvol.iscsi``) are too frequent."""
+CLOSE_TIMEOUT_SECONDS = 1.0
+"""How long a shutdown waits for the last events to be written."""
+_CLOSE_POLL_SECONDS = 0.002
+_STOPPED, _START_FAILED = "array stopped", "array failed to start"
+
+_current: ContextVar["EventHistory | None"] = ContextVar("history", default=None)
+
+
+class Event(NamedTuple):
+    """One event. The fields are the keys of ``pairctl events --json``."""
+
+    id: str
+    time: float
+    """Unix seconds, by the clock of ``site``."""
+    site: str
+    level: str
+    """The log level: info, warning or error."""
+    category: str
+    """The last part of the logger's name, such as link, pair or management."""
+    kind: str
+    """An opaque key that is equal for all events with the same message template."""
+    text: str
+
+    def as_json(self) -> dict[str, Any]:
+        return self._asdict()
+
+    @classmethod
+    def from_json(cls, values: Any) -> "Event":
+        """Parse an event from a file or from the peer, ignoring unknown keys. Raises ValueError."""
+        try:
+            time = float(values["time"])
+            texts = {key: make_printable(values[key]) for key in cls._fields if key != "time"}
+        except (KeyError, TypeError, AttributeError, OverflowError) as error:
+            raise ValueError(f"malformed event: {error!r}") from None
+        if not 0 <= time < _MAX_TIME:
+            raise ValueError(f"malformed event: time {time}")
+        return cls(time=time, **texts)
+
+
+def make_printable(text: str) -> str:
+    """Limit the length of ``text`` and escape its control characters, because hosts choose parts of it."""
+    if not text.isprintable():
+        text = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:MAX_TEXT_LENGTH])
+    return text if len(text) <= MAX_TEXT_LENGTH else f"{text[: MAX_TEXT_LENGTH - 3]}..."
+
+
+def select_events(events: Sequence[Event], since: float = 0.0, names: Collection[str] = ()) -> list[Event]:
+    """Return the events from the Unix time ``since`` on, oldest first.
+
+    If ``names`` is not empty, an event must have one of them as its site, its category or a word of its text.
+    """
+    selected = [event for event in events if event.time >= since]
+    if names:
+        word = re.compile(rf"(?<![\w.-])(?:{'|'.join(map(re.escape, names))})(?![\w-]|\.\w)")
+        selected = [each for each in selected if each.site in names or each.category in names or word.search(each.text)]
+    return sorted(selected, key=lambda event: event.time)
+
+
+def thin_out(events: Sequence[Event], count: int) -> list[Event]:
+    """Return ``count`` of the ``events``, in their order. The oldest repetitions of frequent events are dropped first.
+
+    Each kind gets a fair share, so a client that provokes one message with varying text displaces no other message.
+    Within a kind, each text gets a fair share, so a flapping link does not displace the state changes of a failover.
+    """
+    newest_first = range(len(events) - 1, -1, -1)
+    by_text = _interleave(newest_first, lambda index: events[index].text.translate(_WITHOUT_DIGITS))
+    by_kind = _interleave(by_text, lambda index: events[index].kind)
+    return [events[index] for index in sorted(by_kind[:count])]
+
+
+def _interleave(items: Sequence[int], key: Callable[[int], Hashable]) -> list[int]:
+    """Reorder ``items`` round-robin: the first item of each key, then the second of each key, and so on."""
+    seen: Counter[Hashable] = Counter()
+
+    def count_occurrence(item: int) -> int:
+        seen[group := key(item)] += 1
+        return seen[group]
+
+    return sorted(items, key=count_occurrence)
+
+
+class EventLog:
+    """The events of one site, in the order of their arrival. All methods are thread-safe.
+
+    If ``path`` is None, the events are only in memory. Only the constructor blocks.
+    """
+
+    def __init__(self, path: Path | None = None) -> None:
+        self._path = path
+        self._changed = threading.Condition()  # reentrant, and never held during I/O
+        self._events = {} if path is None else {event.id: event for event in _read_events(path)}
+        self.cursor = next(reversed(self._events), "")
+        """The ID of the event that was last passed to :meth:`add`, even if the log already had it."""
+        self._unwritten = 0  # the number of latest events that the file lacks
+        self._needs_rewrite = False
+        self._is_closed = False
+        self._writer: threading.Thread | None = None
+
+    @property
+    def events(self) -> list[Event]:
+        with self._changed:
+            return list(self._events.values())
+
+    def list_latest(self, count: int) -> list[Event]:
+        with self._changed:
+            return list(islice(reversed(self._events.values()), count))[::-1]
+
+    def list_after(self, event_id: str) -> list[Event]:
+        """Return the events after the one with this ID, or all events if the log does not have that one."""
+        with self._changed:
+            return list(takewhile(lambda event: event.id != event_id, reversed(self._events.values())))[::-1]
+
+    def add(self, event: Event) -> None:
+        """Append an event, unless the log already has it or is closed."""
+        with self._changed:
+            self.cursor = event.id
+            if self._is_closed or event.id in self._events:
+                return
+            self._events[event.id] = event
+            self._unwritten += 1
+            if len(self._events) > MAX_EVENTS:
+                events = list(self._events.values())
+                kept = thin_out(events[:-RECENT_EVENTS], OLDER_EVENTS) + events[-RECENT_EVENTS:]
+                self._events, self._needs_rewrite = {each.id: each for each in kept}, True
+            if self._path is not None and self._writer is None:
+                with suppress(RuntimeError):  # out of threads; the next event tries again
+                    writer = threading.Thread(target=self._run_writer, args=(self._path,), name="events", daemon=True)
+                    writer.start()
+                    self._writer = writer
+            self._changed.notify()
+
+    def close(self) -> None:
+        """Accept no more events. The thread makes one more attempt to write, and ends."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify()
+
+    @property
+    def is_writing(self) -> bool:
+        """True until the thread has ended."""
+        return self._writer is not None and self._writer.is_alive()
+
+    def _run_writer(self, path: Path) -> None:
+        has_failed = is_last = False
+        while not is_last:
+            with self._changed:
+                if has_failed:
+                    self._changed.wait_for(lambda: self._is_closed, RETRY_SECONDS)
+                self._changed.wait_for(lambda: self._is_closed or self._unwritten or self._needs_rewrite)
+                is_last, is_rewrite, count = self._is_closed, self._needs_rewrite, self._unwritten
+                events = self.events if is_rewrite else self.list_latest(count)
+                self._needs_rewrite, self._unwritten = False, 0
+            try:
+                if events:
+                    (_replace_file if is_rewrite else _append_to_file)(path, events)
+                has_failed = False
+            except OSError as error:
+                with self._changed:
+                    self._needs_rewrite |= is_rewrite
+                    self._unwritten += count
+                if not (has_failed or is_last):
+                    log.warning("%s: cannot write: %s; new events are kept in memory; retrying", path, error.strerror)
+                has_failed = True
+
+
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NOFOLLOW, 0o600)
+
+
+def _encode(events: Iterable[Event]) -> bytes:
+    return "".join(f"{json.dumps(event.as_json())}\n" for event in events).encode()
+
+
+def _append_to_file(path: Path, events: Sequence[Event]) -> None:
+    with open(path, "a+b", opener=_open_private) as file:
+        size = file.tell()
+        is_torn = size and os.pread(file.fileno(), 1, size - 1) != b"\n"
+        file.write((b"\n" if is_torn else b"") + _encode(events))
+
+
+def _replace_file(path: Path, events: Sequence[Event]) -> None:
+    temporary = path.with_suffix(".new")
+    try:
+        with open(temporary, "wb", opener=_open_private) as file:
+            file.write(_encode(events))
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def _read_events(path: Path) -> list[Event]:
+    """Return the events in the file. Damaged lines are skipped, because the history must never prevent a start."""
+    events = []
+    try:
+        with open(path, "rb", opener=_open_private) as file:
+            file.seek(max(0, os.fstat(file.fileno()).st_size - _MAX_FILE_BYTES))
+            for line in file:
+                with suppress(ValueError, RecursionError):
+                    events.append(Event.from_json(json.loads(line)))
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        log.warning("%s: cannot read: %s; earlier events are missing from the history", path, error.strerror)
+    return events
+
+
+class EventHistory:
+    """The events of this array (``local``), and a copy of the peer's events that outlives the loss of that site."""
+
+    def __init__(self) -> None:
+        self.site = ""
+        """The site name for new events."""
+        self.local = EventLog()
+        self.peer_copy = EventLog()
+
+    def open(self, state_dir: Path | None, site: str) -> None:
+        """Load the stored events, record the start, and record the log lines of this task and its children."""
+        self.site = site
+        if state_dir is not None:
+            self.local = EventLog(state_dir / "events.jsonl")
+            self.peer_copy = EventLog(state_dir / "peer-events.jsonl")
+        if all(last.text.startswith((_STOPPED, _START_FAILED)) for last in self.local.list_latest(1)):
+            self._record_lifecycle(logging.INFO, "array starting", f"version {__version__}")
+        else:
+            cause = f"the previous run ended in a crash, a kill or a power loss; version {__version__}"
+            self._record_lifecycle(logging.WARNING, "array starting after an unclean shutdown", cause)
+        _handler.attach(self)
+        self.make_current()
+
+    def make_current(self) -> None:
+        """Record the log lines of the current task, and of the tasks that it creates from now on, in this history."""
+        _current.set(self)
+
+    async def close(self, start_error: BaseException | None = None, *, has_crashed: bool = False) -> None:
+        """Record the end of the run, and wait briefly for the files. Does nothing unless the history is open.
+
+        With ``has_crashed`` nothing is recorded, so the next start reports an unclean shutdown.
+        """
+        if not _handler.detach(self):
+            return
+        if start_error is not None:
+            self._record_lifecycle(logging.ERROR, _START_FAILED, str(start_error) or type(start_error).__name__)
+        elif not has_crashed:
+            self._record_lifecycle(logging.INFO, _STOPPED, "clean shutdown")
+        self.local.close()
+        self.peer_copy.close()
+        deadline = time.monotonic() + CLOSE_TIMEOUT_SECONDS
+        while (self.local.is_writing or self.peer_copy.is_writing) and time.monotonic() < deadline:  # noqa: ASYNC110 - set by a thread
+            await asyncio.sleep(_CLOSE_POLL_SECONDS)
+
+    def list_latest(self, count: int) -> list[Event]:
+        """Return the latest ``count`` events of both sites, oldest first."""
+        return select_events(self.local.list_latest(count) + self.peer_copy.list_latest(count))[-count:]
+
+    def record(self, level: int, category: str, template: str, text: str) -> None:
+        """Add an event. ``template`` is the part of ``text`` that is the same for all events of its kind."""
+        kind = f"{zlib.crc32(f'{category} {template}'.encode(errors='replace')):08x}"
+        level_name = logging.getLevelName(min(level, logging.ERROR)).lower()
+        self.local.add(
+            Event(os.urandom(8).hex(), time.time(), self.site, level_name, category, kind, make_printable(text))
+        )
+
+    def _record_lifecycle(self, level: int, what: str, detail: str) -> None:
+        self.record(level, "array", what, f"{what}: {detail}")
+
+
+class _HistoryHandler(logging.Handler):
+    """The process's one handler on ``RECORDED_LOGGERS``. It is installed while any history is open."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.INFO)
+        self._histories: tuple[EventHistory, ...] = ()
+        self._raised_loggers: dict[logging.Logger, int] = {}  # with their previous levels
+        self._attach_lock = threading.Lock()
+
+    def attach(self, history: EventHistory) -> None:
+        with self._attach_lock:
+            self._histories += (history,)
+            for logger in map(logging.getLogger, RECORDED_LOGGERS):
+                logger.addHandler(self)
+                if not logger.isEnabledFor(logging.INFO):
+                    self._raised_loggers[logger] = logger.level
+                    logger.setLevel(logging.INFO)
+
+    def detach(self, history: EventHistory) -> bool:
+        """Stop recording in ``history``. Return False if it was not attached."""
+        with self._attach_lock:
+            if history not in self._histories:
+                return False
+            self._histories = tuple(each for each in self._histories if each is not history)
+            if not self._histories:
+                for logger in map(logging.getLogger, RECORDED_LOGGERS):
+                    logger.removeHandler(self)
+                    logger.setLevel(self._raised_loggers.pop(logger, logger.level))
+            return True
+
+    def emit(self, record: logging.LogRecord) -> None:
+        histories = self._histories
+        history = histories[0] if len(histories) == 1 else _current.get()  # worker threads have no context
+        if history is not None:
+            try:
+                history.record(record.levelno, record.name.rpartition(".")[2], str(record.msg), record.getMessage())
+            except Exception:  # as in every log handler, an error must not reach the caller
+                self.handleError(record)
+
+
+_handler = _HistoryHandler()
