@@ -53,6 +53,6 @@ async def run_command(
 
 def _check(outcome: ScsiOutcome) -> None:
     if outcome.status == ScsiStatus.BUSY:
-        raise UserError("the array is running too many commands; try again later")
+        raise UserError("the array is running too many commands", fix="try again later")
     if outcome.status != ScsiStatus.GOOD:
-        raise UserError("this target has no management commands; check that it is a pairvol-array process")
+        raise UserError("this target has no management commands", fix="check that it is a pairvol-array process")

@@ -16,7 +16,19 @@ class PairvolError(Exception):
 
 
 class UserError(PairvolError):
-    """An error in the configuration or command line. Reported as one line, with exit status 2."""
+    """An error in the configuration or in a command, which is reported as one line: ``problem; fix``.
+
+    ``problem`` names the option or key and the bad value. ``fix`` is an instruction, or "" if the problem implies it.
+    """
+
+    def __init__(self, problem: str, *, fix: str = "") -> None:
+        super().__init__(f"{problem}; {fix}" if fix else problem)
+        self.problem = problem
+        self.fix = fix
+
+    def within(self, context: str) -> "UserError":
+        """Return this error with ``context``, such as a file or a site, before its problem."""
+        return UserError(f"{context}: {self.problem}", fix=self.fix)
 
 
 class LocalProtocolError(PairvolError):

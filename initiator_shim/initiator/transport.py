@@ -269,7 +269,7 @@ async def _discover_single_target(
         raise UserError(f"{host}:{port}: discovery returned no targets: {access_rule_hint(initiator_name)}")
     if len(targets) > 1:
         names = ", ".join(name for name, _ in targets)
-        raise UserError(f"{host}:{port} has {len(targets)} targets ({names}); specify one in the URL")
+        raise UserError(f"{host}:{port} has {len(targets)} targets ({names})", fix="specify one in the URL")
     return targets[0][0]
 
 

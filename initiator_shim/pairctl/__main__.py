@@ -420,11 +420,11 @@ async def _cmd_fault(session: IscsiSession, args: argparse.Namespace) -> int:
         await send_pair_control(session, args.lun, command, faults, args.timeout_seconds)
     except PairRefused as refused:
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
-            raise UserError("fault: fault injection is disabled; start the array with --allow-faults") from None
+            raise UserError("fault: fault injection is disabled", fix="start the array with --allow-faults") from None
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.INVALID_FIELD_IN_PARAMETER_LIST:
             raise UserError(
-                f"fault {args.lun}: the array refused a fault that could never fire there; check lba and port, and do"
-                " not use power-cut with pairs. The array's log has the reason"
+                f"fault {args.lun}: the array refused a fault that could never fire there",
+                fix="check lba and port, and do not use power-cut with pairs. The array's log has the reason",
             ) from None
         raise UserError(f"fault {args.lun}: {refused}{general_hint(refused.refusal)}") from None
     if args.json:

@@ -126,7 +126,7 @@ def _select_endpoints(array: str, flag: str, args: argparse.Namespace) -> list[E
         endpoints = load_profile(path)
         if len(endpoints) > 1 and _depends_on_site(args):
             choices = " or ".join(f"-a {endpoint.site}" for endpoint in endpoints)
-            raise UserError(f"{args.verb} depends on the site at which it runs; select one with {choices}")
+            raise UserError(f"{args.verb} depends on the site at which it runs", fix=f"select one with {choices}")
         return endpoints if args.verb in _ANY_SITE_VERBS else endpoints[:1]
     may_be_site = "/" not in array and not os.path.isdir(array) and os.path.exists(path)
     if args.profile is None and not may_be_site:
@@ -134,7 +134,7 @@ def _select_endpoints(array: str, flag: str, args: argparse.Namespace) -> list[E
     endpoints = load_profile(path)
     if not (named := [endpoint for endpoint in endpoints if array in (endpoint.site, endpoint.url)]):
         sites = " or ".join(endpoint.site for endpoint in endpoints)
-        raise UserError(f"{flag} {array.rpartition('@')[2]}: profile {path} has no such site; use {sites}")
+        raise UserError(f"{flag} {array.rpartition('@')[2]}: profile {path} has no such site", fix=f"use {sites}")
     return named
 
 
@@ -149,9 +149,11 @@ def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
     try:
         os.stat(path)
     except PermissionError:
-        raise UserError(f"{path}: permission denied; run pairctl as root or as the array's user") from None
+        raise UserError(f"{path}: permission denied", fix="run pairctl as root or as the array's user") from None
     except OSError:
         if not os.path.isdir(state_dir):
             raise UserError(f"{flag} {state_dir}: expected iscsi://HOST:PORT[/TARGET] or a state directory") from None
-        raise UserError(f"no array is running on {state_dir}; start pairvol-array --state-dir {state_dir}") from None
+        raise UserError(
+            f"no array is running on {state_dir}", fix=f"start pairvol-array --state-dir {state_dir}"
+        ) from None
     return UnitUrl(Address(path, 0), None, None)

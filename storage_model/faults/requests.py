@@ -175,7 +175,7 @@ def select_requests(text: str) -> frozenset[RequestType]:
     """
     if codes := re.fullmatch(r"(?:0x)?([0-9a-f]{1,2})h?(?:/(?:0x)?([0-9a-f]{1,2})h?)?", text, re.IGNORECASE):
         if not re.match("0x|..?h", text, re.IGNORECASE):
-            raise UserError(f"on={text} is ambiguous; write an operation code in hexadecimal, as 0x28 or 28h")
+            raise UserError(f"on={text} is ambiguous", fix="write an operation code in hexadecimal, as 0x28 or 28h")
         code, action = (part and int(part, 16) for part in codes.groups())
         found = frozenset(each for key, each in COMMANDS.items() if key[0] == code and action in (None, key[1]))
         if not found:

@@ -98,7 +98,7 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
     """Return the fault with its effect, and with the requests that the effect can apply to as its match."""
     name, has_value, value = (part.strip() for part in field.partition("="))
     if name not in _EFFECT_USAGE:
-        raise UserError(f"invalid fault kind {field!r}; use {', '.join(_EFFECT_USAGE.values())}")
+        raise UserError(f"invalid fault kind {field!r}", fix=f"use {', '.join(_EFFECT_USAGE.values())}")
     if name != "fail" and (key := next((key for key in ("sense", "status") if key in options), None)):
         raise UserError(f"{key} applies only to the fault kind fail, not to {name}")
 
@@ -128,7 +128,7 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
             return replace(build(requests.WITH_DATA_IN | requests.PLAIN_WRITES), length_bytes=length)
         case "redirect", str():
             return replace(build(frozenset({requests.LOGIN})), argument=parse_portal(value))
-    raise UserError(f"invalid fault kind {field!r}; use {_EFFECT_USAGE[name]}")
+    raise UserError(f"invalid fault kind {field!r}", fix=f"use {_EFFECT_USAGE[name]}")
 
 
 def parse_portal(text: str) -> str:
@@ -138,7 +138,7 @@ def parse_portal(text: str) -> str:
     except ValueError:
         address = None
     if address is None or not address.port:
-        raise UserError(f"redirect={text} is not the address of a portal; use HOST:PORT, such as 127.0.0.1:3260")
+        raise UserError(f"redirect={text} is not the address of a portal", fix="use HOST:PORT, such as 127.0.0.1:3260")
     return format_address(address)
 
 
@@ -161,7 +161,7 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
     if "lun" in options:
         named = _parse_int("lun", options["lun"], 0, 0x3FFF)
         if lun not in (None, named):
-            raise UserError(f"lun={named} contradicts LUN {lun}, for which the fault is set; omit lun")
+            raise UserError(f"lun={named} contradicts LUN {lun}, for which the fault is set", fix="omit lun")
         lun = named
     port = _parse_int("port", options["port"], 1, 0xFFFF) if "port" in options else None
     return Match(types, blocks, _parse_host(options["host"]) if "host" in options else None, port, lun)
@@ -169,7 +169,9 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
 
 def _parse_host(text: str) -> str:
     if re.search(r"[*?+#\s]", text):
-        raise UserError(f"host={text} is not one iSCSI name or its end after a colon; set one fault for each host")
+        raise UserError(
+            f"host={text} is not one iSCSI name or its end after a colon", fix="set one fault for each host"
+        )
     if matches_host(text, PAIRCTL_INITIATOR_NAME):
         raise UserError(f"host={text} would never fire, because no fault matches pairctl")
     return text
@@ -202,7 +204,9 @@ def _parse_schedule(fault: Fault, options: Mapping[str, str]) -> Schedule:
     duration = parse_seconds("duration", options["duration"]) if "duration" in options else None
     probability = _parse_float("probability", options.get("probability", "1"), 1, "")
     if duration == 0 or probability == 0:
-        raise UserError(f"{'duration' if duration == 0 else 'probability'}=0 would never fire; use a larger value")
+        raise UserError(
+            f"{'duration' if duration == 0 else 'probability'}=0 would never fire", fix="use a larger value"
+        )
     after, every = counts.get("after", 0), counts.get("every", 1)
     return Schedule(counts.get("times"), after, every, duration, probability, counts.get("seed"))
 
@@ -217,7 +221,9 @@ def _parse_error(fault: Fault, options: Mapping[str, str]) -> Fault:
     if "status" not in options:
         return fault
     if len(kinds) > 1:
-        raise UserError(f"status cannot be combined with on={options['on']}, whose statuses differ; set two faults")
+        raise UserError(
+            f"status cannot be combined with on={options['on']}, whose statuses differ", fix="set two faults"
+        )
     kind = kinds.pop()
     status = _parse_status(options["status"], kind)
     if kind is RequestKind.COMMAND and status == ScsiStatus.CHECK_CONDITION:
@@ -236,7 +242,7 @@ def _parse_status(text: str, kind: RequestKind) -> int:
         if hexadecimal or wanted == normalise_words(code.name):
             return code
     names = ", ".join(code.name.replace("_", " ") for code in _ERROR_CODES[kind])
-    raise UserError(f"status={text} is not an error status of a {kind.value}; use one of {names}")
+    raise UserError(f"status={text} is not an error status of a {kind.value}", fix=f"use one of {names}")
 
 
 def _parse_int(key: str, text: str, minimum: int, maximum: int) -> int:
@@ -259,5 +265,5 @@ def _parse_float(key: str, text: str, maximum: float, unit: str) -> float:
     except ValueError:
         number = -1
     if not 0 <= number <= maximum:  # also rejects NaN
-        raise UserError(f"{key}={text} is invalid; use 0 to {maximum:g}{unit}")
+        raise UserError(f"{key}={text} is invalid", fix=f"use 0 to {maximum:g}{unit}")
     return number

@@ -82,7 +82,7 @@ def broker_from_arguments(options: Mapping[str, str | None]) -> Broker | None:
 
 def _inline_password_error(label: str, where: Callable[[str], str]) -> UserError:
     alternatives = f"{where('password_file')} or {where('password_env')}"
-    return UserError(f"{label}: inline passwords are rejected because others can read them; use {alternatives}")
+    return UserError(f"{label}: inline passwords are rejected because others can read them", fix=f"use {alternatives}")
 
 
 def _parse_url(url: str, where: Callable[[str], str]) -> tuple[bool, str | None, str, int]:

@@ -30,7 +30,9 @@ class LoopThread:
         """
         if self._loop.is_closed():
             coroutine.close()
-            raise UserError(f"the {self._thread.name} is closed; use it before close() or the end of its with block")
+            raise UserError(
+                f"the {self._thread.name} is closed", fix="use it before close() or the end of its with block"
+            )
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
     def call(self, function: Callable[[], _Result]) -> _Result:

@@ -59,7 +59,7 @@ def check_private_key(path: str, where: str) -> None:
     Raises UserError if other users can access the file, or if the key has a passphrase, for which OpenSSL would prompt.
     """
     if b"ENCRYPTED" in read_secret_file(SecretSource(path, key_label=where), _MAX_PRIVATE_KEY_BYTES):
-        raise UserError(f"{where}: {path} has a passphrase; remove it with openssl pkey")
+        raise UserError(f"{where}: {path} has a passphrase", fix="remove it with openssl pkey")
 
 
 def _read_acl(descriptor: int) -> bytes:

@@ -84,7 +84,8 @@ class Backends:
         if config.encrypted and is_block_device(path):
             raise UserError(
                 f"volume {config.name}: block device {config.file} cannot be encrypted, because the key file must be"
-                " stored beside the volume; use a regular file or dm-crypt"
+                " stored beside the volume",
+                fix="use a regular file or dm-crypt",
             )
         if config.encrypted:  # open the key first, so that an existing file without a key is not modified
             self._keys[config.name] = KeyFile.open(path)

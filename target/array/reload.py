@@ -103,7 +103,7 @@ class Reloader:
     def drop_ins(self) -> DropIns:
         """The array's drop-ins. Raises UserError if it has no state directory."""
         if self._drop_ins is None:
-            raise UserError("this command needs a state directory; restart the array with --state-dir DIR")
+            raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
         return self._drop_ins
 
     async def reload_on(self, signal: asyncio.Event) -> None:
@@ -283,8 +283,8 @@ async def _drain(array: Array, unit: LogicalUnit, source: str) -> None:
     """Wait for the commands in flight on ``unit``. Raises UserError on timeout."""
     if not await array.try_drain(unit):
         raise UserError(
-            f"{source}: LUN {unit.lun}: timed out waiting for commands in flight, so its pair cannot change;"
-            " reload again later"
+            f"{source}: LUN {unit.lun}: timed out waiting for commands in flight, so its pair cannot change",
+            fix="reload again later",
         )
 
 
@@ -300,12 +300,13 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
         if replica.role is not PairRole.SMPL:
             raise UserError(
                 f"{source}: pair {pair.name} is in state {replica.state.name}, so its settings and its group cannot"
-                f" change; run pairctl delete {pair.name}, reload, and create the pair again"
+                " change",
+                fix=f"run pairctl delete {pair.name}, reload, and create the pair again",
             )
         if replica.change_lock.locked() or not replica.has_nothing_prepared:
             raise UserError(
-                f"{source}: pair {pair.name} has a state change in progress or in doubt; reload again when it has"
-                " completed and the peer is connected"
+                f"{source}: pair {pair.name} has a state change in progress or in doubt",
+                fix="reload again when it has completed and the peer is connected",
             )
     for pair in (*pairs.removed, *pairs.added):
         if units[pair.volume].reservation.is_in_use:
@@ -314,7 +315,7 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
                 " registered with it"
             )
     if stalled := [pair.volume for pair in pairs.removed if array.filters.is_stalled(pair.volume)]:
-        raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled; reload again when it has recovered")
+        raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled", fix="reload again when it has recovered")
 
 
 def _restore_pairs(

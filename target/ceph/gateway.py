@@ -85,7 +85,7 @@ class Gateway:
                     raise
         except TimeoutError:
             raise UserError(
-                f"{name}: no response from the OSDs within {_START_TIMEOUT_SECONDS:g} s; check ceph status"
+                f"{name}: no response from the OSDs within {_START_TIMEOUT_SECONDS:g} s", fix="check ceph status"
             ) from None
         except VolumeError as error:
             raise UserError(str(error)) from None

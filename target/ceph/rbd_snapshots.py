@@ -101,10 +101,13 @@ class RbdSnapshots:
     async def prepare(self, record: SnapshotRecord) -> None:
         instead = f"rbd snap create {self._spec}@{record.name}"
         if not self._has_durable_catalog:
-            raise UserError(f"volume {record.volume}: its snapshots need --state-dir; add that, or run {instead}")
+            raise UserError(
+                f"volume {record.volume}: its snapshots need --state-dir", fix=f"add that, or run {instead}"
+            )
         if self._volume.is_shared and not self._volume.is_open:
             raise UserError(
-                f"volume {record.volume}: this is not its active gateway; repeat the command there, or run {instead}"
+                f"volume {record.volume}: this is not its active gateway",
+                fix=f"repeat the command there, or run {instead}",
             )
         # librbd itself holds the image's writes while it waits for a monitor, and that cannot be cancelled.
         await self._limit(self._volume.image.probe_monitors(), CREATE_TIMEOUT_SECONDS)

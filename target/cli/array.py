@@ -490,8 +490,8 @@ def _parse_fault_control(options: argparse.Namespace, config: ArrayConfig) -> Ad
     address = parse_address(options.fault_control, "--fault-control")
     if address.host != "localhost" and not is_loopback(address.host):
         raise UserError(
-            f"--fault-control {options.fault_control}: the interface has no authentication; use a loopback address,"
-            " such as 127.0.0.1:0"
+            f"--fault-control {options.fault_control}: the interface has no authentication",
+            fix="use a loopback address, such as 127.0.0.1:0",
         )
     return address
 

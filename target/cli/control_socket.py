@@ -41,7 +41,7 @@ def send_command(path: str, command: str) -> None:
         hint = "check that the array is running with the same --control-socket"
         raise UserError(f"--control-socket {path}: {failure.strerror or failure}; {hint}") from None
     except (ValueError, LookupError, TypeError):
-        raise UserError(f"--control-socket {path}: no valid reply to {command}; see the array's log") from None
+        raise UserError(f"--control-socket {path}: no valid reply to {command}", fix="see the array's log") from None
     if error is not None:
         raise UserError(error)
 

@@ -31,7 +31,7 @@ def run(array_arguments: Sequence[str], command: Sequence[str]) -> int:
     options = parser.parse_args(array_arguments)
     for name in _UNSUPPORTED:
         if getattr(options, name):
-            raise UserError(f"run: --{name} does not start an array; use pairvol-array --{name}")
+            raise UserError(f"run: --{name} does not start an array", fix=f"use pairvol-array --{name}")
     wanted = ("fault_control",) if options.config else _DEFAULTS
     defaults = [f"--{name.replace('_', '-')}={_DEFAULTS[name]}" for name in wanted if not getattr(options, name)]
     options = parser.parse_args(["--log-level=error", "--allow-faults", *defaults, *array_arguments])

@@ -82,7 +82,7 @@ def _parse_rule(source: str, number: int, entry: Any) -> AccessConfig:
     luns = table.take("luns", list)
     volumes = table.take("volumes", list)
     if luns is not None and volumes is not None:
-        raise UserError(f"{table.key_location('volumes')} cannot be combined with luns; remove one of them")
+        raise UserError(f"{table.key_location('volumes')} cannot be combined with luns", fix="remove one of them")
     read_only = table.take("read_only", bool, False)
     admin = table.take("admin", bool, False)
     near = table.take("near", bool)
@@ -130,7 +130,7 @@ def parse_access_option(text: str, number: int = 0) -> AccessConfig:
     where = f"--access (number {number + 1})"
     single, repeated = _split_option(text, where, ("initiator", *_ACCOUNT_KEYS), _REPEATABLE_KEYS, _FLAGS)
     if repeated["lun"] and repeated["volume"]:
-        raise UserError(f"{where}: volume cannot be combined with lun; remove one of them")
+        raise UserError(f"{where}: volume cannot be combined with lun", fix="remove one of them")
     chap, mutual = _parse_option_accounts(single, where)
     return AccessConfig(
         _check_pattern(single.get("initiator", "*"), f"{where}: initiator"),
@@ -201,7 +201,7 @@ def check_luns(rules: Sequence[AccessConfig], luns: Collection[int]) -> None:
     for rule in rules:
         for lun in rule.luns or ():
             if lun not in luns:
-                raise UserError(f"{rule.where}: no volume has LUN {lun}; add the volume or correct the rule")
+                raise UserError(f"{rule.where}: no volume has LUN {lun}", fix="add the volume or correct the rule")
 
 
 def _check_pattern(text: str, where: str) -> str:

@@ -49,8 +49,8 @@ def expand_credentials(value: Any, directory: str | None, source: str, key: str 
         return value
     if directory is None:
         raise UserError(
-            f"{source}: {key} = {value!r}: CREDENTIALS_DIRECTORY is not set; add LoadCredential= to the systemd unit,"
-            " or set the variable to the directory that holds the file"
+            f"{source}: {key} = {value!r}: CREDENTIALS_DIRECTORY is not set",
+            fix="add LoadCredential= to the systemd unit, or set the variable to the directory that holds the file",
         )
     return f"{directory}/{value[match.end() :]}"
 
@@ -198,7 +198,7 @@ def parse_document(document: Document, source: str, credentials_directory: str |
         raise UserError(f"{source}: array.portals = [] must name at least one address")
     top.reject_unknown_keys()
     if remote_copy is not None and not config.serial:
-        raise UserError(f"{source}: array.serial is missing; set it to the value of peer_serial on the peer")
+        raise UserError(f"{source}: array.serial is missing", fix="set it to the value of peer_serial on the peer")
     if pairs and remote_copy is None:
         raise UserError(f"{source}: pairs need a [remote_copy] section with the address of the peer")
     highest = max((group.tag for group in groups), default=0)
@@ -206,7 +206,8 @@ def parse_document(document: Document, source: str, credentials_directory: str |
         raise UserError(
             f"{source}: portal_groups.tag = {highest} must be below {SECOND_ARRAY_PORT_OFFSET} on an array with pairs,"
             " because the tag is also the SCSI target port number, and persistent reservations use the higher port"
-            " numbers for the peer's ports; choose a lower tag"
+            " numbers for the peer's ports",
+            fix="choose a lower tag",
         )
     config = replace(
         config,

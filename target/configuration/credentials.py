@@ -175,7 +175,7 @@ def load_web_token(config: WebConfig) -> Secret | None:
         return read_secret(config.token, "token")
     if not is_loopback(config.address.host):
         raise UserError(
-            f"web UI at {config.address}: other hosts can reach it; set a password with http.token_file or"
-            " --http-token-file"
+            f"web UI at {config.address}: other hosts can reach it",
+            fix="set a password with http.token_file or --http-token-file",
         )
     return None

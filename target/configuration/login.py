@@ -62,5 +62,5 @@ def _check_bursts(values: Mapping[str, str], where: str) -> LoginValues:
     """Return ``values`` sorted by key. Raises UserError if FirstBurstLength exceeds MaxBurstLength (§13.14)."""
     first, maximum = values.get("FirstBurstLength"), values.get("MaxBurstLength")
     if first and maximum and int(first) > int(maximum):
-        raise UserError(f"{where}: FirstBurstLength={first} exceeds MaxBurstLength={maximum}; lower or omit it")
+        raise UserError(f"{where}: FirstBurstLength={first} exceeds MaxBurstLength={maximum}", fix="lower or omit it")
     return tuple(sorted(values.items()))

@@ -152,15 +152,16 @@ def check_backing_store(
     where, stored = f"{config.source}: {volume.remote_url or file}", stored_pairs.get(name)
     if stored is not None and size_bytes < stored.parameters.size_bytes:
         raise UserError(
-            f"{where} has {size_bytes} bytes, but pair {name} was created with {stored.parameters.size_bytes}; restore"
-            f" the complete original file, or run pairctl volume replace {volume.name}"
-            f" --site {config.site or config.serial}"
+            f"{where} has {size_bytes} bytes, but pair {name} was created with {stored.parameters.size_bytes}",
+            fix=f"restore the complete original file, or run pairctl volume replace {volume.name} --site"
+            f" {config.site or config.serial}",
         )
     for other_name, other in stored_pairs.items():
         if volume_id and other.parameters.volume == volume_id and other_name != name:
             raise UserError(
-                f"{where} is the replica of pair {other_name}, not of {name or 'an unpaired volume'}; check whether two"
-                " files were swapped, and give each volume its original file and [[pairs]] section"
+                f"{where} is the replica of pair {other_name}, not of {name or 'an unpaired volume'}",
+                fix="check whether two files were swapped, and give each volume its original file and [[pairs]]"
+                " section",
             )
 
 

@@ -64,7 +64,8 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
             # The arrays do not compare these fields, and multipathd selects the settings of a path by them.
             raise UserError(
                 f"{table.key_location('volume')} = {volume!r} sets {key}, but both replicas of a pair must report"
-                f" pairvol's own; remove {key} from the volume"
+                " pairvol's own",
+                fix=f"remove {key} from the volume",
             )
         if fence.upper() not in FenceLevel.__members__:
             raise UserError(f"{table.key_location('fence')} = {fence!r} must be never, data or status")

@@ -103,9 +103,9 @@ def _parse_reachable_address(text: str, where: str) -> str:
     """Validate an address that initiators will connect to, and return it as ``host:port``. Raises UserError."""
     address = parse_address(text, where)
     if not address[1]:
-        raise UserError(f"{where} = {text!r}: initiators cannot connect to port 0; give the actual port")
+        raise UserError(f"{where} = {text!r}: initiators cannot connect to port 0", fix="give the actual port")
     if is_wildcard_address(address[0]):
-        raise UserError(f"{where} = {text!r}: wildcard address; give the address that initiators connect to")
+        raise UserError(f"{where} = {text!r}: wildcard address", fix="give the address that initiators connect to")
     return format_address(address)
 
 

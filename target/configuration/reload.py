@@ -102,13 +102,15 @@ def _check_array_unchanged(old: ArrayConfig, new: ArrayConfig) -> None:
             raise _not_reloadable_error(new.source, _CONFIG_KEY_BY_FIELD.get(field.name, f"array.{field.name}"))
     if old.remote_copy is not None:
         if new.remote_copy is None:
-            raise UserError(f"{new.source}: [remote_copy] cannot be removed while the array runs; restart the array")
+            raise UserError(
+                f"{new.source}: [remote_copy] cannot be removed while the array runs", fix="restart the array"
+            )
         if new.remote_copy.peer_serial != old.remote_copy.peer_serial:
             raise _not_reloadable_error(new.source, "remote_copy.peer_serial")
     before, after = ({group.tag for group in _portal_groups(config)} for config in (old, new))
     for tag in sorted(before ^ after):
         raise UserError(
-            f"{new.source}: portal group {tag} cannot be added or removed while the array runs; restart the array"
+            f"{new.source}: portal group {tag} cannot be added or removed while the array runs", fix="restart the array"
         )
 
 
@@ -122,7 +124,7 @@ def _check_volume_unchanged(before: VolumeConfig, after: VolumeConfig, source: s
 
 
 def _not_reloadable_error(source: str, setting: str, hint: str = "") -> UserError:
-    return UserError(f"{source}: {setting} cannot change while the array runs; restart the array{hint}")
+    return UserError(f"{source}: {setting} cannot change while the array runs", fix=f"restart the array{hint}")
 
 
 def _portal_groups(config: ArrayConfig) -> tuple[PortalGroupConfig, ...]:
@@ -153,7 +155,7 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
     if wanted == size_bytes and file_bytes == size_bytes:
         return size_bytes
     if wanted < size_bytes:
-        raise UserError(f"{where} cannot shrink from {size_bytes} to {wanted} bytes; restore the previous size")
+        raise UserError(f"{where} cannot shrink from {size_bytes} to {wanted} bytes", fix="restore the previous size")
     if wanted < file_bytes:
         raise UserError(f"{where} is configured with {wanted} bytes, but its file has {file_bytes}; increase size")
     if wanted % config.block_length:

@@ -119,7 +119,9 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
     if "memory" in options and "file" in options:
         raise UserError(f"{where}: a volume is in memory or in a file, not both")
     if size is None and options.keys().isdisjoint(("file", "rbd", "nbd")):
-        raise UserError(f"{where}: the size is missing; give it first (such as 1GiB), or name an existing file=PATH")
+        raise UserError(
+            f"{where}: the size is missing", fix="give it first (such as 1GiB), or name an existing file=PATH"
+        )
     block_length = _parse_block_length(options.get("block", "512"), where)
     size_bytes = None if size is None else parse_size(size, where)
     if size_bytes is not None:
@@ -200,7 +202,7 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
     }
     table.reject_unknown_keys()
     if memory and file is not None:
-        raise UserError(f"{table.key_location('memory')} = true, but file = {file!r}; set only one of them")
+        raise UserError(f"{table.key_location('memory')} = true, but file = {file!r}", fix="set only one of them")
     if size is None and file is None and remote["rbd"] is None and remote["nbd"] is None:
         raise UserError(f"{table.key_location('size')} is missing; it is required unless file, rbd or nbd is set")
     size_bytes = None if size is None else parse_size(size, table.key_location("size"))

@@ -55,7 +55,9 @@ def parse_witness(source: str, values: dict[str, Any]) -> WitnessConfig:
 
 def _parse_endpoint(text: str, where: str) -> Endpoint:
     if "@" in text:  # not echoed, because the log and the event history would get the password
-        raise UserError(f"{where}: a URL must not contain an account; give the user and a password file separately")
+        raise UserError(
+            f"{where}: a URL must not contain an account", fix="give the user and a password file separately"
+        )
     try:
         url = urlsplit(text)
         port = url.port or DEFAULT_PORT

@@ -148,7 +148,7 @@ class FaultInjector:
         spent = [each for each in self.faults if not (each.is_active or each.paused or each in replacing)]
         excess = len(self.faults) - len(replacing) + len(faults) - MAX_FAULTS
         if excess > len(spent):
-            raise UserError(f"an array can have at most {MAX_FAULTS} active faults; remove some first")
+            raise UserError(f"an array can have at most {MAX_FAULTS} active faults", fix="remove some first")
         self.environment.prepare(faults)
         self.remove([*replacing, *spent[: max(excess, 0)]])
         added = [SetFault(next(self._numbers), fault) for fault in faults]

@@ -163,7 +163,7 @@ class IscsiPortal:
         try:
             host, port = split_address(address)
         except ValueError:
-            raise UserError(f"portal {address}: invalid address; use host:port") from None
+            raise UserError(f"portal {address}: invalid address", fix="use host:port") from None
         try:
             factory = PortalConnection if self._trace is None else self._trace.create_connection
             server = await listen(lambda: factory(self, tag), host, port)

@@ -39,7 +39,9 @@ async def build_profile(context: Context, arguments: Arguments) -> JsonObject:
 async def read_account(context: Context, arguments: Arguments) -> JsonObject:
     """Return this site's part of the peer's profile."""
     if not is_link_private(context):
-        raise UserError("the link has no TLS to protect the secret; run pairctl profile there, and append its output")
+        raise UserError(
+            "the link has no TLS to protect the secret", fix="run pairctl profile there, and append its output"
+        )
     return _describe_array(context)
 
 
@@ -56,13 +58,14 @@ def _describe_array(context: Context) -> JsonObject:
                 secret = rule.chap.secret.value.decode()
             except UnicodeDecodeError:
                 raise UserError(
-                    f"the secret of {rule.chap.user} is not text; use chap_secret_file in a profile"
+                    f"the secret of {rule.chap.user} is not text", fix="use chap_secret_file in a profile"
                 ) from None
             url = f"iscsi://{list_portals(context.array)[0]['address']}/{config.iqn}"
             return {"site": config.site_name, "url": url, "chap_user": rule.chap.user, "chap_secret": secret}
     raise UserError(
-        f"no administrator account exists; add an [[access]] rule for {PAIRCTL_INITIATOR_NAME} with admin = true,"
-        " chap_user and chap_secret_file, then run pairctl reload"
+        "no administrator account exists",
+        fix=f"add an [[access]] rule for {PAIRCTL_INITIATOR_NAME} with admin = true, chap_user and chap_secret_file,"
+        " then run pairctl reload",
     )
 
 
@@ -79,7 +82,9 @@ async def set_portals(context: Context, arguments: Arguments) -> JsonObject:
         await context.apply({name: _with_portals(before or {}, tag, list(map(str, addresses)))})
         if _list_groups(context.array.config)[tag] != addresses:
             await context.apply({name: before})
-            raise UserError("the array runs with --portal, which overrides the portals; restart it without that option")
+            raise UserError(
+                "the array runs with --portal, which overrides the portals", fix="restart it without that option"
+            )
     return {
         "site": context.array.config.site_name,
         "tag": tag,
@@ -100,7 +105,7 @@ def _parse(texts: list[object], default_port: int) -> tuple[Address, ...]:
     if not addresses:
         raise UserError("a portal group needs at least one address")
     if default_port and not all(address.port for address in addresses):
-        raise UserError(f"ADDRESS: hosts cannot connect to port 0; omit the port to keep {default_port}")
+        raise UserError("ADDRESS: hosts cannot connect to port 0", fix=f"omit the port to keep {default_port}")
     return addresses
 
 

@@ -31,7 +31,7 @@ class Arguments(ConfigTable):
         try:
             json.dumps(values, ensure_ascii=False).encode()
         except UnicodeEncodeError:  # a drop-in cannot store it
-            raise UserError(f"{command}: an argument is not valid UTF-8; use another name or path") from None
+            raise UserError(f"{command}: an argument is not valid UTF-8", fix="use another name or path") from None
         super().__init__(command, "", {key: value for key, value in values.items() if value is not None})
 
 
@@ -64,7 +64,7 @@ class PeerSession:
             return await self._connection.call(STEP, message)
         except LinkDown:
             raise PeerUnavailable(
-                f"the link to {self.site} was lost during the command; repeat the command when the link is up"
+                f"the link to {self.site} was lost during the command", fix="repeat the command when the link is up"
             ) from None
 
 
@@ -152,14 +152,16 @@ class Context:
     def _require_peer(self) -> RpcConnection:
         peer = self.array.peer
         if peer is None:
-            raise PeerUnavailable("this array has no second site; add one with pairvol join, or with [remote_copy]")
+            raise PeerUnavailable(
+                "this array has no second site", fix="add one with pairvol join, or with [remote_copy]"
+            )
         if peer.rpc is None:
             raise self._not_connected()
         return peer.rpc
 
     def _not_connected(self) -> PeerUnavailable:
         site = self.array.config.peer_site_name
-        return PeerUnavailable(f"{site} is not connected, so nothing was changed; see pairctl health")
+        return PeerUnavailable(f"{site} is not connected, so nothing was changed", fix="see pairctl health")
 
     async def _wait_for_lock(self, acquire: Awaitable[object]) -> None:
         timer = asyncio.get_running_loop().call_later(

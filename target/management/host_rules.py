@@ -128,7 +128,9 @@ async def write_hosts(
     """
     rules = context.reloader.config.access
     if any(rule.where.startswith("--access") for rule in rules):
-        raise UserError("the array's --access options replace all other rules; move them to its configuration file")
+        raise UserError(
+            "the array's --access options replace all other rules", fix="move them to its configuration file"
+        )
     changes: dict[str, Document | None] = {_PREFIX + host.name: await _write_rule(context, host) for host in hosts}
     gone = [name for name in removed if name in list_host_names(context)]
     if hosts:

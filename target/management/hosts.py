@@ -142,7 +142,7 @@ async def _lock_sites(context: Context, name: str) -> AsyncIterator[list[_Site]]
 def _take_name(arguments: Arguments) -> str:
     name = check_iqn(normalise_name(arguments.take("name", str, required=True)[:1024]), "IQN")
     if name in (PAIRCTL_INITIATOR_NAME, host_rules.NOBODY):
-        raise UserError(f"{name} is reserved; use the name in the host's /etc/iscsi/initiatorname.iscsi")
+        raise UserError(f"{name} is reserved", fix="use the name in the host's /etc/iscsi/initiatorname.iscsi")
     return name
 
 
@@ -179,12 +179,12 @@ def _merge_settings(sites: Sequence[_Site], name: str, arguments: Arguments) -> 
     near = arguments.take("near", str)
     if near is not None:
         if not any(near in (site.name, site.state["serial"]) for site in sites):
-            raise UserError(f"--near {near}: no such site; use {' or '.join(site.name for site in sites)}")
+            raise UserError(f"--near {near}: no such site", fix=f"use {' or '.join(site.name for site in sites)}")
         host = replace(host, near=near in (sites[0].name, sites[0].state["serial"]))
     uses_chap = arguments.take("chap", bool, existing is None or bool(host.secret))
     is_mutual = arguments.take("mutual", bool, uses_chap and bool(host.mutual_secret))
     if is_mutual and not uses_chap:
-        raise UserError("--mutual requires CHAP; add --chap")
+        raise UserError("--mutual requires CHAP", fix="add --chap")
     addresses = [str(parse_network(text, "--address")) for text in arguments.take("addresses", list, [])]
     return replace(
         host,
@@ -211,8 +211,9 @@ def _check_link(context: Context, host: Host) -> None:
     if host.secret and not host_rules.is_link_private(context):
         raise UserError(
             f"the link to {context.array.config.peer_site_name} has no TLS, so it would expose the CHAP secret of"
-            f" {host.name}; add certificates to [remote_copy] and run pairctl link reconnect, or use --no-chap with"
-            " --address NETWORK"
+            f" {host.name}",
+            fix="add certificates to [remote_copy] and run pairctl link reconnect, or use --no-chap with --address"
+            " NETWORK",
         )
 
 
@@ -224,7 +225,7 @@ def _find_bystanders(sites: Sequence[_Site], name: str, *, force: bool) -> list[
             names.append(check_iqn(other, "the first access rule would lock out a host that is logged in"))
         except UserError as error:
             if not force:
-                raise UserError(f"{error}; write an [[access]] rule for it, or add --force") from None
+                raise UserError(f"{error}", fix="write an [[access]] rule for it, or add --force") from None
     return [other for other in names if other != name]
 
 
@@ -325,8 +326,8 @@ def _check_unused(site: _Site, name: str, volumes: Collection[str]) -> None:
         )
     if name in site.state["logged_in"]:
         raise UserError(
-            f"{name} is logged in at {site.name} and may be using {', '.join(sorted(volumes)) or 'its session'};"
-            " log it out, or stop that use and add --force"
+            f"{name} is logged in at {site.name} and may be using {', '.join(sorted(volumes)) or 'its session'}",
+            fix="log it out, or stop that use and add --force",
         )
 
 

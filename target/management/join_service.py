@@ -220,15 +220,15 @@ class JoinService:
         check_name(request.site, "SITE")
         parse_address(request.listen, "--address")
         if not is_certificate_for(request.certificate, peer_serial_of(config.serial)) or request.site == config.site:
-            raise UserError(f"the join request is not for the peer of {config.site}; repeat pairvol join")
+            raise UserError(f"the join request is not for the peer of {config.site}", fix="repeat pairvol join")
         if link is not None and not (token.is_replacement or is_trusted):
             raise UserError(f"the join token has already been used; {renewal_hint(config.site, link.peer_site)}")
         if link is not None and request.site != link.peer_site:
-            raise UserError(f"this token is for site {link.peer_site}; run pairvol join {link.peer_site}")
+            raise UserError(f"this token is for site {link.peer_site}", fix=f"run pairvol join {link.peer_site}")
         if request.has_joined and not is_trusted:
             raise UserError(
-                f"this state directory belongs to an earlier {request.site}, which has been replaced; choose an empty"
-                " directory with --state-dir"
+                f"this state directory belongs to an earlier {request.site}, which has been replaced",
+                fix="choose an empty directory with --state-dir",
             )
         _check_stores(context, request)
         if link is not None and not is_trusted:
@@ -265,8 +265,8 @@ def _check_stores(context: Context, request: JoinRequest) -> None:
         needed = array.volumes[name].size_bytes if name in array.volumes else size
         if size and (size < needed or (size > needed and name not in request.devices)):
             raise UserError(
-                f"--file: the store for {name} has {size} bytes, but the volume has {needed}; name a new file, or a"
-                " device of at least that size"
+                f"--file: the store for {name} has {size} bytes, but the volume has {needed}",
+                fix="name a new file, or a device of at least that size",
             )
 
 
@@ -279,5 +279,5 @@ def _parse_request(message: Message) -> JoinRequest:
         request = JoinRequest(**{key: arguments.take(key, kind, required=True) for key, kind in kinds.items()})
         bytes.fromhex(request.secret), request.retry_secret.encode(), sum(request.volumes.values())
     except (UserError, ValueError, TypeError):
-        raise UserError("malformed join request; use the same version of pairvol at both sites") from None
+        raise UserError("malformed join request", fix="use the same version of pairvol at both sites") from None
     return request

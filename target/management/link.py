@@ -50,7 +50,7 @@ def require_link(context: Context) -> tuple[Peer, RemoteCopyConfig]:
     """Return the array's peer and the settings of the link. Raises UserError if there is none."""
     peer, config = context.array.peer, context.array.config.remote_copy
     if peer is None or config is None:
-        raise UserError("this array has no second site; add one with pairvol join, or with [remote_copy]")
+        raise UserError("this array has no second site", fix="add one with pairvol join, or with [remote_copy]")
     return peer, config
 
 
@@ -67,8 +67,9 @@ def check_not_overridden(context: Context, keys: Iterable[str]) -> None:
     for name, document in context.drop_ins.documents.items():
         for key in document.get("remote_copy", {}).keys() & keys if name > "link" else ():
             raise UserError(
-                f"{context.drop_ins.store.directory / name}.toml overrides remote_copy.{key}, so a change would have no"
-                " effect; move the key to a file whose name sorts before link.toml, and run pairctl reload"
+                f"{context.drop_ins.store.directory / name}.toml overrides remote_copy.{key}, so a change would have"
+                " no effect",
+                fix="move the key to a file whose name sorts before link.toml, and run pairctl reload",
             )
 
 
@@ -145,7 +146,7 @@ def _parse_new_address(context: Context, text: str, *, is_here: bool) -> Address
     address = _parse(text, current.port)
     if address == taken:
         other = config.peer_site_name if is_here else config.site_name
-        raise UserError(f"{address} is the link address of {other}; choose another address or port")
+        raise UserError(f"{address} is the link address of {other}", fix="choose another address or port")
     return address
 
 
@@ -155,7 +156,7 @@ def _parse(text: str, default_port: int | None = None) -> Address:
     except ValueError as error:
         raise UserError(f"address {text[:80]!r}: {error}") from None
     if is_wildcard_address(address.host) or not address.port:
-        raise UserError(f"the peer cannot connect to {address}; give an address and a port of the site's machine")
+        raise UserError(f"the peer cannot connect to {address}", fix="give an address and a port of the site's machine")
     return address
 
 
@@ -174,7 +175,7 @@ async def _move_at_both_sites(context: Context, session: PeerSession, address: A
         is_listener_moving = is_here != require_link(context)[0].link.is_dialer
         if result["error"] or (is_listener_moving and result["reached"] != str(address)):
             cause = result["error"] or "only the previous address works"
-            raise UserError(f"a test connection failed: {cause}; check the address, the routes and the firewall")
+            raise UserError(f"a test connection failed: {cause}", fix="check the address, the routes and the firewall")
     except PeerUnavailable:
         raise
     except UserError as error:
@@ -194,8 +195,8 @@ async def check_address(context: Context, arguments: Arguments) -> JsonObject:
             )
         except OSError:
             raise UserError(
-                f"{address.host} is not an address of the machine of {context.array.config.site_name}; add it there"
-                " first, and keep the previous one until the link has moved"
+                f"{address.host} is not an address of the machine of {context.array.config.site_name}",
+                fix="add it there first, and keep the previous one until the link has moved",
             ) from None
         server.close()
     return {}
@@ -219,7 +220,7 @@ async def _check_port_is_free(address: Address) -> None:
         (await asyncio.get_running_loop().create_server(asyncio.Protocol, *address, start_serving=False)).close()
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            raise UserError(f"{address} is in use; choose another port") from None
+            raise UserError(f"{address} is in use", fix="choose another port") from None
 
 
 async def set_peer(context: Context, arguments: Arguments) -> JsonObject:
@@ -238,7 +239,7 @@ async def _change_address(context: Context, key: str, address: Address, **other_
     if getattr(require_link(context)[1], key) != address:
         await context.apply({"link": before})
         raise UserError(
-            f"the array runs with --copy-{key}, which overrides the address; restart it without that option"
+            f"the array runs with --copy-{key}, which overrides the address", fix="restart it without that option"
         )
 
 
@@ -251,15 +252,15 @@ async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
             name, fence = replica.identity.name, replica.record.committed.fence
             if fence is not FenceLevel.NEVER:
                 raise UserError(
-                    f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors; run pairctl"
-                    f" split {name}"
+                    f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors",
+                    fix=f"run pairctl split {name}",
                 )
         if error := (await probe_link(context, session))["error"]:
             raise UserError(f"a test connection failed, so the link was left as it is: {error}")
         old = peer.rpc
         peer.link.reconnect(f"pairctl link reconnect, by {context.origin}")
     if not await wait_until(lambda: peer.rpc not in (None, old), RESYNC_WAIT_SECONDS):
-        raise UserError(f"the link has not reconnected yet: {peer.link.down_reason}; see pairctl health")
+        raise UserError(f"the link has not reconnected yet: {peer.link.down_reason}", fix="see pairctl health")
 
     def list_pending() -> list[str]:
         return [
@@ -337,7 +338,7 @@ async def _make_offer(context: Context, arguments: Arguments) -> _Offer:
     tls = None if is_key_only else link.tls
     if tls is None and link.key is None:
         missing = "no shared key" if is_key_only else "neither a shared key nor certificates"
-        raise UserError(f"the link has {missing} to replace; add them to [remote_copy], and run pairctl reload")
+        raise UserError(f"the link has {missing} to replace", fix="add them to [remote_copy], and run pairctl reload")
     if tls is not None and not await asyncio.to_thread(is_self_signed, tls.certificate):
         alternative = "" if link.key is None else ". To replace only the shared key, run pairctl link rekey --key-only"
         raise UserError(
@@ -345,9 +346,11 @@ async def _make_offer(context: Context, arguments: Arguments) -> _Offer:
             f" and remote_copy.private_key_file, and run pairctl reload{alternative}"
         )
     if not link.is_authenticated:
-        raise UserError("the established connection predates the link's credentials; run pairctl link reconnect first")
+        raise UserError(
+            "the established connection predates the link's credentials", fix="run pairctl link reconnect first"
+        )
     if config.second_key and "second_key_file" not in (context.drop_ins.read("link") or {}).get("remote_copy", {}):
-        raise UserError(f"{config.second_key.key_label} would remain valid; remove it, and run pairctl reload")
+        raise UserError(f"{config.second_key.key_label} would remain valid", fix="remove it, and run pairctl reload")
     return await asyncio.to_thread(_generate, context.array.config.serial, tls.certificate if tls else b"", link.key)
 
 
@@ -383,7 +386,9 @@ async def _trust(context: Context, tag: str, offer: _Offer, received: Arguments)
     link, write, keys = require_link(context)[0].link, context.drop_ins.write_secret, dict[str, str | None]()
     certificate, public_key = received.take("certificate", str), received.take("public_key", str)
     if (certificate is None) != (offer.certificate is None) or (public_key is None) != (offer.exchange_key is None):
-        raise UserError("only one array has a shared key or certificates; give both the same [remote_copy] settings")
+        raise UserError(
+            "only one array has a shared key or certificates", fix="give both the same [remote_copy] settings"
+        )
     if offer.certificate is not None:
         await write(f"link-{tag}.crt", offer.certificate.certificate.encode())
         await write(f"link-{tag}.key", offer.certificate.private_key.encode())

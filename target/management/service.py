@@ -179,7 +179,7 @@ class ManagementService:
         commands, _ = _load_tables()
         name, command = request.command, commands.get(request.command)
         if command is None:
-            raise UserError(f"the array has no command {name[:40]!r}; use the pairctl of the array's version")
+            raise UserError(f"the array has no command {name[:40]!r}", fix="use the pairctl of the array's version")
         if not connection.mask.permits(Privilege.MONITOR if command.is_read_only else Privilege.MANAGE):
             reason = "needs an administrator"
             fix = (
@@ -222,7 +222,9 @@ class ManagementService:
         lock = self._peer_locks.get(lock_id)
         if method == LOCK:
             if len(self._tasks) >= MAX_TASKS or len(self._peer_locks) >= MAX_PEER_LOCKS:
-                raise UserError(f"too many commands are waiting at {self._array.config.site_name}; try again later")
+                raise UserError(
+                    f"too many commands are waiting at {self._array.config.site_name}", fix="try again later"
+                )
             lock = self._peer_locks[lock_id] = _PeerLock()
             _ = self._spawn(self._hold_lock(connection, lock_id, lock))
             await lock.is_held.wait()
@@ -235,7 +237,7 @@ class ManagementService:
         _, steps = _load_tables()
         step = steps.get(name)
         if step is None or not isinstance(arguments, dict) or not (step.is_read_only or lock is not None):
-            raise UserError(f"{site} cannot run step {name[:40]!r}; upgrade both arrays to the same version")
+            raise UserError(f"{site} cannot run step {name[:40]!r}", fix="upgrade both arrays to the same version")
         if not step.is_read_only:
             require_trusted_link(self._array)
         task = self._spawn(self._run(name, step, self.new_context(str(message.get("origin"))), arguments))

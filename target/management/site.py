@@ -61,7 +61,9 @@ def _check_names_peer(config: ArrayConfig, name: str) -> None:
         raise UserError(f"{config.site_name} has no second site to replace; to add one, run pairvol token")
     known = link.peer_site or link.peer_serial
     if name in (config.site, config.serial):
-        raise UserError(f"{name} is this site; run the command at the site that survives, {config.peer_site_name}")
+        raise UserError(
+            f"{name} is this site", fix=f"run the command at the site that survives, {config.peer_site_name}"
+        )
     if name not in (known, link.peer_serial):
         raise UserError(f"there is no site {name!r}; the other site is {known}")
 
@@ -132,7 +134,7 @@ async def accept_replacement(context: Context) -> None:
     except PairRefused as error:
         if error.refusal is Refusal.PEER_REACHABLE:
             raise _connected_error(context.array.config) from None
-        raise UserError("a failover is in progress; repeat the command in a few seconds") from None
+        raise UserError("a failover is in progress", fix="repeat the command in a few seconds") from None
 
 
 async def _accept_waiting_array(context: Context, peer: Peer) -> None:
@@ -140,7 +142,8 @@ async def _accept_waiting_array(context: Context, peer: Peer) -> None:
     if not (peer.replacement.has_candidate or peer.replacement.is_awaited):
         site = context.array.config.peer_site_name
         raise UserError(
-            "a join token needs sites and certificates from pairvol init; start the new array with the configuration"
-            f" and credentials of {site} and an otherwise empty state directory, then repeat this command"
+            "a join token needs sites and certificates from pairvol init",
+            fix=f"start the new array with the configuration and credentials of {site} and an otherwise empty state"
+            " directory, then repeat this command",
         )
     await accept_replacement(context)

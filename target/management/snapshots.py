@@ -58,9 +58,11 @@ async def _export(context: Context, arguments: Arguments) -> JsonObject:
     is_writable = arguments.take("writable", bool, False)
     first, rule = records[0], _find_rule(context, host)
     if first.kind is SnapshotKind.RESYNC:
-        raise UserError("a resync image cannot be exported, because it ends with the resync; create a snapshot later")
+        raise UserError(
+            "a resync image cannot be exported, because it ends with the resync", fix="create a snapshot later"
+        )
     if is_writable and (rule.mask or NO_RULES).read_only:
-        raise UserError(f"the access rule of {host} is read-only; omit --writable, or choose another host")
+        raise UserError(f"the access rule of {host} is read-only", fix="omit --writable, or choose another host")
     if (old := next((each.export for each in records if each.export), None)) is None:
         luns = array.exports.choose_luns(len(records), [each.lun for each in context.reloader.lun_history])
         exports = [SnapshotExport(host, lun, generate_volume_id(), is_writable) for lun in luns]
@@ -82,7 +84,7 @@ async def unexport_snapshot(context: Context, arguments: Arguments) -> JsonObjec
         try:
             await context.array.snapshots.unexport(records[0].number)
         except VolumeError as error:
-            raise UserError(f"cannot unexport snapshot {records[0].name}: {error}; repeat the command") from None
+            raise UserError(f"cannot unexport snapshot {records[0].name}: {error}", fix="repeat the command") from None
     return _describe(context, records)
 
 
@@ -95,7 +97,7 @@ def _find_host(context: Context, text: str) -> str:
     """Return the initiator name for ``text``, which may be the part of a known host's name after the colon."""
     name, reserved = normalise_name(text[:1024]), {PAIRCTL_INITIATOR_NAME, host_rules.NOBODY}
     if name in reserved:
-        raise UserError(f"--host {name}: the name is reserved; give the initiator name of the host")
+        raise UserError(f"--host {name}: the name is reserved", fix="give the initiator name of the host")
     if name.startswith(("iqn.", "eui.", "naa.")):
         return check_iqn(name, "--host")
     in_rules = (normalise_name(rule.initiator) for rule in host_rules.get_portal(context).access.rules)
@@ -108,7 +110,7 @@ def _find_host(context: Context, text: str) -> str:
             hint = hint or "; give its initiator name (iqn.…), or add it with pairctl host add"
             raise UserError(f"--host {text[:40]}: no such host{hint}")
         case hosts:
-            raise UserError(f"--host {text} is ambiguous; give one of {', '.join(hosts)}")
+            raise UserError(f"--host {text} is ambiguous", fix=f"give one of {', '.join(hosts)}")
 
 
 def _find_rule(context: Context, host: str) -> AccessRule:
@@ -266,7 +268,7 @@ async def restore_snapshot(context: Context, arguments: Arguments) -> JsonObject
     """Restore the volumes of ``name`` to ``snapshot``. ``notes`` lists the steps that are left to the operator."""
     array, (name, snapshot), site = context.array, take_names(arguments), arguments.take("site", str)
     if site is not None and not is_this_site(array.config, site):
-        raise UserError(f"--site {site}: a restore runs at the snapshot's site; run the command there, or use -a")
+        raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix="run the command there, or use -a")
     records = find_snapshot(array, name, snapshot)
     volumes = [record.volume for record in records]
     controls = array.restores.find_pairs(volumes).controls
@@ -318,13 +320,13 @@ async def _check_no_hosts(context: Context, volumes: Sequence[str]) -> None:
         try:
             reply = await context.query_peer("snapshot.hosts", pairs=pairs)
         except PeerUnavailable as error:
-            raise UserError(f"cannot check for hosts, because {error}; repeat the command") from None
+            raise UserError(f"cannot check for hosts, because {error}", fix="repeat the command") from None
         hosts += [f"{host} at {config.peer_site_name}" for host in reply["hosts"]]
     if hosts:
         more = f" and {len(hosts) - MAX_NAMED_HOSTS} more" if hosts[MAX_NAMED_HOSTS:] else ""
         raise UserError(
-            f"hosts are logged in: {', '.join(hosts[:MAX_NAMED_HOSTS])}{more}; log them out, or take the volumes from"
-            " them with pairctl host remove, and repeat the command"
+            f"hosts are logged in: {', '.join(hosts[:MAX_NAMED_HOSTS])}{more}",
+            fix="log them out, or take the volumes from them with pairctl host remove, and repeat the command",
         )
 
 
@@ -382,7 +384,7 @@ async def _swap_for_peer(context: Context, arguments: Arguments) -> JsonObject:
     """Take back the P-VOLs of the group of ``pair``, which the peer has needed for a restore."""
     name, peer = arguments.take("pair", str, required=True), context.array.peer
     if peer is None or (control := peer.controls.get(name)) is None:
-        raise UserError(f"pair {name} is offline; see pairctl health")
+        raise UserError(f"pair {name} is offline", fix="see pairctl health")
     try:
         await control.request(PairRequest(PairVerb.SWAP_RESYNC, control.serial, group=True))
     except PairRefused as refused:

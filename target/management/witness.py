@@ -117,11 +117,15 @@ async def _test(context: Context, table: Document, *, write: str, expect: str | 
     try:
         found = await client.read(key)
         if expect not in (None, found):
-            raise UserError("the endpoints lead to another etcd cluster than at the peer; use addresses of one cluster")
+            raise UserError(
+                "the endpoints lead to another etcd cluster than at the peer", fix="use addresses of one cluster"
+            )
         await client.compare_and_swap(key, found, write)
         for url, value in (await client.read_at_each_endpoint(key)).items():
             if value != write:
-                raise UserError(f"{url} belongs to another etcd cluster than the rest; list the members of only one")
+                raise UserError(
+                    f"{url} belongs to another etcd cluster than the rest", fix="list the members of only one"
+                )
         return [
             f"{config.site_name} cannot use {url}: {error}" for url, error in client.endpoint_errors.items() if error
         ]
@@ -144,7 +148,9 @@ async def _wait_for_protection(context: Context, peer: Peer) -> dict[str, Protec
     if not is_settled():
         context.progress("waiting until the stretched pairs are protected again")
     if not await wait_until(is_settled, PROTECTION_WAIT_SECONDS):
-        raise UserError("both sites have the new witness, but the pairs are not protected yet; see pairctl health")
+        raise UserError(
+            "both sites have the new witness, but the pairs are not protected yet", fix="see pairctl health"
+        )
     return assess()
 
 

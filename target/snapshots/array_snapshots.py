@@ -187,16 +187,22 @@ class ArraySnapshots:
         self._check_not_sanitizing([volume])
         existing = [each for each in self.list_records(volume=volume) if not each.state.is_deleted]
         if any(each.state is SnapshotState.RESTORING for each in existing):
-            raise UserError(f"volume {volume} is being restored; wait until that has finished")
+            raise UserError(f"volume {volume} is being restored", fix="wait until that has finished")
         names = [each.name for each in existing if each.kind is SnapshotKind.USER]
         if kind is SnapshotKind.USER and name in names:
-            raise UserError(f"volume {volume} already has a snapshot {name}; choose another name, or delete it first")
+            raise UserError(
+                f"volume {volume} already has a snapshot {name}", fix="choose another name, or delete it first"
+            )
         if kind is SnapshotKind.USER and len(names) >= MAX_SNAPSHOTS:
-            raise UserError(f"volume {volume} has {MAX_SNAPSHOTS} snapshots, which is the limit; delete one first")
+            raise UserError(
+                f"volume {volume} has {MAX_SNAPSHOTS} snapshots, which is the limit", fix="delete one first"
+            )
 
     def _check_not_sanitizing(self, volumes: Iterable[str]) -> None:
         for volume in filter(self.is_sanitizing, volumes):
-            raise UserError(f"volume {volume}: a SANITIZE is in progress or has failed; wait until one has succeeded")
+            raise UserError(
+                f"volume {volume}: a SANITIZE is in progress or has failed", fix="wait until one has succeeded"
+            )
 
     async def _take(self, records: Sequence[SnapshotRecord], check: Callable[[], None]) -> float:
         """Prepare and activate a snapshot. Return the seconds for which writes were paused."""
@@ -215,7 +221,7 @@ class ArraySnapshots:
             self._check_not_sanitizing(each.volume for each in records)
             for volume, each in zip(volumes, records, strict=True):
                 if self.volumes.get(each.volume) is not volume or volume.size_bytes != each.size_bytes:
-                    raise UserError(f"volume {each.volume} has just grown, or was replaced; repeat the command")
+                    raise UserError(f"volume {each.volume} has just grown, or was replaced", fix="repeat the command")
             await _activate(number, pauses)
         return self._clock() - paused_at
 
@@ -224,7 +230,9 @@ class ArraySnapshots:
             if all(volume.is_idle for volume in volumes):
                 return
             await self._sleep(_PAUSE_POLL_SECONDS)
-        raise UserError(f"writes in flight did not finish within {MAX_PAUSE_SECONDS:g} s; check the disk, and retry")
+        raise UserError(
+            f"writes in flight did not finish within {MAX_PAUSE_SECONDS:g} s", fix="check the disk, and retry"
+        )
 
     async def restore(self, number: int, on_progress: Callable[[int], None] = lambda length_bytes: None) -> None:
         """Roll the volumes of a snapshot back, or continue to. Nothing else may write to them until this returns.
@@ -287,7 +295,7 @@ class ArraySnapshots:
         async with self._save_lock:
             records = [each for each in self.list_records(number=number) if volumes is None or each.volume in volumes]
             if records and number in self._preparing:
-                raise UserError(f"snapshot {records[0].name} is being created; wait until that has finished")
+                raise UserError(f"snapshot {records[0].name} is being created", fix="wait until that has finished")
             states = {each.state for each in records}
             if SnapshotState.RESTORING in states and SnapshotState.INVALID not in states:
                 raise UserError(f"snapshot {records[0].name} is being restored; complete that first")

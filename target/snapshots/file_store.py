@@ -43,8 +43,8 @@ def check_has_no_side_files(name: str, volume: Path) -> None:
     """Raise UserError if the file of a volume that an array without a state directory would write has snapshots."""
     if _list_side_files(directory := directory_beside(volume)):
         raise UserError(
-            f"volume {name}: it has snapshots, which writes without their state directory would damage; add"
-            f" --state-dir, make the volume write-protected, or delete them: rm -r {directory}"
+            f"volume {name}: it has snapshots, which writes without their state directory would damage",
+            fix=f"add --state-dir, make the volume write-protected, or delete them: rm -r {directory}",
         )
 
 

@@ -86,7 +86,9 @@ class DropInStore:
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}") from None
         except (ValueError, TypeError, OverflowError, RecursionError):
-            raise UserError(f"{path}: damaged; set lun for each configured volume, and delete this file") from None
+            raise UserError(
+                f"{path}: damaged", fix="set lun for each configured volume, and delete this file"
+            ) from None
 
     def write_lun_history(self, history: LunHistory) -> None:
         self._replace_file(self.state_dir, LUN_HISTORY_FILE, json.dumps(history).encode())
@@ -118,7 +120,7 @@ class DropInStore:
 
     def _replace_file(self, directory: Path, name: str, data: bytes | None) -> None:
         if not _FILE_NAME.fullmatch(name):
-            raise UserError(f"{name!r} is not a valid name; use letters, digits, '_', '-' and '.'")
+            raise UserError(f"{name!r} is not a valid name", fix="use letters, digits, '_', '-' and '.'")
         path, temporary = directory / name, f".{name}.new"
         try:
             with self._open_directory(directory) as parent:

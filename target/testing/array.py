@@ -239,7 +239,7 @@ class IscsiArray:
     def restore(self, snapshot: "Snapshot") -> None:
         """Like :meth:`restart`, but the volumes return with the data of ``snapshot``. All snapshots remain."""
         if not isinstance(snapshot, Snapshot) or snapshot.array is not self:
-            raise UserError(f"cannot restore {snapshot!r}; give the result of snapshot() of the same array")
+            raise UserError(f"cannot restore {snapshot!r}", fix="give the result of snapshot() of the same array")
         self.thread.run(self._testbed.restore_snapshot(snapshot.number))
 
 
@@ -288,7 +288,9 @@ class Port:
         Another array then also accepts logins for this array's target name.
         """
         if not isinstance(to, Port | IscsiArray | str | None):
-            raise UserError(f"cannot redirect to {to!r}; give a port such as array.port(2), an array or 'HOST:PORT'")
+            raise UserError(
+                f"cannot redirect to {to!r}", fix="give a port such as array.port(2), an array or 'HOST:PORT'"
+            )
         to = to.ports[0] if isinstance(to, IscsiArray) else to
         if isinstance(to, Port):
             to._thread.call(partial(to._testbed.accept_target_name, self._testbed.array.config.iqn))

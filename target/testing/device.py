@@ -104,7 +104,9 @@ def _parse_cdb(cdb: str | Buffer) -> bytes:
     try:
         parsed = bytes.fromhex(cdb) if isinstance(cdb, str) else bytes(memoryview(cdb))
     except (ValueError, TypeError):
-        raise UserError(f"CDB {cdb!r} is invalid; give bytes, or hexadecimal such as '12 00 00 00 24 00'") from None
+        raise UserError(
+            f"CDB {cdb!r} is invalid", fix="give bytes, or hexadecimal such as '12 00 00 00 24 00'"
+        ) from None
     is_standard = bool(parsed) and parsed[0] >> 5 not in (3, 6, 7)  # the other groups have no fixed length
     length = cdb_length(parsed[0]) if is_standard else len(parsed)
     if not 0 < length <= len(parsed) <= _MAX_CDB_BYTES or any(parsed[length:]):

@@ -100,7 +100,7 @@ class Site(IscsiArray):
 
     def power_cut(self, seed: int | None = None) -> NoReturn:
         """Raise UserError, because the loss of unflushed writes cannot be simulated for a replicated volume."""
-        raise UserError(f"site {self.name}: power_cut() is not available for replicated volumes; use kill()")
+        raise UserError(f"site {self.name}: power_cut() is not available for replicated volumes", fix="use kill()")
 
     def status(self, lun: int = 0) -> PairStatus:
         """Return this array's status of the pair at ``lun``. Raises UserError if the array is not running."""
@@ -119,7 +119,7 @@ class Site(IscsiArray):
     def host(self, lun: int = 0) -> PyscsiDevice:
         """Log in to ``lun`` through the shim as this site's host, and return a pyscsi device."""
         if not self.shim_urls:
-            raise UserError(f"site {self.name} has no shim; use device(), or call start_shim() first")
+            raise UserError(f"site {self.name} has no shim", fix="use device(), or call start_shim() first")
         name = f"iqn.2026-11.org.pairvol:host-{_SERIALS[self.name]}"
         return self._exit_stack.enter_context(PyscsiDevice(self.shim_urls[lun], name))
 
@@ -152,7 +152,7 @@ class _TwoSites(ABC):
         self._exit_stack = ExitStack()
         try:
             if used := [path for site in _SERIALS if (path := directory / f"state-{site}").exists()]:
-                raise UserError(f"{used[0]} already exists; give each pair of sites a new directory")
+                raise UserError(f"{used[0]} already exists", fix="give each pair of sites a new directory")
             sections = self._prepare(directory)
             listen = self._exit_stack.enter_context(reserve_port())
             self.link = self._exit_stack.enter_context(closing(Link(listen, self._wait_for_link_loss)))

@@ -44,7 +44,9 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
     device_bytes = os.lseek(descriptor, 0, os.SEEK_END)
     (sector,) = struct.unpack("i", fcntl.ioctl(descriptor, _BLKSSZGET, bytes(4)))
     if block_length % sector:
-        raise UserError(f"block device {path}: its block size is {sector}, not {block_length}; set block={sector}")
+        raise UserError(
+            f"block device {path}: its block size is {sector}, not {block_length}", fix=f"set block={sector}"
+        )
     if size_bytes is None:
         size_bytes = device_bytes - device_bytes % block_length
     if not 0 < size_bytes <= device_bytes:

@@ -79,7 +79,7 @@ class KeyFile:
         path = _key_path(volume)
         try:
             if volume.exists() and volume.stat().st_size and not path.exists():
-                raise UserError(f"volume file {volume}: its key {path} is missing; restore it to read the volume")
+                raise UserError(f"volume file {volume}: its key {path} is missing", fix="restore it to read the volume")
             if not path.exists():
                 _create_key_file(path)
             key = read_secret_file(SecretSource(str(path), key_label="key file", separator=" "), _MAX_KEY_FILE_BYTES)
@@ -87,8 +87,8 @@ class KeyFile:
             raise UserError(f"key file {path}: {error.strerror}") from None
         if len(key) != KEY_BYTES:
             raise UserError(
-                f"key file {path}: it has {len(key)} bytes, not {KEY_BYTES}; restore it, because the volume"
-                " cannot be read without it"
+                f"key file {path}: it has {len(key)} bytes, not {KEY_BYTES}",
+                fix="restore it, because the volume cannot be read without it",
             )
         return cls(path, key)
 
@@ -119,8 +119,8 @@ def check_has_no_key(volume: Path) -> None:
     path = _key_path(volume)
     if os.path.exists(path):  # unlike Path.exists, never raises; opening the volume reports any error
         raise UserError(
-            f"volume file {volume}: its key {path} exists, so the volume is encrypted; add the option encrypted"
-            " (encrypted = true), or move the key away"
+            f"volume file {volume}: its key {path} exists, so the volume is encrypted",
+            fix="add the option encrypted (encrypted = true), or move the key away",
         )
 
 

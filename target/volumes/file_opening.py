@@ -133,7 +133,7 @@ def extend_file(descriptor: int, path: Path, size_bytes: int, *, thin: bool, rea
         raise UserError(f"volume file {path}: cannot grow from {before} to {size_bytes} bytes: it is read-only")
     if before < size_bytes and is_block_device(path):
         raise UserError(
-            f"block device {path}: cannot grow from {before} to {size_bytes} bytes; extend the device first"
+            f"block device {path}: cannot grow from {before} to {size_bytes} bytes", fix="extend the device first"
         )
     try:
         if before < size_bytes:

@@ -72,7 +72,7 @@ def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
         other = found.setdefault(volume_id, path)
         if other is not path:
             if is_block_device(path) or path.samefile(other):
-                raise UserError(f"volume files {other} and {path} are the same disk; configure it only once")
+                raise UserError(f"volume files {other} and {path} are the same disk", fix="configure it only once")
             raise UserError(
                 f"volume files {other} and {path} have the same volume ID because one is a copy;"
                 f" if {path} is the copy: {_reset_id_command(path)}"

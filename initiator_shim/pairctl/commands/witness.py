@@ -52,7 +52,9 @@ def _read(option: str, path: str | None, *, is_secret: bool = False) -> str | No
             with Path(path).open("rb") as file:
                 data = file.read(_MAX_FILE_BYTES + 1)
         if len(data) > _MAX_FILE_BYTES:
-            raise UserError(f"{option}: {path} is larger than {_MAX_FILE_BYTES >> 10} KiB; remove what is not needed")
+            raise UserError(
+                f"{option}: {path} is larger than {_MAX_FILE_BYTES >> 10} KiB", fix="remove what is not needed"
+            )
         return data.decode()
     except OSError as error:
         raise UserError(f"{option}: {path}: {error.strerror}") from None

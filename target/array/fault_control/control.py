@@ -70,7 +70,7 @@ class Testbed:
     @property
     def history(self) -> RequestHistory:
         if self.faults.history is None:
-            raise UserError("the array does not record its requests; omit record=False")
+            raise UserError("the array does not record its requests", fix="omit record=False")
         return self.faults.history
 
     @property
@@ -117,7 +117,7 @@ class Testbed:
             self.check_port(match.port)
         capacity = max((unit.block_count for unit in units), default=0)
         if match.blocks is not None and match.blocks.start >= capacity:
-            raise UserError(f"lba={match.blocks.start} is beyond the end of the volume; use 0 to {capacity - 1}")
+            raise UserError(f"lba={match.blocks.start} is beyond the end of the volume", fix=f"use 0 to {capacity - 1}")
         if fault.effect is Effect.POWER_CUT:
             self._check_standalone("a power cut")
 
@@ -143,8 +143,8 @@ class Testbed:
         ]
         if not receivers:
             raise UserError(
-                f"unit attention {code}: {_describe_no_host(host)}; log in first, or set the fault"
-                f" fail,on=any,sense=6/{number >> 8:02X}/{number & 0xFF:02X},times=1"
+                f"unit attention {code}: {_describe_no_host(host)}",
+                fix=f"log in first, or set the fault fail,on=any,sense=6/{number >> 8:02X}/{number & 0xFF:02X},times=1",
             )
         for unit, nexus in receivers:
             unit.unit_attentions.establish(condition, only=nexus)
@@ -165,11 +165,11 @@ class Testbed:
     async def _grow(self, lun: int, size: str) -> None:
         unit, size_bytes = self.find_unit(lun), parse_size(size, "size")
         if unit.coordinator is not None:
-            raise UserError(f"LUN {lun} is shared with another array; use pairctl volume grow")
+            raise UserError(f"LUN {lun} is shared with another array", fix="use pairctl volume grow")
         if size_bytes <= unit.volume.size_bytes or size_bytes % unit.block_length:
             raise UserError(
-                f"size {size}: a volume can only grow; give a multiple of {unit.block_length} bytes that is larger than"
-                f" {unit.volume.size_bytes}"
+                f"size {size}: a volume can only grow",
+                fix=f"give a multiple of {unit.block_length} bytes that is larger than {unit.volume.size_bytes}",
             )
         config = next((volume for volume in self.array.config.volumes if volume.lun == lun), None)
         if config is None:
@@ -234,7 +234,7 @@ class Testbed:
         """Cut the power until :meth:`restart`, and wait until the volatile state is gone."""
         self._check_standalone("a power cut")
         if not any(isinstance(unit.volume, WriteCache) for unit in self.array.units.values()):
-            raise UserError("a power cut needs an array that records its unflushed writes; omit record=False")
+            raise UserError("a power cut needs an array that records its unflushed writes", fix="omit record=False")
         async with self._operation_lock:
             self.cut_power(None, seed)
             await self._wait_state_lost()

@@ -223,7 +223,7 @@ async def _read_text(request: web.Request) -> str:
 
 def _parse_number(text: str, name: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 18):
-        raise UserError(f"{name}={text} is invalid; give a whole number, such as {name}=1")
+        raise UserError(f"{name}={text} is invalid", fix=f"give a whole number, such as {name}=1")
     return int(text)
 
 

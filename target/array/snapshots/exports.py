@@ -152,8 +152,8 @@ class SnapshotExports:
         free = [lun for lun in range(1, HIGHEST_EXPORT_LUN + 1) if lun not in used]
         if len(free) < count:
             raise UserError(
-                f"the export needs {count} free LUNs up to {HIGHEST_EXPORT_LUN}, but there are {len(free)}; unexport"
-                " another snapshot"
+                f"the export needs {count} free LUNs up to {HIGHEST_EXPORT_LUN}, but there are {len(free)}",
+                fix="unexport another snapshot",
             )
         return free[-count:]
 
@@ -163,8 +163,8 @@ class SnapshotExports:
         for volume in volumes:
             if (record := exported.get(volume.lun)) and self.is_served(record):
                 raise UserError(
-                    f"volume {volume.name}: LUN {volume.lun} belongs to an exported snapshot; choose another LUN, or"
-                    f" run pairctl snapshot unexport {record.scope} {record.name}"
+                    f"volume {volume.name}: LUN {volume.lun} belongs to an exported snapshot",
+                    fix=f"choose another LUN, or run pairctl snapshot unexport {record.scope} {record.name}",
                 )
 
     def update(self) -> None:

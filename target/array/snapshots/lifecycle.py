@@ -27,7 +27,7 @@ async def create_snapshot(array: ServedVolumes, name: str, snapshot: str) -> lis
     Raises UserError or VolumeError.
     """
     if check_name(snapshot, "snapshot name") == RESYNC_IMAGE_NAME:
-        raise UserError(f"snapshot name: {snapshot} is reserved; choose another name")
+        raise UserError(f"snapshot name: {snapshot} is reserved", fix="choose another name")
     volumes = find_volumes(array, name)
 
     def check() -> None:

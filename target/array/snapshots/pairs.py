@@ -65,10 +65,10 @@ class RestoredPairs:
                 except PairRefused as refused:
                     problem = f"pair {replica.identity.name} cannot be suspended for the restore: {refused}"
                     if refused.refusal not in _TRANSIENT_REFUSALS:
-                        raise UserError(f"{problem}; see pairctl health") from None
+                        raise UserError(f"{problem}", fix="see pairctl health") from None
             if (waited_seconds := waited_seconds + POLL_SECONDS) > SETTLE_SECONDS:
                 problem = problem or f"pair {replica.identity.name} is resyncing"
-                raise UserError(f"{problem}; repeat the command when it is in PAIR (see pairctl watch)")
+                raise UserError(f"{problem}", fix="repeat the command when it is in PAIR (see pairctl watch)")
             await sleep(POLL_SECONDS)
 
     async def _request(self, control: PairControl, verb: PairVerb, *, as_group: bool) -> None:
@@ -87,9 +87,11 @@ class RestoredPairs:
                 replica = control.replica
                 is_settled = replica.role is PairRole.SMPL or _is_suspended_p_vol(replica)
                 if not (is_settled and replica.has_nothing_prepared) or replica.group.is_partitioned:
-                    raise UserError(f"pair {name} is changing; see pairctl health, and repeat the command")
+                    raise UserError(f"pair {name} is changing", fix="see pairctl health, and repeat the command")
                 if control.growth.target_bytes > replica.size_bytes:
-                    raise UserError(f"pair {name} is growing; repeat the command when pairctl volume grow has ended")
+                    raise UserError(
+                        f"pair {name} is growing", fix="repeat the command when pairctl volume grow has ended"
+                    )
                 _check_usable(replica, can_swap=False)
             yield
 
@@ -174,13 +176,14 @@ def check_snapshot_point(replicas: Sequence[Replica]) -> None:
     for replica in replicas:
         if reason := describe_inconsistency(replica):
             raise UserError(
-                f"the replica of pair {replica.identity.name} at this site is inconsistent: {reason}; wait for PAIR, or"
-                " take the snapshot at the other site with --site"
+                f"the replica of pair {replica.identity.name} at this site is inconsistent: {reason}",
+                fix="wait for PAIR, or take the snapshot at the other site with --site",
             )
     if first := next(filter(is_left_behind, replicas), None):
         for other in replicas:
             if other is not first and not (is_left_behind(other) and was_suspended_with(first.record, other.record)):
                 raise UserError(
-                    f"pair {first.identity.name} was suspended without pair {other.identity.name}, so their replicas at"
-                    " this site are from different times; resync the group first, or take a snapshot of each pair"
+                    f"pair {first.identity.name} was suspended without pair {other.identity.name}, so their replicas"
+                    " at this site are from different times",
+                    fix="resync the group first, or take a snapshot of each pair",
                 )

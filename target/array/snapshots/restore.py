@@ -94,7 +94,7 @@ class Restores:
         volumes = [record.volume for record in records]
         units = [find_unit(self._array, volume) for volume in volumes]
         if records[0].number in self.running:
-            raise UserError(f"snapshot {records[0].name} is being restored; wait until that has ended")
+            raise UserError(f"snapshot {records[0].name} is being restored", fix="wait until that has ended")
         await self.find_pairs(volumes).mark_damaged()
         await self._array.snapshots.delete(records[0].number, wait=False)
         for unit in units:
@@ -115,7 +115,9 @@ class Restores:
 
         restored, peer = find_controls(self._array, volumes), self._array.peer
         if len({id(each.group) for each in restored}) > 1:
-            raise UserError("the volumes of the snapshot are now in different groups; export it, and copy its data")
+            raise UserError(
+                "the volumes of the snapshot are now in different groups", fix="export it, and copy its data"
+            )
         group = (
             [each for each in peer.controls.values() if each.group is restored[0].group] if peer and restored else []
         )
@@ -142,7 +144,7 @@ class Restores:
         check_no_operation(self._array, volumes)
         for config in self._array.config.volumes:
             if config.name in volumes and config.write_protected:
-                raise UserError(f"volume {config.name} is write-protected; export the snapshot instead")
+                raise UserError(f"volume {config.name} is write-protected", fix="export the snapshot instead")
 
     async def _run(self, restore: Restore, check_hosts: Callable[[], Awaitable[None]]) -> None:
         """Run a restore. If this is cancelled, the LUs stay not ready, because the state may be being saved."""
@@ -186,7 +188,7 @@ class Restores:
                 unit.is_restoring = True
         for volume, unit in zip(restore.volumes, units, strict=True):
             if not await array.try_drain(unit):
-                raise UserError(f"volume {volume}: timed out waiting for commands in flight; repeat the command")
+                raise UserError(f"volume {volume}: timed out waiting for commands in flight", fix="repeat the command")
             await unit.volume.flush()  # an emulated write cache must not undo older writes later
         await check_hosts()
         check_no_operation(array, restore.volumes)

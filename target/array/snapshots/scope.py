@@ -73,7 +73,7 @@ def find_snapshot(
         raise UserError(f"several snapshots are called {snapshot}; instead of {name}, give one of {scopes}")
     if len(array.snapshots.list_records(number=records[0].number)) > len(records):
         scope = records[0].scope
-        raise UserError(f"snapshot {snapshot} covers all of {scope}; give {scope} instead of {name}")
+        raise UserError(f"snapshot {snapshot} covers all of {scope}", fix=f"give {scope} instead of {name}")
     return records
 
 
@@ -81,9 +81,9 @@ def find_unit(array: ServedVolumes, volume: str) -> LogicalUnit:
     """Return the logical unit of a volume. Raises UserError unless the volume is online."""
     config = next((each for each in array.config.volumes if each.name == volume), None)
     if config is None:
-        raise UserError(f"volume {volume} is offline or was removed; see pairctl health")
+        raise UserError(f"volume {volume} is offline or was removed", fix="see pairctl health")
     if config.pending is not None:
-        raise UserError(f"volume {volume} is incomplete; see pairctl volume list for the command to repeat")
+        raise UserError(f"volume {volume} is incomplete", fix="see pairctl volume list for the command to repeat")
     return array.units[config.lun]
 
 
@@ -97,4 +97,4 @@ def check_no_operation(array: ServedVolumes, volumes: Sequence[str]) -> None:
     """Raise UserError if a volume is offline, or if a SANITIZE or FORMAT UNIT of it is running or has failed."""
     for volume in volumes:
         if find_unit(array, volume).operation is not None:
-            raise UserError(f"volume {volume} is being sanitized or formatted; wait until that has completed")
+            raise UserError(f"volume {volume} is being sanitized or formatted", fix="wait until that has completed")

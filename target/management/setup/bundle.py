@@ -65,8 +65,8 @@ class Bundle:
                     refused += [key for key in table if key.endswith("_file") and table[key] not in sent]
         if refused:
             raise UserError(
-                f"{issuer} has sent {refused[0][:40]!r}, which only this site may set; use the same version of pairvol"
-                " at both sites"
+                f"{issuer} has sent {refused[0][:40]!r}, which only this site may set",
+                fix="use the same version of pairvol at both sites",
             )
 
     def add_witness(self, table: Document) -> None:

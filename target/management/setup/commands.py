@@ -66,14 +66,18 @@ class _Site:
         self.document = site_document(options.name, self.serial, portal, http)
         if old and self.link and not self.record.pending_token:  # pairctl may have changed the portals
             if options.iscsi_port not in (None, split_address(portal_of(old)).port):
-                raise UserError(f"{options.name} serves hosts at {portal_of(old)}; see pairctl portal set")
+                raise UserError(f"{options.name} serves hosts at {portal_of(old)}", fix="see pairctl portal set")
             self.document = old | {key: value for key, value in self.document.items() if key == "http"}
         if self.link and str(self.listen) != old_listen:
             raise UserError(f"{options.name} has its link at {old_listen}; to change that, run pairctl link move")
         if not is_stopped and (self.document != old or str(self.listen) != old_listen):
-            raise UserError(f"an array is running on {directory.state_dir}; stop it to change its name or addresses")
+            raise UserError(
+                f"an array is running on {directory.state_dir}", fix="stop it to change its name or addresses"
+            )
         if portal == self.listen:
-            raise UserError(f"iSCSI and the link cannot share port {portal.port}; choose another with --link-port")
+            raise UserError(
+                f"iSCSI and the link cannot share port {portal.port}", fix="choose another with --link-port"
+            )
         _check_is_local(options.host)
         self.record.listen = str(self.listen)
 
@@ -146,7 +150,7 @@ def issue_token(state_dir: Path) -> JsonObject:
         raise UserError(f"{peer} has already joined; if that site is lost, run pairctl site replace {peer}")
     own = site and directory.load_certificate(site["array"]["serial"])
     if not site or not own or record.pending_token:
-        raise UserError(f"{state_dir} has no first site; run pairvol token where you ran pairvol init")
+        raise UserError(f"{state_dir} has no first site", fix="run pairvol token where you ran pairvol init")
     token = directory.issue_token(site, split_address(record.listen), own.certificate, is_replacement=False)
     return {"token": token.encode(), "expires_at": token.expires_at}
 
@@ -157,13 +161,15 @@ async def join(state_dir: Path, options: SiteOptions, token: JoinToken, files: d
     Raises UserError; a refused token changes nothing.
     """
     if options.name == token.issuer:
-        raise UserError(f"{token.issuer} is the site that issued the token; give this site another name")
+        raise UserError(f"{token.issuer} is the site that issued the token", fix="give this site another name")
     directory = SiteDirectory(state_dir)
     _check_is_local(options.host)
     with directory.try_lock() as is_stopped:
         site = _Site(directory, options, token.serial, is_stopped=is_stopped)
         if site.listen == token.address:
-            raise UserError(f"{token.issuer} has its link at {token.address}; choose another --address or --link-port")
+            raise UserError(
+                f"{token.issuer} has its link at {token.address}", fix="choose another --address or --link-port"
+            )
         if site.link and not site.record.pending_token:
             await _confirm_membership(site, token)
             reason = _explain_unused_replacement(site, token, options.name)
@@ -233,7 +239,7 @@ async def _wait_for_array(site: _Site) -> None:
         if not site.directory.load_record().pending_token:
             return
         await asyncio.sleep(_POLL_SECONDS)
-    raise UserError("the token is valid, but the running array has not completed the join; see its log")
+    raise UserError("the token is valid, but the running array has not completed the join", fix="see its log")
 
 
 def _store(directory: SiteDirectory, bundle: Bundle) -> None:
@@ -263,4 +269,4 @@ def _check_is_local(host: str) -> None:
             probe.bind(address)
     except OSError as error:
         reason = "not an address of this machine" if error.errno == errno.EADDRNOTAVAIL else error.strerror
-        raise UserError(f"--address {host}: {reason}; give an address that ip address shows") from None
+        raise UserError(f"--address {host}: {reason}", fix="give an address that ip address shows") from None

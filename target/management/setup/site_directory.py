@@ -89,7 +89,7 @@ class SiteDirectory(DropInStore):
             values = json.loads(self.read_secret(_RECORD) or "{}")
             return SetupRecord(**values | {"issued": [IssuedToken(**each) for each in values.get("issued", ())]})
         except (ValueError, TypeError, AttributeError):
-            raise UserError(f"{self.state_dir / SECRETS_DIRECTORY / _RECORD} is damaged; remove it") from None
+            raise UserError(f"{self.state_dir / SECRETS_DIRECTORY / _RECORD} is damaged", fix="remove it") from None
 
     def save_record(self, record: SetupRecord) -> None:
         self.write_secret(_RECORD, json.dumps(asdict(record), indent=1).encode())
@@ -133,7 +133,9 @@ class SiteDirectory(DropInStore):
             lock = os.open(self.state_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except OSError as error:
             reason = "not a directory" if isinstance(error, FileExistsError) else error.strerror
-            raise UserError(f"state directory {self.state_dir}: {reason}; choose another with --state-dir") from None
+            raise UserError(
+                f"state directory {self.state_dir}: {reason}", fix="choose another with --state-dir"
+            ) from None
         try:
             self.give_to_owner(lock)
             yield _try_flock(lock)

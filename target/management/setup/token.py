@@ -57,8 +57,9 @@ class JoinToken:
         except (ValueError, IndexError, struct.error):
             pass
         raise UserError(
-            f"the join token is mistyped or incomplete; copy the whole word that starts with {_PREFIX} from the output"
-            " of pairvol init, pairvol token or pairctl site replace"
+            "the join token is mistyped or incomplete",
+            fix=f"copy the whole word that starts with {_PREFIX} from the output of pairvol init, pairvol token or"
+            " pairctl site replace",
         )
 
 

@@ -134,7 +134,7 @@ def _check_existing(request: _Request, facts: _Facts) -> None:
     for site, volume in volumes.items():
         where = f"volume {name} exists at {site.name}"
         if volume.is_offline:
-            raise UserError(f"{where}, but is offline; see pairctl health")
+            raise UserError(f"{where}, but is offline", fix="see pairctl health")
         if volume.pending == Pending.REMOVE.value and not is_intact:
             raise UserError(f"{where}, but its removal was interrupted; first run pairctl volume remove {name}")
         found = volume.settings | {"LUN": volume.lun, "file": volume.location}
@@ -147,7 +147,7 @@ def _check_existing(request: _Request, facts: _Facts) -> None:
                 fix = f"run pairctl volume grow {name} {wanted[key]}" if is_larger else "repeat the original options"
                 raise UserError(f"{where} with {key} {value}, not {wanted[key]}; {fix}, or choose another name")
     if any(volume.is_paired for volume in volumes.values()) and sum(each.has_pair for each in volumes.values()) < 2:
-        raise UserError(f"pair {name} exists, but only one site has it in its configuration; see pairctl health")
+        raise UserError(f"pair {name} exists, but only one site has it in its configuration", fix="see pairctl health")
 
 
 def _choose_numbers(request: _Request, facts: _Facts, others: Sequence[SiteFacts] = ()) -> dict[Site, tuple[int, int]]:
@@ -158,7 +158,9 @@ def _choose_numbers(request: _Request, facts: _Facts, others: Sequence[SiteFacts
     for site, each in facts.items():
         lun = request.lun
         if lun is not None and each.volume is None and each.volume_at(lun):
-            raise UserError(f"--lun {lun} belongs to volume {each.volume_at(lun)} at {site.name}; omit the option")
+            raise UserError(
+                f"--lun {lun} belongs to volume {each.volume_at(lun)} at {site.name}", fix="omit the option"
+            )
         if lun is None:
             lun = volumes[0].lun if volumes and not each.volume_at(volumes[0].lun) else first_free(luns, 0, 0)
         ldev = volumes[0].ldev if volumes and volumes[0].ldev not in each.ldevs else first_free(ldevs, lun + 1, 1)
@@ -207,7 +209,7 @@ def _check_group(context: Context, request: _Request) -> None:
     group, is_stretched = request.settings["group"], request.settings["mode"] == STRETCHED
     if any(pair.group == group and pair.is_stretched is not is_stretched for pair in context.reloader.config.pairs):
         other = REPLICATED if is_stretched else STRETCHED
-        raise UserError(f"group {group} consists of {other} volumes; use --{other}, or another --group")
+        raise UserError(f"group {group} consists of {other} volumes", fix=f"use --{other}, or another --group")
 
 
 async def _plan_create(context: Context, request: _Request, before: _Facts) -> PairRequest:
@@ -220,8 +222,8 @@ async def _plan_create(context: Context, request: _Request, before: _Facts) -> P
         if sum(each.has_pair for each in _list_volumes(before).values()) > 1:  # that would remove both volumes
             fix = f"create {name} --overwrite at the site whose data you want to keep"
         raise UserError(
-            f"volume {name} has data at both {here.name} and {peer.name}, and pairing would overwrite one of them; run"
-            f" pairctl {fix}, and then repeat this command"
+            f"volume {name} has data at both {here.name} and {peer.name}, and pairing would overwrite one of them",
+            fix=f"run pairctl {fix}, and then repeat this command",
         )
     control = find_control(context.array, name)
     assert control is not None
@@ -233,14 +235,14 @@ async def _plan_create(context: Context, request: _Request, before: _Facts) -> P
     source = next((site for site in group_site if site in candidates), candidates[0])
     if target := next((site for site in used if site is not source), None):
         raise UserError(
-            f"volume {name} at {target.name} would be overwritten, but {', '.join(volumes[target].used_by)} uses it;"
-            " log that host out, and repeat this command"
+            f"volume {name} at {target.name} would be overwritten, but {', '.join(volumes[target].used_by)} uses it",
+            fix="log that host out, and repeat this command",
         )
     if group_site not in ([], [source]) and request.settings["mode"] != STRETCHED:  # a stretched pair follows its group
         group = request.settings["group"]
         raise UserError(
-            f"volume {name} is at {source.name}, but the P-VOLs of group {group} are at {group_site[0].name}; choose"
-            f" another --group, or first run pairctl takeover {group} at {source.name}"
+            f"volume {name} is at {source.name}, but the P-VOLs of group {group} are at {group_site[0].name}",
+            fix=f"choose another --group, or first run pairctl takeover {group} at {source.name}",
         )
     return PairRequest(PairVerb.CREATE, config.serial, remote_p_vol=source is peer, no_copy=not (existing or with_data))
 
@@ -256,9 +258,11 @@ async def wait_until_settled(context: Context, name: str) -> Replica:
     deadline, peer = time.monotonic() + PAIR_CHANGE_SECONDS, context.array.config.peer_site_name
     while not ((replica := _require_replica(context, name)).is_connected and replica.has_nothing_prepared):
         if not replica.link.is_up:
-            raise PeerUnavailable(f"the link to {peer} was lost during the command; repeat it when the link is up")
+            raise PeerUnavailable(
+                f"the link to {peer} was lost during the command", fix="repeat it when the link is up"
+            )
         if time.monotonic() > deadline:
-            raise UserError(f"the pair of volume {name} does not connect to {peer}; see pairctl health")
+            raise UserError(f"the pair of volume {name} does not connect to {peer}", fix="see pairctl health")
         await asyncio.sleep(POLL_SECONDS)
     return replica
 

@@ -102,12 +102,13 @@ def _choose_size(facts: list[SizeFacts], wanted: int | None) -> int:
         if size_bytes < each.served_bytes:
             raise UserError(
                 f"volume {each.name} has {format_exact_size(each.served_bytes)} at {each.site}, and cannot shrink to"
-                f" {format_exact_size(size_bytes)}; give the new total size, not the amount to add"
+                f" {format_exact_size(size_bytes)}",
+                fix="give the new total size, not the amount to add",
             )
         if size_bytes > each.backing_bytes and not each.is_extendable:
             raise UserError(
-                f"{each.location} at {each.site} has only {format_exact_size(each.backing_bytes)}; enlarge it to"
-                f" {format_exact_size(size_bytes)} there, and repeat the command"
+                f"{each.location} at {each.site} has only {format_exact_size(each.backing_bytes)}",
+                fix=f"enlarge it to {format_exact_size(size_bytes)} there, and repeat the command",
             )
     return size_bytes
 
@@ -122,7 +123,7 @@ async def _wait_for_pair(context: Context, name: str, pair: str, size_bytes: int
         try:
             peer = SizeFacts(**await context.query_peer("volume.measure", pair=pair))
         except UserError as error:
-            raise UserError(f"{pending}: {error}; repeat the command when the link is up") from None
+            raise UserError(f"{pending}: {error}", fix="repeat the command when the link is up") from None
         local, control = await _measure(context, _require_volume(context, name)), find_control(context.array, name)
         if control is None or min(local.served_bytes, peer.served_bytes) >= size_bytes:
             return
@@ -131,7 +132,7 @@ async def _wait_for_pair(context: Context, name: str, pair: str, size_bytes: int
         if local.is_progressing and peer.is_progressing:
             deadline = clock() + SUSPENDED_TIMEOUT_SECONDS
         elif clock() > deadline:
-            raise UserError(f"{pending}: pair {pair} grows after its resync; see pairctl health")
+            raise UserError(f"{pending}: pair {pair} grows after its resync", fix="see pairctl health")
         if clock() >= report_at:
             report_at, done = clock() + PROGRESS_SECONDS, max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
             copying = f"copying the added range, {format_bytes(max(0, size_bytes - done))} left"
@@ -143,11 +144,13 @@ async def _wait_for_pair(context: Context, name: str, pair: str, size_bytes: int
 def _require_volume(context: Context, name: str) -> VolumeConfig:
     site, volume = context.array.config.site_name, find_volume(context.array.config, name)
     if volume is None and find_volume(context.reloader.config, name) is not None:
-        raise UserError(f"volume {name} is offline at {site}; see pairctl health")
+        raise UserError(f"volume {name} is offline at {site}", fix="see pairctl health")
     if volume is None:
-        raise UserError(f"there is no volume {name} at {site}; see pairctl volume list")
+        raise UserError(f"there is no volume {name} at {site}", fix="see pairctl volume list")
     if volume.pending is not None:
-        raise UserError(f"volume {name} is incomplete at {site}; see pairctl volume list for the command to repeat")
+        raise UserError(
+            f"volume {name} is incomplete at {site}", fix="see pairctl volume list for the command to repeat"
+        )
     return volume
 
 
@@ -181,7 +184,7 @@ async def measure(context: Context, arguments: Arguments) -> JsonObject:
     name, config = arguments.take("pair", str, required=True), context.reloader.config
     pair = next((each for each in config.pairs if each.name == name), None)
     if pair is None:
-        raise UserError(f"pair {name} is not configured at {config.site_name}; see pairctl health")
+        raise UserError(f"pair {name} is not configured at {config.site_name}", fix="see pairctl health")
     return asdict(await _measure(context, _require_volume(context, pair.volume)))
 
 
@@ -205,7 +208,8 @@ async def check_size(context: Context, arguments: Arguments) -> JsonObject:
         if free < needed:
             raise UserError(
                 f"{facts.location} at {facts.site} is fully provisioned and needs {format_bytes(needed)} more, but its"
-                f" file system has {format_bytes(free)} free; free some space, or give a smaller size"
+                f" file system has {format_bytes(free)} free",
+                fix="free some space, or give a smaller size",
             )
     return {}
 
@@ -216,8 +220,8 @@ def _check_needs_no_repair(control: PairControl | None) -> None:
         is_suspended = replica.state is PairState.PSUE and not replica.record.committed.empty_at
         if is_suspended and build_pair_status(replica).flags & _NEEDS_OPERATOR:
             raise UserError(
-                f"pair {name} is suspended and needs a repair, so nothing was changed; see pairctl health, and repeat"
-                " the command after the resync"
+                f"pair {name} is suspended and needs a repair, so nothing was changed",
+                fix="see pairctl health, and repeat the command after the resync",
             )
 
 
@@ -240,7 +244,9 @@ async def resize(context: Context, arguments: Arguments) -> JsonObject:
 
     async def check_effective(config: ArrayConfig) -> None:
         if (new := find_volume(config, volume.name)) is None or (new.size_bytes or 0) < size_bytes:
-            raise UserError(f"volume {volume.name} is defined by --volume; raise its size there, and restart the array")
+            raise UserError(
+                f"volume {volume.name} is defined by --volume", fix="raise its size there, and restart the array"
+            )
 
     document = context.drop_ins.read(f"volume-{volume.name}") or {}
     entry = document.setdefault("volumes", [{"name": volume.name, "overlay": True}])[0]

@@ -58,7 +58,7 @@ async def remove_volume(context: Context, arguments: Arguments) -> JsonObject:
             raise UserError(f"there is no volume {name} at {here.name}{guess or '; see pairctl volume list'}")
         for site, volume in volumes.items():
             if volume.has_pair and not needs_peer:
-                raise UserError(f"another command has just paired volume {name}; repeat the command")
+                raise UserError(f"another command has just paired volume {name}", fix="repeat the command")
             _check_removable(name, site, volume, facts[site].source, erase=erase)
             _check_unused(name, site, volume, force=force)
         await _hide_and_unpair(context, name, volumes)
@@ -85,25 +85,28 @@ def _check_removable(name: str, site: Site, volume: VolumeFacts, source: str, *,
         first = f"run pairctl delete {name}, " if volume.is_paired else ""
         raise UserError(f"{where} is defined in {source}; {first}delete its sections there, and run pairctl reload")
     if volume.is_managed and volume.is_named_by_lun:
-        raise UserError(f"{where}: an access rule in {source} lists LUN {volume.lun}; delete it from the rule first")
+        raise UserError(
+            f"{where}: an access rule in {source} lists LUN {volume.lun}", fix="delete it from the rule first"
+        )
     if volume.is_offline and volume.has_pair:
-        raise UserError(f"{where} is offline, so its pair cannot be deleted; see pairctl health")
+        raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairctl health")
     if erase and volume.is_offline:  # its file may be unmounted, or have been swapped with that of another volume
-        raise UserError(f"{where} is offline, so {volume.location} may not be its file; omit --erase")
+        raise UserError(f"{where} is offline, so {volume.location} may not be its file", fix="omit --erase")
     if erase and not volume.is_file:
-        raise UserError(f"{where}: --erase deletes only regular files, not {volume.location}; omit the option")
+        raise UserError(f"{where}: --erase deletes only regular files, not {volume.location}", fix="omit the option")
 
 
 def _check_unused(name: str, site: Site, volume: VolumeFacts, *, force: bool) -> None:
     if volume.reserved_by:
         raise UserError(
-            f"volume {name} is reserved or registered by {', '.join(volume.reserved_by)}; stop the cluster that uses"
-            " it, or run sg_persist --out --clear --param-rk=KEY DEVICE on that host"
+            f"volume {name} is reserved or registered by {', '.join(volume.reserved_by)}",
+            fix="stop the cluster that uses it, or run sg_persist --out --clear --param-rk=KEY DEVICE on that host",
         )
     if volume.used_by and not force:
         raise UserError(
-            f"volume {name} is in use at {site.name} by {', '.join(volume.used_by)}; stop using it there and run"
-            f" pairctl host remove {volume.used_by[0]} --volume {name}, or log that host out, or add --force"
+            f"volume {name} is in use at {site.name} by {', '.join(volume.used_by)}",
+            fix=f"stop using it there and run pairctl host remove {volume.used_by[0]} --volume {name}, or log that"
+            " host out, or add --force",
         )
 
 
@@ -128,5 +131,5 @@ async def _hide_and_unpair(context: Context, name: str, volumes: Mapping[Site, V
     for site in volumes:  # after a crash, the peer may still be catching up with the delete
         while (now := (await site.inspect(name)).volume) and (now.is_paired or not now.is_settled):
             if time.monotonic() > deadline:
-                raise UserError(f"the pair of volume {name} still exists at {site.name}; see pairctl health")
+                raise UserError(f"the pair of volume {name} still exists at {site.name}", fix="see pairctl health")
             await asyncio.sleep(POLL_SECONDS)

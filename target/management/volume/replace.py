@@ -101,13 +101,15 @@ async def choose_new_file(state_dir: Path, volume: VolumeConfig, old: Path | Non
         if is_moving and volume.thin and old is not None and await _run(old.is_file):
             needed_bytes = (await _run(old.stat)).st_blocks * 512
     if is_moving and (await _run(partial(shutil.disk_usage, state_dir))).free < needed_bytes:
-        raise UserError(f"{state_dir} has no space for volume {volume.name}; run the command at that site with --file")
+        raise UserError(
+            f"{state_dir} has no space for volume {volume.name}", fix="run the command at that site with --file"
+        )
     for number in range(2, MAX_GENERATED_NAMES):
         path = directory / f"{volume.name}.{number}.img"
         with suppress(UserError):
             if path != old and not await _is_in_use(path, volume, size_bytes):
                 return path
-    raise UserError(f"{directory} has no unused name for volume {volume.name}; choose one with --file")
+    raise UserError(f"{directory} has no unused name for volume {volume.name}", fix="choose one with --file")
 
 
 def _is_missing_file(path: Path) -> bool:
@@ -120,11 +122,13 @@ async def prepare_new_file(path: Path, volume: VolumeConfig, size_bytes: int, *,
     Raises UserError.
     """
     if await _is_in_use(path, volume, size_bytes) and not overwrite:
-        raise UserError(f"--file {path} has data; choose another file, or add --overwrite to discard it")
+        raise UserError(f"--file {path} has data", fix="choose another file, or add --overwrite to discard it")
     try:
         await _run(partial(_create_if_empty, path, size_bytes), NEW_DISK_TIMEOUT_SECONDS)
     except OSError as error:
-        raise UserError(f"{path}: {error.strerror or 'the disk does not respond'}; choose another --file") from None
+        raise UserError(
+            f"{path}: {error.strerror or 'the disk does not respond'}", fix="choose another --file"
+        ) from None
 
 
 async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
@@ -138,7 +142,9 @@ async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
             if not size:
                 return None
             if size != size_bytes:
-                raise UserError(f"--file {path} has {size} bytes, but the volume has {size_bytes}; name a new file")
+                raise UserError(
+                    f"--file {path} has {size} bytes, but the volume has {size_bytes}", fix="name a new file"
+                )
         return FileVolume.open(path, size_bytes, volume.block_length, read_only=True)
 
     try:
@@ -149,7 +155,7 @@ async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
         finally:
             await store.close()
     except (OSError, VolumeError) as error:
-        raise UserError(f"--file {path} cannot be read: {error}; choose another file") from None
+        raise UserError(f"--file {path} cannot be read: {error}", fix="choose another file") from None
 
 
 def _create_if_empty(path: Path, size_bytes: int) -> None:
@@ -185,7 +191,7 @@ async def hosts_held(array: Array, volume: VolumeConfig) -> AsyncIterator[None]:
     try:
         is_stalled = array.filters.is_stalled
         if not (is_stalled(volume.name) or await array.try_drain(unit) or is_stalled(volume.name)):
-            raise UserError(f"volume {volume.name}: timed out waiting for commands in flight; repeat the command")
+            raise UserError(f"volume {volume.name}: timed out waiting for commands in flight", fix="repeat the command")
         yield
     finally:
         unit.tasks.open()
@@ -249,7 +255,7 @@ async def replace_volume(context: Context, arguments: Arguments) -> JsonObject:
     options = {key: arguments.take(key, bool, False) for key in ("overwrite", "force")}
     if file is not None and not (is_here and context.is_local):
         site = context.array.config.site_name if is_here else context.array.config.peer_site_name
-        raise UserError(f"--file works only on the machine of {site}; run the command there, or omit --file")
+        raise UserError(f"--file works only on the machine of {site}", fix="run the command there, or omit --file")
     async with context.both_sites() as peer:
         if is_here:
             result = await _replace_here(context, pair.name, None if file is None else Path(file), **options)
@@ -286,7 +292,7 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
         return volumes[pairs[name].volume], pairs[name]
     if name in volumes:
         raise UserError(f"volume {name} is not replicated, so it has no second copy to rebuild from")
-    raise UserError(f"{config.site_name} has no volume {name[:40]!r}; see pairctl volume list")
+    raise UserError(f"{config.site_name} has no volume {name[:40]!r}", fix="see pairctl volume list")
 
 
 def _find_control(context: Context, pair: str) -> PairControl | None:
@@ -296,7 +302,7 @@ def _find_control(context: Context, pair: str) -> PairControl | None:
 def _require_control(context: Context, pair: str) -> PairControl:
     if (control := _find_control(context, pair)) is None:
         site = context.array.config.site_name
-        raise UserError(f"pair {pair} is offline or missing at {site}; see pairctl health there for the cause")
+        raise UserError(f"pair {pair} is offline or missing at {site}", fix="see pairctl health there for the cause")
     return control
 
 
@@ -305,13 +311,15 @@ async def _replace_here(context: Context, name: str, path: Path | None, *, overw
     configured, array = context.reloader.config, context.array
     pair = next((each for each in configured.pairs if each.name == name), None)
     if pair is None:
-        raise UserError(f"pair {name} is not configured; see pairctl volume list")
+        raise UserError(f"pair {name} is not configured", fix="see pairctl volume list")
     volume = next(each for each in (*array.config.volumes, *configured.volumes) if each.name == pair.volume)
     control, old_path = _find_control(context, name), _path_of(configured, volume)
     offline = array.units[volume.lun].offline
     status = control.status() if control is not None else None if offline is None else offline.status
     if status is None or status.state is PairState.SMPL:
-        raise UserError(f"pair {name} has not been created, so there is no second copy; run pairctl create {name}")
+        raise UserError(
+            f"pair {name} has not been created, so there is no second copy", fix=f"run pairctl create {name}"
+        )
     is_done = control is not None and await _is_replaced(context, control, old_path, path, overwrite=overwrite)
     result = {"name": volume.name, "site": configured.site_name, "is_changed": not is_done}
     result["was_armed"] = control is not None and control.replica.is_armed and not is_done
@@ -375,7 +383,7 @@ async def _is_replaced(
     if not await has_data(replica.volume):
         return True
     if wanted is not None and not overwrite:
-        raise UserError(f"--file {wanted} has data; choose another file, or add --overwrite to discard it")
+        raise UserError(f"--file {wanted} has data", fix="choose another file, or add --overwrite to discard it")
     return wanted is not None
 
 
@@ -398,7 +406,7 @@ async def _switch(context: Context, volume: VolumeConfig, pair: PairConfig, path
         if new.file != file:
             raise UserError(f"volume {volume.name} is defined by a command-line option; define it in [[volumes]]")
         if _find_control(context, pair.name) is not control:
-            raise UserError(f"a reload has changed pair {pair.name}; repeat the command")
+            raise UserError(f"a reload has changed pair {pair.name}", fix="repeat the command")
         if control is None:
             await mark_offline_replica(array, pair.name)
         else:
@@ -409,8 +417,8 @@ async def _switch(context: Context, volume: VolumeConfig, pair: PairConfig, path
         log.warning("volume %s: backing store %s -> %s", volume.name, volume.remote_url or volume.file, file)
         if (successor := _find_control(context, pair.name)) is None:
             raise UserError(
-                f"volume {volume.name} has its new file, but stays offline; see pairctl health. If another volume of"
-                f" group {pair.group} is lost too, replace that one next"
+                f"volume {volume.name} has its new file, but stays offline",
+                fix=f"see pairctl health. If another volume of group {pair.group} is lost too, replace that one next",
             )
         await start_rebuild(successor, asyncio.sleep, force=force)
     for name, replica in list(successor.group.replicas.items()) if control is None else ():
@@ -435,7 +443,7 @@ async def _wait_for_copy(context: Context, name: str) -> PairControl:
         elif now > copied_at + SETTLE_SECONDS:
             if control.replica.state is PairState.PAIR:
                 return control
-            raise UserError(f"pair {name} was suspended before the copy ended; see pairctl health for the cause")
+            raise UserError(f"pair {name} was suspended before the copy ended", fix="see pairctl health for the cause")
         await asyncio.sleep(POLL_SECONDS)
 
 
@@ -444,4 +452,6 @@ async def _arm(control: PairControl) -> None:
         await control.request(PairRequest(PairVerb.SPLIT, control.serial))
     except PairRefused as refused:
         name = control.replica.identity.name
-        raise UserError(f"the quorum disk is rebuilt but not armed: {refused}; run pairctl split {name}") from None
+        raise UserError(
+            f"the quorum disk is rebuilt but not armed: {refused}", fix=f"run pairctl split {name}"
+        ) from None

@@ -223,7 +223,7 @@ async def configure(context: Context, arguments: Arguments) -> JsonObject:
     mode, drop_in, new_file = settings.take("mode", str), context.drop_ins.read(_drop_in_name(name)) or {}, None
     if mode != LOCAL and find_pair(config, name) is None:
         if any(pair.name == name for pair in config.pairs):
-            raise UserError(f"another volume has a pair named {name}; choose a different name")
+            raise UserError(f"another volume has a pair named {name}", fix="choose a different name")
         group, fence = settings.take("group", str, name), settings.take("fence", str, "never")
         drop_in["pairs"] = [
             {"name": name, "volume": name, "group": group, "fence": fence, "stretched": mode == STRETCHED}
@@ -233,7 +233,7 @@ async def configure(context: Context, arguments: Arguments) -> JsonObject:
         path = base_directory(config) / file
         for other in config.volumes:
             if other.file is not None and base_directory(config) / other.file == path:
-                raise UserError(f"{path} is the file of volume {other.name}; choose another file")
+                raise UserError(f"{path} is the file of volume {other.name}", fix="choose another file")
         new_file = None if await asyncio.to_thread(os.path.lexists, path) else path
         pending = None if mode == LOCAL else Pending.IMPORT if new_file is None else Pending.CREATE
         entry = {
@@ -308,8 +308,9 @@ def _check_has_no_snapshots(context: Context, name: str) -> None:
         if each.kind is SnapshotKind.USER and each.state in (SnapshotState.VALID, SnapshotState.RESTORING):
             site = context.array.config.site_name
             raise UserError(
-                f"volume {name} has snapshots at {site}; delete them first, starting with:"
-                f" pairctl snapshot delete {each.scope} {each.name} --site {site_argument(site)}"
+                f"volume {name} has snapshots at {site}",
+                fix=f"delete them first, starting with: pairctl snapshot delete {each.scope} {each.name} --site"
+                f" {site_argument(site)}",
             )
 
 
@@ -329,12 +330,14 @@ async def drop(context: Context, arguments: Arguments) -> JsonObject:
     facts, path = describe_volume(context, volume), base_directory(config) / (volume.file or "")
     is_unpaired = control is None or (control.replica.role is PairRole.SMPL and facts.is_settled)
     if not (facts.is_managed and facts.pending and is_unpaired):
-        raise UserError(f"volume {name} is still in use; repeat the command")
+        raise UserError(f"volume {name} is still in use", fix="repeat the command")
     erase = arguments.take("erase", bool, False) and facts.is_file
 
     async def prepare(new: ArrayConfig) -> None:
         if find_volume(new, name) is not None:
-            raise UserError(f"volume {name} is also in {new.source}; delete its sections there, and repeat the command")
+            raise UserError(
+                f"volume {name} is also in {new.source}", fix="delete its sections there, and repeat the command"
+            )
         if name in context.array.volumes:
             await context.array.snapshots.erase(name, "the volume was removed")
         if erase:  # first, because no record of the file remains for a repeated command once the drop-in is gone
@@ -370,7 +373,7 @@ def _delete_file(path: Path) -> None:
 
 def _require_volume(context: Context, name: str) -> VolumeConfig:
     if (volume := find_volume(context.reloader.config, name)) is None:
-        raise UserError(f"there is no volume {name}; see pairctl volume list")
+        raise UserError(f"there is no volume {name}", fix="see pairctl volume list")
     return volume
 
 

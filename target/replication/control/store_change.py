@@ -63,7 +63,7 @@ async def hand_over_p_vol(control: PairControl) -> None:
     """Move the P-VOLs of a stretched group to the peer, if this array has them in PAIR. Raises UserError."""
     replica = control.replica
     if replica.is_active_active and replica.role is PairRole.P_VOL and not await control.group.hand_over():
-        raise UserError(f"pair {replica.identity.name}: the peer could not take over; repeat the command")
+        raise UserError(f"pair {replica.identity.name}: the peer could not take over", fix="repeat the command")
 
 
 @asynccontextmanager
@@ -81,13 +81,13 @@ async def locked_for_store_change(control: PairControl, *, force: bool) -> Async
             replica.change_lock.release()
         if isinstance(error, TimeoutError):
             raise UserError(
-                f"pair {name} is busy; repeat the command, or restart the array without that disk"
+                f"pair {name} is busy", fix="repeat the command, or restart the array without that disk"
             ) from None
         raise
     try:
         check_settled(replica)
         if replica.is_failover_ready and replica.role is PairRole.P_VOL:
-            raise UserError(f"pair {name}: the P-VOL has returned to this site; repeat the command")
+            raise UserError(f"pair {name}: the P-VOL has returned to this site", fix="repeat the command")
         if not force:
             check_dispensable(replica.record, replica.identity.serial, replica)
         for each in control.group.replicas.values():
@@ -106,7 +106,9 @@ def check_settled(replica: Replica) -> None:
     source = PairRole.P_VOL if replica.record.committed.source is Side.P_VOL else PairRole.S_VOL
     is_source = replica.role is source and not replica.record.was_in_sync
     if replica.role is PairRole.SMPL or replica.is_in_doubt or not replica.is_connected or is_source:
-        raise UserError(f"pair {replica.identity.name} is disconnected or changing; see pairctl health, then repeat")
+        raise UserError(
+            f"pair {replica.identity.name} is disconnected or changing", fix="see pairctl health, then repeat"
+        )
 
 
 async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable[None]], *, force: bool) -> None:
@@ -121,8 +123,8 @@ async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable
         except PairRefused as refused:
             if refused.refusal not in _TRANSIENT_REFUSALS or replica.peer.clock() > deadline:
                 raise UserError(
-                    f"pair {replica.identity.name} has its new store, but the resync did not start: {refused}; see"
-                    " pairctl health, then repeat the command"
+                    f"pair {replica.identity.name} has its new store, but the resync did not start: {refused}",
+                    fix="see pairctl health, then repeat the command",
                 ) from None
             await sleep(_RETRY_SECONDS)
     if len(control.group.replicas) > 1:

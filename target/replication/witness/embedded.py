@@ -245,7 +245,9 @@ class _KeyFile:
                 on_error.pop_all()
         except (OSError, sqlite3.Error) as error:
             reason = error.strerror if isinstance(error, OSError) else error
-            raise UserError(f"data directory {directory}: {reason}; use a writable directory of its own") from None
+            raise UserError(
+                f"data directory {directory}: {reason}", fix="use a writable directory of its own"
+            ) from None
         self._database = database
 
     def save(self, changes: dict[bytes, bytes]) -> None:
@@ -288,7 +290,7 @@ class EmbeddedWitness:
         except OSError as error:
             await asyncio.to_thread(self._file.close)
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
-            raise UserError(f"cannot listen on {self.address}: {reason}; use another address") from None
+            raise UserError(f"cannot listen on {self.address}: {reason}", fix="use another address") from None
         self.address = Address(self.address.host, self._server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
