@@ -53,9 +53,9 @@ COROUTINE_ASYNCIO = frozenset(
     InvalidStateError Lock LifoQueue PriorityQueue Queue QueueEmpty QueueFull QueueShutDown Semaphore Task TaskGroup
     create_task current_task gather shield wait""".split()
 )
-PURE_THIRD_PARTY = frozenset({"construct", "crc32c", "pyscsi"})
+PURE_THIRD_PARTY = frozenset({"construct", "crc32c", "msgspec", "pyscsi"})
 IMPURE_THIRD_PARTY = ("pyscsi.pyiscsi", "pyscsi.pyscsi.scsi_device")
-STORAGE_MODEL_THIRD_PARTY = frozenset({"construct", "crc32c"})
+STORAGE_MODEL_THIRD_PARTY = frozenset({"construct", "crc32c", "msgspec"})
 PROCESS_PACKAGE = "storage_model.process"
 """Process infrastructure shared by all programs, and the only package in storage_model that does I/O."""
 PROCESS_THIRD_PARTY = frozenset({"aiomqtt"})
@@ -217,7 +217,7 @@ def no_imports_of_tests_or_demo(source: SourceFile) -> Iterator[Violation]:
 
 
 def storage_model_is_self_contained(source: SourceFile) -> Iterator[Violation]:
-    """Check that ``storage_model`` is pure and uses only the standard library, construct and crc32c.
+    """Check that ``storage_model`` is pure and uses only the standard library, construct, crc32c and msgspec.
 
     Its package ``process`` may do I/O, and its only third-party library is aiomqtt.
     """
