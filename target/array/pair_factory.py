@@ -13,7 +13,6 @@ from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import PairRecord, with_rolled_back
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import PairState
-from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.volume import Volume
 from target.array.backends import (
     BackingStore,
@@ -31,18 +30,13 @@ from target.configuration.pair_parameters import (
 from target.configuration.pairs import PairConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.replication.control.assembly import PairAssembly
 from target.replication.control.control import PairControl
-from target.replication.control.group import PairGroup
-from target.replication.control.reservations import PairReservations
-from target.replication.data_path.paired_volume import PairedVolume
 from target.replication.replica.dirty_regions import DirtyRegions
-from target.replication.replica.replica import Replica, ReplicaHooks
+from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Throttle
 from target.scsi.device_server import DeviceServer
-from target.scsi.peer_commands import ActiveNexuses, PeerCommands
-from target.scsi.unit.alua_report import announce_changes
-from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
-from target.scsi.unit.reservation_effects import LocalReservations
+from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import MetadataStore
@@ -220,55 +214,28 @@ class PairFactory:
             log.warning("pair %s: dirty bitmap is missing; the next resync copies the whole volume", pair.name)
         file.reserve(volume.size_bytes)
         self._store.save_pair_parameters(pair.name, parameters, record.rolled_back)
-        dirty_regions = DirtyRegions(bitmap, file)
-        group = self._find_or_create_group(pair.group, peer, snapshots)
-        hooks = ReplicaHooks(
-            is_busy=lambda: (
-                unit.operation is not None
-                or unit.is_restoring
-                or _may_have_lost_writes(replica)
-                or self._is_reloading(pair.name)
-            ),
-            has_peer_paths=self._has_peer_paths,
-            list_hosts=lambda: self._server.lun_identities.list_users(unit),
-            on_changed=self._on_replica_changed,
-            on_access_changed=lambda: announce_changes(self._server, unit),
-            on_wwid_changed=lambda: self._announce_wwid(unit, replica),
-            on_resized=unit.on_capacity_changed,
+        assembly = PairAssembly(
+            store=self._store,
+            server=self._server,
+            link=peer.link,
+            snapshots=snapshots,
+            now=lambda: int(time.time()),
+            sleep=asyncio.sleep,
+            wait_for=_wait_shielded,
             run_in_thread=asyncio.to_thread,
         )
-        replica: Replica = Replica(
+        set_paired(volume.backing, True)
+        return assembly.create_pair(
             identity,
             volume,
             record,
-            dirty_regions,
-            group.replicas,
-            peer.link,
-            hooks,
+            DirtyRegions(bitmap, file),
+            unit=unit,
+            group=peer.find_group(pair.group) or assembly.create_group(pair.group),
             throttle=throttle,
-            grace_seconds=RECONNECT_GRACE_SECONDS,
+            is_busy=lambda replica: _may_have_lost_writes(replica) or self._is_reloading(pair.name),
+            on_changed=self._on_replica_changed,
         )
-        set_paired(volume.backing, True)
-        return self._connect(unit, replica, group)
-
-    def _connect(self, unit: LogicalUnit, replica: Replica, group: PairGroup) -> PairControl:
-        reservations = PairReservations(replica, self._store.load_pair_reservation(replica.identity.name), self._store)
-        control = PairControl(replica, group, reservations)
-        unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
-        unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
-        replica.owner.attach(ActiveNexuses(self._server, unit))
-        reservations.attach(LocalReservations(self._server, unit))
-        control.attach(PeerCommands(self._server, unit))
-        return control
-
-    def _announce_wwid(self, unit: LogicalUnit, replica: Replica) -> None:
-        is_rebuilt = replica.record.committed.empty_at == replica.identity.serial
-        self._server.set_identity(unit, UnitIdentity(replica.wwid), is_regained=is_rebuilt)
-
-    def _has_peer_paths(self) -> bool:
-        """Return True if the peer has port groups of its own, or has not reported them since this array started."""
-        peer_groups = self._server.peer_port_groups
-        return not peer_groups or peer_groups.has_groups_outside(self._server.port_groups)
 
     def _check_marker(self, identity: PairIdentity, volume: Volume, record: PairRecord) -> PairRecord:
         """Return ``record``, marked as rolled back if it is blank although the volume's file is marked as a replica."""
@@ -289,15 +256,6 @@ class PairFactory:
     def _on_replica_changed(self, replica: Replica) -> None:
         self._update_marker(replica.identity.name, replica.record)
         self._on_changed(replica)
-
-    def _find_or_create_group(self, name: str, peer: Peer, snapshots: ArraySnapshots) -> PairGroup:
-        """Return the consistency group ``name`` if ``peer`` already has it, or else a new group."""
-        group = peer.find_group(name)
-        if group is None:
-            group = PairGroup(name, self._store, _wait_shielded, lambda: int(time.time()))
-            group.enable_auto_resync(asyncio.sleep)
-            group.enable_resync_images(snapshots)
-        return group
 
     def _verify_backing_store(
         self, array: ArrayConfig, config: VolumeConfig, pair: PairConfig, volume: Volume, record: PairRecord

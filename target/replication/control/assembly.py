@@ -1,0 +1,119 @@
+"""Assembly of an array's pairs: replica, reservations and control, connected to the logical unit. [C]
+
+All I/O and clocks are injected, so the array and the in-memory tests build their pairs with the same code.
+"""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from storage_model.pair.record import PairRecord
+from storage_model.pair.replica_state import PairIdentity
+from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
+from storage_model.reservations.replicated import ReservationRecord
+from storage_model.volume import Volume
+from target.replication.control.control import PairControl
+from target.replication.control.group import PairGroup
+from target.replication.control.reservations import PairReservations, ReservationRecordStore
+from target.replication.data_path.paired_volume import PairedVolume
+from target.replication.link.interface import ReplicationLink
+from target.replication.replica.dirty_regions import DirtyRegions
+from target.replication.replica.replica import Replica, ReplicaHooks
+from target.replication.replica.replica_group import RecordStore
+from target.replication.replica.throttle import Sleep, Throttle
+from target.runtime.background_tasks import WaitWithTimeout
+from target.scsi.device_server import DeviceServer
+from target.scsi.peer_commands import ActiveNexuses, PeerCommands
+from target.scsi.unit.alua_report import announce_changes
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.reservation_effects import LocalReservations
+from target.snapshots.array_snapshots import ArraySnapshots
+
+
+class PairStore(RecordStore, ReservationRecordStore, Protocol):
+    """Persistent storage for the records and reservations of an array's pairs."""
+
+    def load_pair_reservation(self, name: str) -> ReservationRecord:
+        """Return the stored reservations of pair ``name``; empty if it has none."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PairAssembly:
+    """The services that all pairs of an array share, and the construction of groups and pairs from them."""
+
+    store: PairStore
+    server: DeviceServer
+    link: ReplicationLink
+    snapshots: ArraySnapshots
+    """Holds the resync images. Each replica's volume must be attached under ``PairIdentity.volume_name``."""
+    now: Callable[[], int]
+    """Returns the Unix time in seconds."""
+    sleep: Sleep
+    wait_for: WaitWithTimeout[Any]
+    run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]
+
+    def create_group(self, name: str) -> PairGroup:
+        """Return a new, empty consistency group."""
+        group = PairGroup(name, self.store, self.wait_for, self.now)
+        group.enable_auto_resync(self.sleep)
+        group.enable_resync_images(self.snapshots)
+        return group
+
+    def create_pair(
+        self,
+        identity: PairIdentity,
+        volume: Volume,
+        record: PairRecord,
+        dirty: DirtyRegions,
+        *,
+        unit: LogicalUnit,
+        group: PairGroup,
+        throttle: Throttle,
+        is_busy: Callable[[Replica], bool],
+        on_changed: Callable[[Replica], None],
+    ) -> PairControl:
+        """Build a replica on ``volume`` in ``group``, and route the I/O and reservations of ``unit`` through it.
+
+        Returns the pair's control, which the caller starts. Mirroring does not start while ``is_busy`` returns True, or
+        while the unit is sanitized, formatted or restored. ``on_changed`` is called after the pair's state has changed.
+        """
+        server = self.server
+        hooks = ReplicaHooks(
+            is_busy=lambda: unit.operation is not None or unit.is_restoring or is_busy(replica),
+            has_peer_paths=self._has_peer_paths,
+            list_hosts=lambda: server.lun_identities.list_users(unit),
+            on_changed=on_changed,
+            on_access_changed=lambda: announce_changes(server, unit),
+            on_wwid_changed=lambda: self._announce_wwid(unit, replica),
+            on_resized=unit.on_capacity_changed,
+            run_in_thread=self.run_in_thread,
+        )
+        replica: Replica = Replica(
+            identity,
+            volume,
+            record,
+            dirty,
+            group.replicas,
+            self.link,
+            hooks,
+            throttle=throttle,
+            grace_seconds=RECONNECT_GRACE_SECONDS,
+        )
+        reservations = PairReservations(replica, self.store.load_pair_reservation(identity.name), self.store)
+        control = PairControl(replica, group, reservations)
+        unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
+        unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
+        replica.owner.attach(ActiveNexuses(server, unit))
+        reservations.attach(LocalReservations(server, unit))
+        control.attach(PeerCommands(server, unit))
+        return control
+
+    def _announce_wwid(self, unit: LogicalUnit, replica: Replica) -> None:
+        is_rebuilt = replica.record.committed.empty_at == replica.identity.serial
+        self.server.set_identity(unit, UnitIdentity(replica.wwid), is_regained=is_rebuilt)
+
+    def _has_peer_paths(self) -> bool:
+        """Return True if the peer has port groups of its own, or has not reported them since this array started."""
+        peer_groups = self.server.peer_port_groups
+        return not peer_groups or peer_groups.has_groups_outside(self.server.port_groups)
