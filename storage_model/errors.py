@@ -26,6 +26,11 @@ class UserError(PairvolError):
         self.problem = problem
         self.fix = fix
 
+    @staticmethod
+    def of(error: Exception) -> "UserError":
+        """Return ``error`` if it is a UserError, and otherwise one whose problem is its message."""
+        return error if isinstance(error, UserError) else UserError(str(error))
+
     def within(self, context: str) -> "UserError":
         """Return this error with ``context``, such as a file or a site, before its problem."""
         return UserError(f"{context}: {self.problem}", fix=self.fix)

@@ -7,10 +7,6 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-GROUP_CAUSE = "its consistency group"
-"""The start of the cause of an intact volume that is offline only because another member of its group is."""
-RESTORE_CAUSE = "the restore of a snapshot has not finished"
-
 
 class Service(StrEnum):
     """The treatment of hosts' I/O to a volume at one site."""
@@ -25,6 +21,16 @@ class Service(StrEnum):
     OFFLINE = "offline"
     UNKNOWN = "unknown"
     """The site is not connected."""
+
+
+class CauseKind(StrEnum):
+    """The kind of cause for which a volume is not served, as far as the repair depends on it."""
+
+    OTHER = "other"
+    GROUP = "group"
+    """The volume is intact, and is offline only because another member of its consistency group is."""
+    RESTORE = "restore"
+    """The restore of a snapshot has not finished."""
 
 
 class DiskState(StrEnum):
@@ -49,6 +55,7 @@ class VolumeFacts:
     service_since: float | None = None
     cause: str = ""
     """The reason for ``service``, if the pair's status does not show it."""
+    cause_kind: CauseKind = CauseKind.OTHER
     disk: DiskState = DiskState.OK
     disk_since: float | None = None
     is_current: bool = True
@@ -178,6 +185,8 @@ class SiteFacts:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_name, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
         witness = replace(self.witness, reason="", endpoints=())
-        visible = tuple(replace(each, cause="", growth_problem="", image_problem="") for each in volumes)
+        visible = tuple(
+            replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="") for each in volumes
+        )
         isolation = self.isolation and "its state directory has failed"
         return SiteFacts(self.name, self.serial, visible, link, witness, (), (), isolation, self.isolation_since)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from storage_model.health.facts import RESTORE_CAUSE, Service
+from storage_model.health.facts import CauseKind, Service
 from storage_model.health.report import Finding, Fix, Kind
 from storage_model.health.service_findings import suggest_replacement
 from storage_model.health.snapshot_findings import check_resync_image
@@ -30,8 +30,8 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
         return
     if not (view.link.rebuild_commands or view.link.retirement):  # otherwise the site's finding has the repair
         damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
-        is_restoring = RESTORE_CAUSE in (view.volume.cause, view.remote and view.remote.cause)  # the resync follows
-        yield from damage or (() if is_restoring else _check_suspension(view, status))
+        is_restoring = CauseKind.RESTORE in (view.volume.cause_kind, view.remote and view.remote.cause_kind)
+        yield from damage or (() if is_restoring else _check_suspension(view, status))  # a resync follows a restore
     yield from check_resync_image(view)
     yield from _check_blocks(view, status)
     yield from _check_only_replica(view, status)

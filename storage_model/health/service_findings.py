@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from storage_model.health.facts import GROUP_CAUSE, RESTORE_CAUSE, DiskState, Service, VolumeFacts
+from storage_model.health.facts import CauseKind, DiskState, Service, VolumeFacts
 from storage_model.health.report import Finding, Fix, Kind, Level, site_argument
 from storage_model.health.volume_view import VolumeView
 from storage_model.pair.states import PairRole, PairState
@@ -50,8 +50,8 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
     kind, detail = Kind.NOT_SERVED, volume.cause
     if volume.service is Service.OFFLINE:
         kind, fixes = Kind.OFFLINE, (Fix(f"After fixing the cause, at {site}", "pairctl reload"),)
-        fixes += suggest_replacement(view, site) if volume.pair and not detail.startswith(GROUP_CAUSE) else ()
-    elif detail == RESTORE_CAUSE:
+        fixes += suggest_replacement(view, site) if volume.pair and volume.cause_kind is not CauseKind.GROUP else ()
+    elif volume.cause_kind is CauseKind.RESTORE:
         fixes = (Fix("To see the state of the snapshot", "pairctl snapshot list"),)
     elif volume is view.volume:
         detail = (detail + _describe_risk(view)).removeprefix("; ")

@@ -250,7 +250,7 @@ class Array:
         await self._load_history(configured)
         offline = await self._offline.open_all(configured, self._stored_pairs, configured.volumes, self._volumes)
         if offline.volumes and not (self._volumes or offline.pairs):  # nothing to serve, and no pair to report
-            raise UserError(next(iter(offline.volumes.values())))
+            raise next(iter(offline.volumes.values())).error
         config = self._config = offline.remove_from(configured)
         pairs = {pair.volume: pair for pair in config.pairs}
         for volume in config.volumes:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from storage_model.health.evaluate import evaluate_health
 from storage_model.health.facts import (
-    RESTORE_CAUSE,
+    CauseKind,
     CertificateFacts,
     DiskState,
     EndpointFacts,
@@ -42,7 +42,7 @@ from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.protocol.typed_json import decode_dataclass, encode_dataclass
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from target.array.backends import BackingStore
-from target.array.offline_volumes import OfflineSet
+from target.array.offline_volumes import OfflineCause, OfflineSet
 from target.array.served_volume import VolumeFilters
 from target.array.snapshots.exports import SnapshotExports
 from target.configuration.config import ArrayConfig
@@ -315,10 +315,21 @@ class HealthMonitor:
         )
 
     def _observe_volume(
-        self, config: VolumeConfig, unit: LogicalUnit, control: PairControl | None, offline: str | None, now: float
+        self,
+        config: VolumeConfig,
+        unit: LogicalUnit,
+        control: PairControl | None,
+        offline: OfflineCause | None,
+        now: float,
     ) -> VolumeFacts:
         name, store = config.name, self._array.volumes.get(config.name)
-        service, cause = self._find_service(unit, control) if offline is None else (Service.OFFLINE, offline)
+        if offline is not None:
+            service, cause, cause_kind = Service.OFFLINE, str(offline.error), offline.kind
+        elif unit.is_restoring:
+            service, cause = Service.REFUSED, "the restore of a snapshot has not finished"
+            cause_kind = CauseKind.RESTORE
+        else:
+            (service, cause), cause_kind = self._find_service(unit, control), CauseKind.OTHER
         disk = self._history.assess_disk(name)
         if control is not None and (control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled):
             disk = DiskState.STALLED
@@ -336,6 +347,7 @@ class HealthMonitor:
             service,
             self._history.since(("service", name), service, now),
             cause and self._array.config.site_names.apply(cause),
+            cause_kind,
             disk,
             self._history.since(("disk", name), disk, now),
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
@@ -349,8 +361,6 @@ class HealthMonitor:
 
     def _find_service(self, unit: LogicalUnit, control: PairControl | None) -> tuple[Service, str]:
         """Return the service of a volume that is online, and its cause if there is one to report."""
-        if unit.is_restoring:
-            return Service.REFUSED, RESTORE_CAUSE
         if control is None or self._array.peer is None:
             return Service.READ_WRITE, ""
         if unit.offline is not None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
 from storage_model.errors import UserError
-from storage_model.health.facts import GROUP_CAUSE
+from storage_model.health.facts import CauseKind
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_failover_ready
@@ -29,11 +29,19 @@ from target.volumes.volume_identity import generate_volume_id
 
 
 @dataclass(frozen=True, slots=True)
+class OfflineCause:
+    """The reason why a volume is offline."""
+
+    error: UserError
+    kind: CauseKind = CauseKind.OTHER
+
+
+@dataclass(frozen=True, slots=True)
 class OfflineSet:
     """The part of a configuration that cannot be served."""
 
-    volumes: Mapping[VolumeConfig, str] = field(default_factory=dict)
-    """The cause, with its fix, for each offline volume."""
+    volumes: Mapping[VolumeConfig, OfflineCause] = field(default_factory=dict)
+    """The cause for each offline volume."""
     pairs: Mapping[str, str] = field(default_factory=dict)
     """The volume name of each stored pair that gets no replica, by pair name."""
     orphans: Mapping[str, str] = field(default_factory=dict)
@@ -48,7 +56,7 @@ class OfflineSet:
         """Return a message for the operator about each offline volume and each pair without a volume."""
         return [
             *(
-                f"volume {volume.name} (LUN {volume.lun}) is offline until a reload: {cause}"
+                f"volume {volume.name} (LUN {volume.lun}) is offline until a reload: {cause.error}"
                 for volume, cause in self.volumes.items()
             ),
             *self.describe_orphans(),
@@ -100,14 +108,14 @@ class OfflineVolumes:
         volume_of = {name: pair.parameters.volume_name for name, pair in stored.items()}
         volume_of |= {pair.name: pair.volume for pair in config.pairs if pair.name in stored}
         conflicts = find_conflicts(config, stored)
-        causes = {volume_of[name]: message for name, message in conflicts.items()}
+        causes = {volume_of[name]: OfflineCause(UserError(message)) for name, message in conflicts.items()}
         for volume in (volume for volume in volumes if volume.name not in causes):
             try:
                 opened[volume.name] = await self._open_volume(volume, config)
             except (UserError, VolumeError, OSError) as error:
                 if volume.name not in volume_of.values() and self._served_files.find(volume) is None:
                     raise
-                causes[volume.name] = str(error)
+                causes[volume.name] = OfflineCause(UserError.of(error))
         causes = _extend_to_groups(config, stored, volume_of, causes)
         await self.close({name: opened.pop(name) for name in causes if name in opened})
         configured = {volume.name for volume in config.volumes}
@@ -129,9 +137,13 @@ class OfflineVolumes:
         """Raise UserError if ``offline`` has a volume or pair that is now online. A reload must not take it offline."""
         names = self.current.volume_names
         causes = [cause for volume, cause in offline.volumes.items() if volume.name not in names]
-        causes += [cause for name, cause in offline.orphans.items() if name not in self.current.pairs]
+        causes += [
+            OfflineCause(UserError(message))
+            for name, message in offline.orphans.items()
+            if name not in self.current.pairs
+        ]
         if causes:
-            raise UserError(min(causes, key=lambda cause: cause.startswith(GROUP_CAUSE)))
+            raise min(causes, key=lambda cause: cause.kind is CauseKind.GROUP).error
 
     async def fence(self, pairs: Collection[str]) -> None:
         """At startup, fence the failover-ready replicas among the offline ``pairs``. Raises MediumFailure.
@@ -185,8 +197,11 @@ _CODE = AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED
 
 
 def _extend_to_groups(
-    config: ArrayConfig, stored: Mapping[str, StoredPair], volume_of: Mapping[str, str], causes: Mapping[str, str]
-) -> dict[str, str]:
+    config: ArrayConfig,
+    stored: Mapping[str, StoredPair],
+    volume_of: Mapping[str, str],
+    causes: Mapping[str, OfflineCause],
+) -> dict[str, OfflineCause]:
     """Return ``causes``, by volume name, with every volume that shares a group of existing pairs with one of them.
 
     A part of a group must not take over or resync alone. An offline volume that is not paired yet affects no other.
@@ -199,7 +214,12 @@ def _extend_to_groups(
     while True:
         failed = {group: volume for group, volume in members if volume in extended and volume in paired}
         added = {
-            volume: f"{GROUP_CAUSE} {group} needs volume {failed[group]}; bring that volume online"
+            volume: OfflineCause(
+                UserError(
+                    f"its consistency group {group} needs volume {failed[group]}", fix="bring that volume online"
+                ),
+                CauseKind.GROUP,
+            )
             for group, volume in members
             if group in failed and volume not in extended
         }

@@ -77,7 +77,7 @@ class ArraySnapshots:
     def get_snapshots(self, volume: str) -> VolumeSnapshots:
         """Return the snapshots of an attached volume, for reading them."""
         if volume not in self.volumes:
-            raise UserError(f"volume {volume} is offline; pairctl health shows why")
+            raise UserError(f"volume {volume} is offline", fix="pairctl health shows why")
         return self.volumes[volume].chain
 
     async def attach(
@@ -298,11 +298,11 @@ class ArraySnapshots:
                 raise UserError(f"snapshot {records[0].name} is being created", fix="wait until that has finished")
             states = {each.state for each in records}
             if SnapshotState.RESTORING in states and SnapshotState.INVALID not in states:
-                raise UserError(f"snapshot {records[0].name} is being restored; complete that first")
+                raise UserError(f"snapshot {records[0].name} is being restored", fix="complete that first")
             if host := next((each.export.host for each in records if each.export is not None), ""):
                 raise UserError(
-                    f"snapshot {records[0].name} is exported to {host}; first run pairctl snapshot unexport"
-                    f" {records[0].scope} {records[0].name}"
+                    f"snapshot {records[0].name} is exported to {host}",
+                    fix=f"first run pairctl snapshot unexport {records[0].scope} {records[0].name}",
                 )
             await self._save_locked([_as_deleted(each) for each in records])
         attached = [each for each in records if each.volume in self.volumes]

@@ -65,10 +65,10 @@ class RestoredPairs:
                 except PairRefused as refused:
                     problem = f"pair {replica.identity.name} cannot be suspended for the restore: {refused}"
                     if refused.refusal not in _TRANSIENT_REFUSALS:
-                        raise UserError(f"{problem}", fix="see pairctl health") from None
+                        raise UserError(problem, fix="see pairctl health") from None
             if (waited_seconds := waited_seconds + POLL_SECONDS) > SETTLE_SECONDS:
                 problem = problem or f"pair {replica.identity.name} is resyncing"
-                raise UserError(f"{problem}", fix="repeat the command when it is in PAIR (see pairctl watch)")
+                raise UserError(problem, fix="repeat the command when it is in PAIR (see pairctl watch)")
             await sleep(POLL_SECONDS)
 
     async def _request(self, control: PairControl, verb: PairVerb, *, as_group: bool) -> None:
@@ -147,23 +147,25 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
         return
     if replica.role is PairRole.S_VOL and replica.state is not PairState.PAIR:
         raise UserError(
-            f"pair {name} is suspended, and this site has its S-VOL; first resync it (see pairctl health) or, if the"
-            f" peer is lost, run pairctl takeover {name} --force"
+            f"pair {name} is suspended, and this site has its S-VOL",
+            fix=f"first resync it (see pairctl health) or, if the peer is lost, run pairctl takeover {name} --force",
         )
     if replica.role is PairRole.S_VOL:
         if not can_swap:
-            raise UserError(f"this site has the S-VOL of pair {name}; first run pairctl takeover {name} here")
+            raise UserError(f"this site has the S-VOL of pair {name}", fix=f"first run pairctl takeover {name} here")
     elif replica.record.is_s_vol_writable:
         raise UserError(
-            f"pair {name} has a writable S-VOL, whose changes would be lost; first run pairctl resync {name}"
+            f"pair {name} has a writable S-VOL, whose changes would be lost", fix=f"first run pairctl resync {name}"
         )
     elif case is AccessCase.P_VOL_FENCE_LEVEL:
         raise UserError(
-            f"pair {name} is suspended, and its fence level blocks writes; first resync it or, if the peer is lost, run"
-            f" pairctl takeover {name} --force"
+            f"pair {name} is suspended, and its fence level blocks writes",
+            fix=f"first resync it or, if the peer is lost, run pairctl takeover {name} --force",
         )
     elif case not in (AccessCase.P_VOL, AccessCase.SMPL) or replica.current.data is not DataState.UP_TO_DATE:
-        raise UserError(f"the replica of pair {name} at this site is not current; first repair it (see pairctl health)")
+        raise UserError(
+            f"the replica of pair {name} at this site is not current", fix="first repair it (see pairctl health)"
+        )
 
 
 def is_left_behind(replica: Replica) -> bool:

@@ -131,15 +131,15 @@ class Restores:
             if record.state is SnapshotState.INVALID:
                 fix = "release the half-restored volumes" if record.is_restore_unfinished else "remove it"
                 raise UserError(
-                    f"snapshot {record.name} of volume {record.volume} is invalid: {record.problem}; to {fix}, run"
-                    f" pairctl snapshot delete {names}"
+                    f"snapshot {record.name} of volume {record.volume} is invalid: {record.problem}",
+                    fix=f"to {fix}, run pairctl snapshot delete {names}",
                 )
             others = [each.records[0] for each in self.running.values() if record.volume in each.volumes]
             other = others[0] if others else self.find_unfinished(record.volume)
             if other is not None and other.number != record.number:
                 raise UserError(
-                    f"volume {record.volume} is being restored to snapshot {other.name}; first complete that with"
-                    f" pairctl snapshot restore {other.scope} {other.name}"
+                    f"volume {record.volume} is being restored to snapshot {other.name}",
+                    fix=f"first complete that with pairctl snapshot restore {other.scope} {other.name}",
                 )
         check_no_operation(self._array, volumes)
         for config in self._array.config.volumes:
@@ -165,8 +165,9 @@ class Restores:
                 log.error("%s", message)
                 raise UserError(message) from None
             self._release(units, pairs)
-            fix = "" if ";" in str(error) else "; see pairctl snapshot list and pairctl health"
-            raise UserError(f"{restore.label} was not restored: {error}{fix}") from None
+            cause = UserError.of(error)
+            fix = cause.fix or "see pairctl snapshot list and pairctl health"
+            raise UserError(f"{restore.label} was not restored: {cause.problem}", fix=fix) from None
         pairs.to_resync = pairs.controls
         self._release(units, pairs)
 

@@ -70,7 +70,7 @@ def find_snapshot(
         raise UserError(f"{name} has no snapshot {snapshot[:40]} at {site}{hint}")
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))
-        raise UserError(f"several snapshots are called {snapshot}; instead of {name}, give one of {scopes}")
+        raise UserError(f"several snapshots are called {snapshot}", fix=f"instead of {name}, give one of {scopes}")
     if len(array.snapshots.list_records(number=records[0].number)) > len(records):
         scope = records[0].scope
         raise UserError(f"snapshot {snapshot} covers all of {scope}", fix=f"give {scope} instead of {name}")

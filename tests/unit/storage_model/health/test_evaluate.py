@@ -9,7 +9,7 @@ import pytest
 from initiator_shim.pairctl.health_view import format_health, format_status
 from storage_model.health.evaluate import evaluate_health, select_pairs
 from storage_model.health.facts import (
-    GROUP_CAUSE,
+    CauseKind,
     CertificateFacts,
     DiskState,
     EndpointFacts,
@@ -168,7 +168,7 @@ def test_offline_replica_is_no_service_at_its_site_and_a_risk_at_the_other() -> 
 
 
 def test_no_new_disk_is_suggested_for_a_volume_that_is_offline_because_of_its_group() -> None:
-    offline = replace(DB, service=Service.OFFLINE, cause=f"{GROUP_CAUSE} shop needs volume logs")
+    offline = replace(DB, service=Service.OFFLINE, cause="shop needs logs", cause_kind=CauseKind.GROUP)
     assert commands(evaluate(with_volume(PARIS, offline), BERLIN, SUSPENDED)) == ["pairctl reload"]
 
 
