@@ -24,7 +24,6 @@ from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import backing_size_bytes
-from target.array.fault_control.fault_files import FaultFileWatcher, read_fault_files
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_access_rules, load_link_security, load_web_token, load_witness
 from target.configuration.document import describe_changes
@@ -84,9 +83,8 @@ class Reloader:
     It runs one reload at a time. ``config`` is the latest accepted configuration, which includes offline volumes.
     """
 
-    def __init__(self, array: Array, faults: FaultFileWatcher, read_config: ConfigReader) -> None:
+    def __init__(self, array: Array, read_config: ConfigReader) -> None:
         self._array = array
-        self._faults = faults
         self._read_config = read_config
         self._lock = asyncio.Lock()
         self._threads = WorkerThreads(1, "pairvol-config")
@@ -151,7 +149,6 @@ class Reloader:
         old = {} if drop_ins is None else await self._threads.run(drop_ins.store.read_all)
         new = {name: document for name, document in {**old, **changes}.items() if document is not None}
         config = await self._threads.run(partial(self._read_config, new))
-        read_fault_files(config)
         if prepare is not None:
             await prepare(config)
         sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
@@ -169,7 +166,6 @@ class Reloader:
         if drop_ins is not None:
             drop_ins.documents = new
         self._config = config
-        self._faults.watch(config)
         await self.record_luns()
 
     async def record_luns(self) -> None:

@@ -26,7 +26,6 @@ from storage_model.process.tcp import log_accept_failures
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
-from target.array.fault_control.fault_files import FaultFileWatcher, read_fault_files
 from target.array.reload import Reloader
 from target.cli.control_socket import send_command, serving_commands
 from target.configuration.access import check_luns, parse_access_option, parse_discovery_option
@@ -98,8 +97,6 @@ volume settings for --volume (a [[volumes]] section has equivalent keys):
   name=NAME        the volume's name (default: volume0, volume1, ...)
   vendor=TEXT      the vendor in the INQUIRY data (default: PAIRVOL); likewise product=TEXT and revision=TEXT
   quorum           mark the volume as a cluster's quorum disk
-  faults=PATH      inject the faults in this file, which is read again when it changes. Each line is one fault,
-                   such as fail,on=read,lba=100; pairctl fault --help lists the syntax
 
 access rule settings for --access (an [[access]] section uses '_' for '-', and the lists addresses, luns and volumes):
   initiator=PATTERN        match this iSCSI name or shell pattern (default: *)
@@ -402,7 +399,7 @@ def _config_from_options(options: argparse.Namespace, state_dir: str | None) -> 
 
 
 def _check_config(config: ArrayConfig) -> None:
-    """Run ``--check``: validate the secrets, certificates and fault files. Raises UserError."""
+    """Run ``--check``: validate the secrets and certificates. Raises UserError."""
     load_access_rules(config.access, config.discovery, config.volumes)
     if config.remote_copy is not None:
         load_link_security(config.remote_copy)
@@ -410,7 +407,6 @@ def _check_config(config: ArrayConfig) -> None:
             load_witness(config.witness, config.remote_copy.peer.host)
     if config.web is not None:
         load_web_token(config.web)
-    read_fault_files(config)
 
 
 @dataclass
@@ -433,11 +429,9 @@ async def running_array(
     if options.config or config.state_dir:
         import_deferred_modules()
     log_accept_failures(log)
-    read_fault_files(config)  # validate before any file is created
     running = RunningArray(array := Array(config), testbed := Testbed(records=control_address is not None), "")
     testbed.attach(array)
-    faults = FaultFileWatcher(array)
-    reloader = Reloader(array, faults, partial(build_configuration, options))
+    reloader = Reloader(array, partial(build_configuration, options))
     management = ManagementService(array, reloader)
     with log_site_names(lambda: array.config.site_names):
         await array.start()
@@ -446,7 +440,6 @@ async def running_array(
         reloading = asyncio.create_task(reloader.reload_on(hang_up))
         try:
             testbed.start()
-            faults.start(config)
             await reloader.record_luns()
             async with (
                 _serve_joins(management, config),
@@ -456,7 +449,6 @@ async def running_array(
             ):
                 yield running
         finally:
-            faults.stop()
             await testbed.stop()
             await management.stop()
             reloading.cancel()

@@ -114,7 +114,6 @@ def volume_table(volume: VolumeConfig) -> Document:
         removable=volume.removable or None,
         encrypted=volume.encrypted or None,
         quorum=volume.quorum or None,
-        faults=volume.faults,
         pending=volume.pending and volume.pending.value,
         **volume.inquiry_fields,
     )

@@ -60,8 +60,6 @@ class VolumeConfig:
     encrypted: bool = False
     """Whether the data is encrypted at rest. The key is stored beside the volume's file; SANITIZE can replace it."""
     memory: bool = False
-    faults: str | None = None
-    """The path of a file of faults to inject, in the syntax of ``storage_model.fault``."""
     rbd: str | None = None
     """The Ceph RBD image that backs the volume, as ``POOL/IMAGE``; opened with ``ceph_conf`` and ``ceph_user``."""
     ceph_conf: str | None = None
@@ -86,11 +84,11 @@ class VolumeConfig:
 
 
 _VALUE_KEYS = (
-    *("file", "block", "physical", "name", "faults", "rbd", "ceph-conf", "ceph-user", "nbd"),
+    *("file", "block", "physical", "name", "rbd", "ceph-conf", "ceph-user", "nbd"),
     *_INQUIRY_FIELD_LENGTHS,
 )
 _VALUE_USAGE = (
-    "file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH, rbd=POOL/IMAGE, nbd=URI, vendor=TEXT,"
+    "file=PATH, block=512|4096, physical=SIZE, name=NAME, rbd=POOL/IMAGE, nbd=URI, vendor=TEXT,"
     " product=TEXT, revision=TEXT"
 )
 _FLAG_KEYS = ("memory", "thin", "full", "write-protected", "removable", "encrypted", "quorum")
@@ -141,7 +139,6 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
         encrypted="encrypted" in options,
         physical_block_length=_check_physical_length(physical, block_length, where),
         memory="memory" in options,
-        faults=options.get("faults"),
         rbd=options.get("rbd"),
         ceph_conf=options.get("ceph-conf"),
         ceph_user=options.get("ceph-user"),
@@ -193,7 +190,6 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
     removable = table.take("removable", bool, False)
     encrypted = table.take("encrypted", bool, False)
     memory = table.take("memory", bool, False)
-    faults = table.take("faults", str)
     remote = {key: table.take(key, str) for key in ("rbd", "ceph_conf", "ceph_user", "nbd")}
     physical = _check_physical_length(table.take("physical", int), block_length, table.key_location("physical"))
     pending = _parse_pending(table)
@@ -222,7 +218,6 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
         encrypted=encrypted,
         physical_block_length=physical,
         memory=memory,
-        faults=faults,
         pending=pending,
         **remote,
         **inquiry,

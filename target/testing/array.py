@@ -18,7 +18,6 @@ from storage_model.options.secret import make_secret
 from storage_model.process.loop_thread import LoopThread
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
-from target.array.fault_control.fault_files import FaultFileWatcher, read_fault_files
 from target.cli.array import load_configuration
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import MAX_PORTAL_GROUPS
@@ -58,21 +57,17 @@ class IscsiArray:
         """The URL of each volume at the first port, as ``iscsi://HOST:PORT/TARGET/LUN`` for libiscsi and QEMU."""
 
     async def _start(self, config: ArrayConfig) -> None:
-        read_fault_files(config)  # validate before any file is created
         self.array = Array(config)
         """The underlying ``Array``. It is not thread-safe; use it only from :attr:`thread`."""
         self._testbed.attach(self.array)
-        self._fault_files = FaultFileWatcher(self.array)
         await self.array.start()
         try:
             self._testbed.start()
-            self._fault_files.start(config)
         except BaseException:
             await self._stop()
             raise
 
     async def _stop(self) -> None:
-        self._fault_files.stop()
         await self._testbed.stop()
         await self.array.stop()
 
@@ -157,7 +152,7 @@ class IscsiArray:
         self.thread.call(partial(self._testbed.clear_unit_attentions, initiator_name, isid))
 
     def fault(self, text: str, **options: Option) -> InjectedFault:
-        """Inject a fault in the syntax of a fault file, such as ``"lose-reply,on=write"``, with further ``options``."""
+        """Inject a fault given as text, such as ``"lose-reply,on=write"``, with further ``options``."""
         if isinstance(port := options.get("port"), Port):
             options["port"] = self.port(port).number
         fault = parse_fault(format_fault(text, options), "fault")

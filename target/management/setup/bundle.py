@@ -20,7 +20,7 @@ _WITNESS_FILES = {
     "private_key_file": "witness.key",
     "password_file": "witness.password",
 }
-_LOCAL_VOLUME_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user", "faults")
+_LOCAL_VOLUME_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user")
 _SECTIONS = {
     "admin": ("access",),
     "host": ("access",),

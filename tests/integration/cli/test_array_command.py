@@ -448,32 +448,6 @@ def test_version(module: str) -> None:
     assert run("--version", module=module).stdout.endswith(f" {__version__}\n")
 
 
-async def test_fault_file_is_applied_at_startup_and_on_change(tmp_path: Path) -> None:
-    """An invalid fault file is logged and leaves the active faults unchanged."""
-    faults = tmp_path / "faults"
-    arguments = *ANY, "--volume", f"64MiB,faults={faults}"
-    assert_user_error(arguments, f"fault file {faults}: No such file")
-    faults.write_text("fail,on=raed")
-    assert_user_error(arguments, f"{faults}:1: ", "raed")
-    faults.write_text("fail,on=read,lba=7  # a bad block\n")
-    async with running_array(tmp_path, *arguments) as array:
-        session = await array.connect()
-
-        async def status() -> int:
-            return (await session.execute(0, b"\x28\0\0\0\0\x07\0\0\x01\0", b"", 512)).status
-
-        async def read_succeeds() -> bool:
-            return await status() == ScsiStatus.GOOD
-
-        assert await status() == ScsiStatus.CHECK_CONDITION
-        faults.write_text("")
-        await wait_until(read_succeeds, what="the fault to be cleared")
-        faults.write_text("what\n")
-        await wait_until(lambda: f"{faults}:1: invalid fault kind 'what'" in array.log, what="the error in the log")
-        assert await read_succeeds()
-        await session.logout()
-
-
 async def test_pairctl_fault_requires_allow_faults(tmp_path: Path) -> None:
     """Injected faults affect every host that uses the volume, so they are disabled by default."""
     async with running_array(tmp_path, *ANY, "--volume", "64MiB") as array:

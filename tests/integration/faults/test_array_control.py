@@ -227,13 +227,6 @@ def test_invalid_command_is_rejected_before_it_is_sent(iscsi_array: IscsiArray, 
         iscsi_array.device().send(cdb, **options)
 
 
-def test_fault_file_of_a_volume_applies_to_a_fixture(iscsi_array_factory: ArrayFactory, tmp_path: Path) -> None:
-    (file := tmp_path / "faults").write_text("busy,port=2")
-    with pytest.raises(UserError, match="no port 2"):
-        iscsi_array_factory(f"1M,faults={file}")
-    assert read(iscsi_array_factory(f"1M,faults={file}", ports=2).device(port=2)).status is ScsiStatus.BUSY
-
-
 def test_use_of_a_closed_array_is_explained() -> None:
     with start_array() as array:
         pass

@@ -27,7 +27,6 @@ def load(directory: Path, *volumes: str) -> ArrayConfig:
 
 def reload(array: IscsiArray, config: ArrayConfig) -> None:
     array.thread.run(reload_array(array.array, config))
-    array.thread.call(lambda: array._fault_files.watch(config))
 
 
 def test_command_that_is_aborted_while_held_does_not_use_up_another_fault(iscsi_array: IscsiArray) -> None:
@@ -118,10 +117,8 @@ def test_power_cut_discards_the_writes_to_a_volume_that_a_reload_added(tmp_path:
 
 
 def test_new_volume_does_not_inherit_the_faults_of_its_lun(tmp_path: Path) -> None:
-    (tmp_path / "faults").write_text("busy")
-    with IscsiArray(load(tmp_path, 'name = "a", faults = "faults"')) as array:
+    with IscsiArray(load(tmp_path, 'name = "a"')) as array:
+        array.busy(lun=0)
         assert read(array.device(host="a")).status is ScsiStatus.BUSY
-        reload(array, load(tmp_path, 'name = "b", faults = "faults"'))
-        assert read(array.device(host="b")).status is ScsiStatus.BUSY
-        reload(array, load(tmp_path, 'name = "c"'))
-        assert read(array.device(host="c")).is_good
+        reload(array, load(tmp_path, 'name = "b"'))
+        assert read(array.device(host="b")).is_good

@@ -13,7 +13,6 @@ from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.protocol.management import JsonObject
 from target.array.array import Array
-from target.array.fault_control.fault_files import FaultFileWatcher
 from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document
 from target.configuration.drop_ins import Document, merge_drop_ins
@@ -40,7 +39,7 @@ class Site:
     async def restart(self) -> None:
         await self.stop()
         self.array = Array(self._read_config(DropInStore(self.state).read_all()))
-        reloader = Reloader(self.array, FaultFileWatcher(self.array), self._read_config)
+        reloader = Reloader(self.array, self._read_config)
         self._context = ManagementService(self.array, reloader).new_context("a test", is_local=True)
         await self.array.start()
         self._running.push_async_callback(self.array.stop)

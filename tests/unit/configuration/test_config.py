@@ -299,7 +299,7 @@ def test_invalid_volume_option_is_rejected(option: str) -> None:
 @pytest.mark.parametrize(
     ("option", "line"),
     [
-        ("1MiB,fast", "'fast' is not one of file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH,"
+        ("1MiB,fast", "'fast' is not one of file=PATH, block=512|4096, physical=SIZE, name=NAME,"
          " rbd=POOL/IMAGE, nbd=URI, vendor=TEXT, product=TEXT, revision=TEXT, memory, thin, full,"
          " write-protected, removable, encrypted, quorum"),
         ("1MiB,full,full", "full is given twice"),

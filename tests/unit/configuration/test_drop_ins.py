@@ -76,7 +76,6 @@ name = "a"
 size = "1G"
 physical = 4096
 quorum = true
-faults = "/faults"
 pending = "create"
 [[volumes]]
 name = "b"

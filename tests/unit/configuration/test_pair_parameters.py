@@ -98,7 +98,7 @@ OTHER_KEYS = {
     "may differ between the arrays and change at a restart without affecting a pair's data": """
         array.site remote_copy.peer_site remote_copy.wait_for_peer
         array.iqn array.portals array.background_rate array.copy_rate array.allow_faults pairs.copy_rate
-        volumes.lun volumes.ldev volumes.faults volumes.ceph_conf volumes.ceph_user volumes.pending
+        volumes.lun volumes.ldev volumes.ceph_conf volumes.ceph_user volumes.pending
         remote_copy.listen remote_copy.peer remote_copy.second_peer remote_copy.key_file
         remote_copy.second_key_env remote_copy.second_key_file remote_copy.key_env remote_copy.certificate_file
         remote_copy.private_key_file remote_copy.ca_file

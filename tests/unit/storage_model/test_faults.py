@@ -150,7 +150,7 @@ def test_any_text_is_parsed_or_rejected_with_a_user_error(effect: str, options: 
     assert fault.match.types
 
 
-def test_fault_file_skips_comments_and_rejects_bad_or_excess_lines() -> None:
+def test_fault_list_skips_comments_and_rejects_bad_or_excess_lines() -> None:
     faults = parse_faults("# none yet\n\nbusy # for now\nfull\n", "faults", lun=3)
     assert [(str(each), each.match.lun) for each in faults] == [("busy", 3), ("full", 3)]
     with pytest.raises(UserError, match=r"^faults:2: invalid fault kind 'fial'"):
