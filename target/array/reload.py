@@ -78,7 +78,7 @@ class DropIns:
 
 
 class Reloader:
-    """The only path for changes of the configuration: SIGHUP, ``--reload`` and the management commands.
+    """The only path for changes of the configuration: SIGHUP and the management commands call :meth:`apply`.
 
     It runs one reload at a time. ``config`` is the latest accepted configuration, which includes offline volumes.
     """
@@ -108,16 +108,10 @@ class Reloader:
         """Reload whenever ``signal`` is set, until cancelled. Signals that arrive during a reload cause one more."""
         while await signal.wait():
             signal.clear()
-            await self.reload()
-
-    async def reload(self) -> str | None:
-        """Read the configuration again and apply it. Log the result; return None or the error message."""
-        try:
-            await self.apply({})
-        except UserError as error:
-            log.error("%s", error)
-            return str(error)
-        return None
+            try:
+                await self.apply({})
+            except UserError as error:
+                log.error("%s", error)
 
     async def apply(self, changes: DropInChanges, prepare: Preparation | None = None) -> list[str]:
         """Make ``changes`` to the drop-ins and reload. Return one line for each setting that has changed.
@@ -154,7 +148,7 @@ class Reloader:
         sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
         try:
             await self._write(changes)
-            await reload_array(self._array, config)
+            await _reload_array(self._array, config)
         except Exception:
             # A volume that has grown keeps its drop-in, because it could not be opened again with the old size.
             volumes = self._array.volumes.items()
@@ -183,7 +177,7 @@ class Reloader:
             await self._threads.run(partial(self.drop_ins.store.write, changes))
 
 
-async def reload_array(array: Array, config: ArrayConfig) -> None:
+async def _reload_array(array: Array, config: ArrayConfig) -> None:
     """Apply the reloadable parts of ``config``: volumes, pairs, access rules, the link, the witness and others.
 
     Raises UserError if any other setting has changed, and UserError or VolumeError if a change cannot be applied.

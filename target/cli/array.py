@@ -27,7 +27,6 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
 from target.array.reload import Reloader
-from target.cli.control_socket import send_command, serving_commands
 from target.configuration.access import check_luns, parse_access_option, parse_discovery_option
 from target.configuration.config import (
     DEFAULT_PORTAL,
@@ -125,12 +124,12 @@ signals:
   SIGINT   stop
   SIGTERM  request a logout from all initiators, then stop
   SIGHUP   reload --config while serving: add, remove or grow volumes, and update pairs, access rules, portals, the
-           link, the witness, secrets, copy rates, ALUA states and redirects. --reload does the same, but waits for
-           the result and prints any error
+           link, the witness, secrets, copy rates, ALUA states and redirects. pairctl reload does the same, but
+           waits for the result and prints any error
 
 exit status:
-  0  stopped by a signal, or --check or --reload succeeded
-  2  invalid arguments or configuration, a startup failure, or a rejected reload
+  0  stopped by a signal, or --check succeeded
+  2  invalid arguments or configuration, or a startup failure
 """
 
 
@@ -246,7 +245,7 @@ def _add_fault_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options for the state directory, monitoring, tracing, checking and reloading."""
+    """Add the options for the state directory, monitoring, tracing and checking."""
     parser.add_argument(
         "--state-dir",
         metavar="DIR",
@@ -268,10 +267,6 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
         help="cdb: log each SCSI command; FILE.pcapng: capture the iSCSI traffic for Wireshark; repeatable",
     )
     parser.add_argument("--check", action="store_true", help="check that the array would start and serve all volumes")
-    parser.add_argument("--control-socket", metavar="PATH", help="accept --reload requests on this Unix socket")
-    parser.add_argument(
-        "--reload", action="store_true", help="reload the array that runs with --control-socket; wait for the result"
-    )
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
     parser.add_argument(
         "--log-level",
@@ -444,7 +439,6 @@ async def running_array(
             async with (
                 _serve_joins(management, config),
                 _serve_web_ui(management.new_context("the web UI"), config.web),
-                serving_commands(options.control_socket, {"reload": reloader.reload}),
                 _serve_fault_control(testbed, control_address) as running.control_url,
             ):
                 yield running
@@ -537,21 +531,6 @@ async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIter
         await server.stop()
 
 
-def _request_reload(options: argparse.Namespace) -> int:
-    """Run ``--reload``, and return the exit status. Raises UserError."""
-    if options.control_socket is None:
-        raise UserError("--reload requires --control-socket PATH, with the path that the running array was given")
-    defaults = vars(argument_parser().parse_args(["--reload", f"--control-socket={options.control_socket}"]))
-    if vars(options) != defaults:
-        raise UserError("--reload takes only --control-socket; the running array keeps the options it was started with")
-    try:
-        send_command(options.control_socket, "reload")
-    except KeyboardInterrupt:  # the reload continues in the array
-        return 128 + signal.SIGINT
-    print("configuration reloaded")
-    return 0
-
-
 def _raise_descriptor_limit() -> None:
     """Raise the soft limit on file descriptors to the hard limit, but at most to ``MAX_DESCRIPTORS``.
 
@@ -579,15 +558,13 @@ def _run(arguments: list[str] | None) -> int:
             if options.example is not None:
                 print(find_examples()[options.example].read_text(encoding="utf-8"), end="")
                 return 0
-            if options.reload:
-                return _request_reload(options)
             config = build_configuration(options)
             if options.check:
                 from target.cli.check import check_start  # imports the replication code
 
                 _parse_fault_control(options, config)
                 _check_config(config)
-                asyncio.run(check_start(config, options.control_socket))
+                asyncio.run(check_start(config))
                 print(f"{config.source}: configuration is valid")
                 return 0
             configure_logging(options.log_level)

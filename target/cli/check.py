@@ -41,7 +41,7 @@ from target.volumes.system_modules import import_system_module
 from target.volumes.volume_identity import check_unique_volume_ids
 
 
-async def check_start(config: ArrayConfig, control_socket: str | None) -> None:
+async def check_start(config: ArrayConfig) -> None:
     """Raise UserError if the array would not start with ``config``, or would not serve all of its volumes."""
     state_dir = None if config.state_dir is None else Path(config.state_dir)
     is_running = state_dir is not None and probe_state_directory(state_dir)
@@ -57,10 +57,9 @@ async def check_start(config: ArrayConfig, control_socket: str | None) -> None:
         from target.events.mqtt import EventBus  # imported lazily, as in a start
 
         EventBus(config.broker, config.serial)
-    outputs = [("--trace", path) for path in config.trace if path != "cdb"] + [("--control-socket", control_socket)]
-    for option, path in outputs:
-        if path is not None and not os.access(Path(path).parent, os.W_OK):
-            raise UserError(f"{option} {path}: its directory is missing or not writable")
+    for path in config.trace:
+        if path != "cdb" and not os.access(Path(path).parent, os.W_OK):
+            raise UserError(f"--trace {path}: its directory is missing or not writable")
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from target.runtime.event_loop import new_event_loop
 from target.runtime.signals import handle_signals
 
 _DEFAULTS = {"portal": "127.0.0.1:0", "volume": "64MiB", "fault_control": "127.0.0.1:0"}
-_UNSUPPORTED = ("check", "reload", "example")
+_UNSUPPORTED = ("check", "example")
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _NOT_EXECUTABLE, _NOT_FOUND = 126, 127  # the exit statuses of a shell
 

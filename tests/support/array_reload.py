@@ -1,4 +1,4 @@
-"""A single array whose configuration file a test rewrites and reloads."""
+"""Reloads of a single array: by SIGHUP after a rewrite of its configuration file, or in the test's process."""
 
 import os
 import signal
@@ -7,10 +7,18 @@ from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.waiting import wait_until
+from target.array.array import Array
+from target.array.reload import Reloader
+from target.configuration.config import ArrayConfig
 from tests.support.array_process import ArrayProcess
 
 ARRAY = '[array]\nportals = ["127.0.0.1:0"]\n'
 VOLUME = '[[volumes]]\nname = "v{0}"\nlun = {0}\nfile = "v{0}.img"\nsize = "{1}MiB"\n'
+
+
+async def reload_array(array: Array, config: ArrayConfig) -> None:
+    """Reload an array of this process as if its configuration file now held ``config``. Raises UserError."""
+    await Reloader(array, lambda drop_ins: config).apply({})
 
 
 @dataclass

@@ -20,12 +20,12 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.array import array as array_module
 from target.array.array import Array
-from target.array.reload import reload_array
 from target.configuration.config import ArrayConfig, parse_config
 from target.scsi.unit.task import ScsiTask
 from target.state.metadata_store import MetadataStore
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
+from tests.support.array_reload import reload_array
 
 ARRAY = """
 [array]

@@ -7,11 +7,11 @@ import pytest
 from initiator_shim.pairctl.__main__ import main as pairctl
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import TaskAttribute
-from target.array.reload import reload_array
 from target.cli.array import load_configuration
 from target.configuration.config import ArrayConfig
 from target.scsi.unit.task import OUTCOME_UNKNOWN, ScsiTask, TaskOutcome
 from target.testing import CommandTimeout, IscsiArray, ScsiStatus, SessionLost, UnusedFaultWarning, start_array
+from tests.support.array_reload import reload_array
 from tests.support.fault_commands import read, read_cdb, read_letters, write, write_cdb
 
 WRITE_ATOMIC = "9c 00 0000000000000008 0000 0001 00 00"

@@ -15,10 +15,10 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.array import array as array_module
 from target.array.array import Array
-from target.array.reload import reload_array
 from target.configuration.config import ArrayConfig, parse_config
 from target.scsi.unit.task import ScsiTask
 from target.volumes.file_volume import FileVolume
+from tests.support.array_reload import reload_array
 
 ARRAY = """
 [array]

@@ -18,12 +18,12 @@ from storage_model.standards.scsi_sanitize import SANITIZE_IMMED, Overwrite, San
 from storage_model.standards.scsi_task import ScsiStatus
 from target.array.array import Array
 from target.array.backends import is_stalled
-from target.array.reload import reload_array
 from target.cli.check import check_start
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory
 from target.volumes.file_volume import FileVolume
+from tests.support.array_reload import reload_array
 from tests.support.loop_device import AttachLoop
 from tests.support.snapshot_array import (
     FILE,
@@ -173,14 +173,14 @@ async def test_array_without_a_state_directory_leaves_no_side_files(tmp_path: Pa
 async def test_array_without_the_state_directory_does_not_write_to_the_file(tmp_path: Path, number: int) -> None:
     for attempt in (
         Array(make_config(tmp_path, state=None)).start(),
-        check_start(make_config(tmp_path, state=None), None),
+        check_start(make_config(tmp_path, state=None)),
     ):
         with pytest.raises(UserError, match=r"volume v: it has snapshots, .* rm -r .*v\.img\.snapshots$"):
             await attempt
     for state in (None, "another"):
         async with running(tmp_path, FILE + "write_protected = true\n", state=state):
             pass
-    await check_start(make_config(tmp_path), None)
+    await check_start(make_config(tmp_path))
     async with running(tmp_path) as array:
         assert await read_snapshot(array, number) == OLD
 
