@@ -81,13 +81,10 @@ __all__ = [
     "UnusedFaultWarning",
     "UserError",
     "Witness",
-    "array_with",
     "running_witness",
     "start_array",
 ]
 
-array_with = start_array
-"""The former name of :func:`start_array`."""
 
 ArrayFactory: TypeAlias = Callable[..., IscsiArray]
 """The type of the ``iscsi_array_factory`` fixture: a function with the signature of :func:`start_array`."""
