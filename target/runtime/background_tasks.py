@@ -20,15 +20,15 @@ On timeout it raises TimeoutError and leaves the task running.
 
 
 class BackgroundTasks:
-    """The set of running background tasks of a pair. It logs their failures.
+    """The set of running background tasks of one owner. It logs their failures.
 
-    It also keeps the tasks from being garbage collected, because asyncio holds only weak references. The set stays
-    small, because a pair rejects new requests while one is in progress.
+    It also keeps the tasks from being garbage collected, because asyncio holds only weak references. The owner must
+    limit their number.
     """
 
     def __init__(self, label: str) -> None:
         self.label = label
-        """The pair names to show in log lines."""
+        """The prefix of the log lines, such as ``pair data0`` or ``witness``."""
         self._tasks: dict[Task[Any], None] = {}  # ordered, so that simulated runs are repeatable
 
     def __bool__(self) -> bool:
@@ -44,7 +44,7 @@ class BackgroundTasks:
         self._tasks.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, PairRefused):
-            log.error("pair %s: %s", self.label, error if isinstance(error, VolumeError) else repr(error))
+            log.error("%s: %s", self.label, error if isinstance(error, VolumeError) else repr(error))
 
     async def stop(self) -> None:
         """Cancel all tasks and wait for them to end."""

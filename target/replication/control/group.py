@@ -103,7 +103,7 @@ class PairGroup:
     def add(self, pair: Pair) -> None:
         """Add a pair to this consistency group. Call before the pair is advertised to the peer."""
         self.pairs[pair.replica.identity.name] = pair
-        self.requests.tasks.label = ", ".join(self.pairs)
+        self.requests.tasks.label = f"pair {', '.join(self.pairs)}"
         self._prepare_pair(pair)
 
     def remove(self, name: str) -> None:

@@ -26,7 +26,7 @@ class Pair:
     def __init__(self, replica: Replica, reservations: PairReservations | None, wait_for: WaitWithTimeout[int]) -> None:
         self.replica = replica
         self.reservations = reservations
-        self.tasks = BackgroundTasks(replica.identity.name)
+        self.tasks = BackgroundTasks(f"pair {replica.identity.name}")
         self.p_vol = PrimaryVolume(replica)
         self.s_vol = SecondaryVolume(replica)
         self.intent_cleaner = IntentCleaner(replica.dirty, self.p_vol, self.tasks)

@@ -98,7 +98,7 @@ class Requests:
         self._votes = votes
         self._wait_for = wait_for
         self._send_status = send_status
-        self.tasks = BackgroundTasks(name)
+        self.tasks = BackgroundTasks(f"pair {name}")
 
     # Local requests
 

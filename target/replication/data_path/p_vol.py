@@ -58,7 +58,7 @@ class PrimaryVolume:
         self._checkpoint_lock = Lock()
         self._is_checkpoint_started = False
         self._batch: WriteBatch | None = None
-        self._tasks = BackgroundTasks(replica.identity.name)
+        self._tasks = BackgroundTasks(f"pair {replica.identity.name}")
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a byte range of the P-VOL. If the S-VOL has newer data for part of it, copy that data over first.

@@ -45,7 +45,7 @@ class ReadBatches:
         self._read = read
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self._batch_volume = replica.volume if isinstance(replica.volume, BatchVolume) else None
-        self._tasks = BackgroundTasks(replica.identity.name)
+        self._tasks = BackgroundTasks(f"pair {replica.identity.name}")
 
     def submit(self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]) -> bool:
         """Start the reads. Return False if they would have to wait for a write, a resync or a pair change."""

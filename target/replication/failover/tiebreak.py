@@ -91,7 +91,7 @@ class Tiebreak:
         self._released = Event()  # wakes the other held commands
         self._is_stopping = False
         self._result_text = ""
-        self._tasks = BackgroundTasks(", ".join(replicas))
+        self._tasks = BackgroundTasks(f"pair {', '.join(replicas)}")
         self._grace_seconds = STARTUP_GRACE_SECONDS if self._ready_replicas() else LINK_FLAP_SECONDS
 
     @property

@@ -118,7 +118,7 @@ class DiskWatchdog:
         self._can_fail_over = may_fail
         self._on_stalled = failed
         self._is_enabled = watched
-        self._tasks = BackgroundTasks(name)
+        self._tasks = BackgroundTasks(f"pair {name}")
         self._operations: set[Task[Any]] = set()
         self._ticks = 0
         self._in_flight: set[WatchedIo] = set()
