@@ -4,10 +4,11 @@ import asyncio
 import os
 import random
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,6 +16,7 @@ from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_pdu import DataInPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_text import format_text
 from storage_model.standards.scsi_task import TaskAttribute
+from storage_model.volume import Buffer, MediumFailure
 from target.iscsi.fast_path import FastPath
 from target.iscsi.fast_path_digests import DigestFastPath
 from target.iscsi.portal import IscsiPortal
@@ -212,3 +214,65 @@ class Disk:
 def run_on_array_loop(test: Callable[[], Awaitable[None]]) -> None:
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(asyncio.wait_for(test(), 20))
+
+
+class MirroredVolume(FileVolume):
+    """File volume with a simulated peer that acknowledges each batch in the next loop iteration.
+
+    While ``silent`` is set, batches stay pending until ``answer``. A batch that covers offset ``bad`` fails. Reads are
+    deferred only at the offsets in ``slow``. While ``refuses`` is set, no batch is accepted.
+    """
+
+    silent = refuses = False
+    bad = -1
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._is_in_memory = False
+        self.slow: set[int] = set()
+        self.batches: list[tuple[str, int]] = []
+        """The kind and the bytes of each accepted batch."""
+        self._waiting: list[tuple[Callable[[Any], None], Any]] = []
+
+    def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        return None if offset_bytes in self.slow else super().read_now(offset_bytes, length_bytes)
+
+    def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
+        return offset_bytes not in self.slow and super().readv_now(offset_bytes, buffers)
+
+    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
+        return False
+
+    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+        os.pwritev(self._descriptor, parts, offset_bytes)  # later reads see the data, as on the general path
+        return False
+
+    def submit_reads(self, extents: Sequence[tuple[int, int]], done: Callable[[Any], None]) -> bool:
+        return self._submit("read", extents, done, [os.pread(self._descriptor, size, at) for at, size in extents])
+
+    def submit_writes(
+        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Any], None], *, fua: bool = False
+    ) -> bool:
+        for offset, data in () if self.refuses else writes:
+            os.pwrite(self._descriptor, data, offset)
+        return self._submit("FUA" if fua else "write", [(at, len(data)) for at, data in writes], done, None)
+
+    def submit_flush(self, done: Callable[[Any], None]) -> bool:
+        return self._submit("flush", [], done, None)
+
+    def _submit(self, kind: str, extents: Sequence[tuple[int, int]], done: Callable[[Any], None], result: Any) -> bool:
+        if self.refuses:
+            return False
+        self.batches.append((kind, sum(length for _, length in extents)))
+        failed = any(offset <= self.bad < offset + length for offset, length in extents)
+        self._waiting.append((done, MediumFailure("worn out") if failed else result))
+        if not self.silent:
+            asyncio.get_running_loop().call_soon(self.answer)
+        return True
+
+    def answer(self, error: Exception | None = None) -> None:
+        """Complete all pending batches, with ``error`` if it is given, and clear ``silent``."""
+        self.silent = False
+        waiting, self._waiting = self._waiting, []
+        for done, result in waiting:
+            done(error or result)

@@ -191,7 +191,7 @@ class Group:
             site.fails = None
             for member in site.members.values():
                 member.disk.running.set()
-                member.disk.volume.hold.set()
+                member.disk.volume.release()
                 member.disk.fails = None
         await self.quiet()
         await self.wire.stop()

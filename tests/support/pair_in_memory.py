@@ -23,7 +23,6 @@ from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame, FrameStream, FrameType
 from storage_model.reservations.replicated import ReservationRecord
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Buffer, MediumFailure
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.control.reservations import PairReservations
@@ -39,46 +38,12 @@ from target.scsi.peer_commands import ActiveNexuses, PeerCommands
 from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
-from target.volumes.memory_volume import MemoryVolume
+from tests.support.fake_disk import FakeDisk
 from tests.support.plain_write import submit_write
 
 BLOCK = 512
 SERIALS = {"a": "30095", "b": "30096"}
 REGIONS = 12
-
-
-class HeldVolume(MemoryVolume):
-    """A backing store that stalls writes while ``hold`` is clear, and read completions while ``hold_reads`` is."""
-
-    def __init__(self) -> None:
-        super().__init__(REGIONS * REGION_BYTES, BLOCK)
-        self.hold = asyncio.Event()
-        self.hold.set()
-        self.writing = asyncio.Event()
-        self.hold_reads = asyncio.Event()
-        self.hold_reads.set()
-        self.broken = False
-        """Whether every write fails."""
-        self.bad_block: int | None = None
-        """LBA at which a write fails if it starts there."""
-        self.unreadable: set[int] = set()
-        """Byte offsets of the 4 KiB blocks that cannot be read until they are rewritten."""
-
-    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        if any(offset_bytes - 4096 < each < offset_bytes + length_bytes for each in self.unreadable):
-            raise MediumFailure("EIO")
-        data = await super().read(offset_bytes, length_bytes)
-        await self.hold_reads.wait()
-        return data
-
-    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        if not self.hold.is_set():
-            self.writing.set()
-            await self.hold.wait()
-        if self.broken or offset_bytes // BLOCK == self.bad_block:
-            raise MediumFailure("EIO")
-        await super().write(offset_bytes, data, fua=fua)
-        self.unreadable.difference_update(range(offset_bytes, offset_bytes + len(data) - 4095, BLOCK))
 
 
 class Disk:
@@ -89,7 +54,7 @@ class Disk:
         self.reservations = ReservationRecord()
         self.entries: list[ReservationRecord] = []
         self.pages: dict[int, bytes] = {}
-        self.volume = HeldVolume()
+        self.volume = FakeDisk(REGIONS * REGION_BYTES, BLOCK)
         self.records: list[PairRecord] = []
         self.fails: Exception | None = None
         self.running = asyncio.Event()
@@ -575,8 +540,7 @@ class Pair:
     async def stop(self) -> None:
         for site in (self.a, self.b):
             site.disk.running.set()
-            site.disk.volume.hold.set()
-            site.disk.volume.hold_reads.set()
+            site.disk.volume.release()
             site.disk.fails = None
         await self.quiet()
         await self.wire.stop()
@@ -604,3 +568,19 @@ def answers_proposal(wire: Wire) -> Condition:
         return frame.type is FrameType.ANSWER and frame.request in proposals[-1:] and bool(frame.payload)
 
     return condition
+
+
+class VolatilePair(Pair):
+    """A pair whose arrays can lose power."""
+
+    def __init__(self, fence: FenceLevel = FenceLevel.NEVER) -> None:
+        super().__init__(fence, quorum=False)
+        self.volumes = {site.name: site.disk.volume for site in (self.a, self.b)}
+
+    async def lose_power(self, name: str) -> None:
+        """Simulate a power loss of array ``name``, then restart and reconnect it."""
+        site = self.a if name == "a" else self.b
+        await site.crash()
+        self.volumes[name].power_cut()
+        await site.start()
+        await self.connect()

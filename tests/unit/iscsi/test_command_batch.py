@@ -20,13 +20,13 @@ from storage_model.volume import MediumFailure, NotStarted, ReplicationRefused
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.lun_mask import LunMask
-from tests.support.fake_volumes import MirroredVolume
 from tests.support.fast_path_session import (
     BLOCK,
     CONTENT,
     PAGE,
     GeneralPathServer,
     Host,
+    MirroredVolume,
     responses_by_itt,
     run_random_commands,
     session,

@@ -11,11 +11,11 @@ from storage_model.standards.iscsi_pdu import DataInPdu, RejectPdu, RejectReason
 from target.iscsi.fast_path_digests import DigestFastPath
 from target.scsi.device_server import DeviceServer
 from target.volumes.file_volume import FileVolume
-from tests.support.fake_volumes import MirroredVolume
 from tests.support.fast_path_session import (
     PAGE,
     Disk,
     GeneralPathServer,
+    MirroredVolume,
     record_batch_sizes,
     responses_by_itt,
     run_on_array_loop,

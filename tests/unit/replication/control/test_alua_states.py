@@ -31,7 +31,7 @@ OPTIMIZED, NON_OPTIMIZED = AccessState(0), AccessState(1)
 async def copying(pair: Pair) -> None:
     """Create the pair and hold it in COPY by stalling B's disk."""
     assert await pair.a.write(0, "to be copied")
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.COPY)
 
@@ -79,7 +79,7 @@ async def test_access_states_follow_pair_roles_at_both_arrays(pair: Pair) -> Non
     assert (await reported(pair.a), await reported(pair.b)) == ({1: OPTIMIZED}, {2: OPTIMIZED})
     await copying(pair)
     assert await both_report(pair, OPTIMIZED, NON_OPTIMIZED), "not standby, though it cannot be read yet"
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     await pair.until(PairState.PAIR)
     assert await both_report(pair, OPTIMIZED, NON_OPTIMIZED)
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
@@ -128,11 +128,11 @@ async def test_state_change_raises_one_unit_attention_on_all_but_requesting_nexu
     await pair.a.do(PairVerb.SPLIT)
     at_a, at_b, requester = host(pair.a, "a", 0), host(pair.b, "b", 0), host(pair.b, "c", 0)
     assert await pair.a.write(0, "to be fetched")
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     await send_verb(requester, PairOut.SWAP_RESYNC)
     await pair.until(PairState.COPY)
     assert [await each.hears() for each in (at_a, at_b, requester)] == [[STATE_CHANGED], [STATE_CHANGED], []]
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     await pair.until(PairState.PAIR)
     assert [await each.hears() for each in (at_a, at_b, requester)] == [[], [], []], "PAIR is as good as COPY"
     await send_verb(requester, PairOut.SPLIT)

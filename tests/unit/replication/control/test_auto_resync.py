@@ -8,7 +8,6 @@ import pytest
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType, StateFlag
 from storage_model.protocol.pair_status import StatusFlag
-from storage_model.volume import MediumFailure
 from target.replication.replica.replica_group import ClosedGates
 from tests.support.group_in_memory import Group
 from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
@@ -120,7 +119,7 @@ async def test_s_vol_is_marked_stale_before_unmirrored_write_completes() -> None
     """The S-VOL's disk fails while the link stays up."""
     pair = await mirroring()
     a, b = pair.a, pair.b
-    b.disk.volume.write = failing  # type: ignore[method-assign]
+    b.disk.volume.fail("write")
     pair.wire.carried.clear()
     assert await a.write(3, "only at A")
     assert b.replica.record.ahead == b.disk.record.ahead == (a.serial,)
@@ -128,7 +127,7 @@ async def test_s_vol_is_marked_stale_before_unmirrored_write_completes() -> None
     assert len(notified) == 1
     assert await a.write(4, "and more")
     assert len([frame for frame in pair.wire.carried if frame.type is FrameType.STATE]) == 1, "once"
-    del b.disk.volume.write
+    b.disk.volume.repair()
     await pair.stop()
 
 
@@ -144,10 +143,6 @@ async def test_stale_notification_does_not_deadlock_with_state_change() -> None:
     await notified
     assert replica.record.ahead == (pair.a.serial,)
     await pair.stop()
-
-
-async def failing(*_: object, **__: object) -> None:
-    raise MediumFailure("no more blocks")
 
 
 async def test_equal_copies_are_no_split_brain_after_a_crash() -> None:

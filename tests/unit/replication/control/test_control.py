@@ -14,7 +14,7 @@ from storage_model.errors import CheckCondition, LocalProtocolError
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
-from storage_model.volume import Buffer, MediumFailure, NotReady
+from storage_model.volume import MediumFailure, NotReady
 from target.replication.control.votes import Votes
 from target.replication.replica.replica import Replica
 from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
@@ -525,21 +525,19 @@ async def test_doubt_after_failed_metadata_save_is_resolved_by_next_request(pair
     await pair.until(PairState.PAIR)
 
 
-async def test_failed_copy_suspends_pair_even_if_metadata_cannot_be_saved(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_failed_copy_suspends_pair_even_if_metadata_cannot_be_saved(pair: Pair) -> None:
     """A pair left in COPY without a copy task would reject every resync until a restart (simulator seed 314)."""
     await pair.arm()
     assert await pair.a.write(5, "only at A")
 
-    async def fail(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        pair.b.disk.fails = MediumFailure("full")
-        raise MediumFailure("full")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(pair.b.disk.volume, "write", fail)
-        assert await refusal(pair.b.claim()) is None
-        await pair.quiet()
+    pair.b.disk.volume.hold("write")
+    assert await refusal(pair.b.claim()) is None
+    await pair.b.disk.volume.until_held("write")
+    pair.b.disk.fails = MediumFailure("full")
+    pair.b.disk.volume.fail("write", MediumFailure("full"))
+    pair.b.disk.volume.release()
+    await pair.quiet()
+    pair.b.disk.volume.repair()
     assert pair.b.replica.state is PairState.PSUE
     pair.b.disk.fails = None
     await pair.recover()

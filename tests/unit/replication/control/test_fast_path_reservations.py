@@ -11,7 +11,6 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
-from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.plain_write import execute_batched
 from tests.support.reserving_hosts import (
@@ -33,7 +32,7 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
     monkeypatch.setattr(DiskWatchdog, "tick", lambda self: None)  # a stall lasts until the test ends it
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
-        site.disk.volume = PlainVolume()
+        site.disk.volume.enable_fast_path()
     await pair.start()
     await pair.mirror()
     assert await write(pair.b, 0, "old")
@@ -99,14 +98,14 @@ async def test_preempt_and_abort_waits_for_a_batch_on_a_stalled_disk(
 ) -> None:
     holder, rival = await register(getattr(pair, name), getattr(pair, rival_name))
     disk = getattr(pair, stalled_name).disk.volume
-    disk.can_write_now = lambda *_: False
-    disk.hold.clear()
+    disk.is_busy = True
+    disk.hold("write")
     writing = start_write(holder)
     await pair.quiet()
     preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
     await pair.quiet()
     assert not preempting.done()
-    disk.hold.set()
+    disk.release("write")
     assert await preempting is GOOD
     assert await texts(pair) == {"new"}
     await writing
@@ -138,8 +137,8 @@ async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_pree
     blocker = await pair.a.replica.range_lock.acquire_exclusive(locked_offset, locked_offset + BLOCK)
     disk = pair.a.disk.volume
     if obstacle == "disk":
-        disk.can_write_now = lambda *_: False  # type: ignore[attr-defined]  # the fixture has installed a PlainVolume
-        disk.hold.clear()
+        disk.is_busy = True
+        disk.hold("write")
     writing = start_write(holder)
     await pair.quiet()
     pair.registers.reach(pair.a)
@@ -149,7 +148,7 @@ async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_pree
     await pair.quiet()
     assert not preempting.done()
     pair.a.replica.range_lock.release(blocker)
-    disk.hold.set()
+    disk.release("write")
     assert await preempting is GOOD
     at_completion = await pair.a.medium(0)
     assert (await writing).status is not GOOD

@@ -11,8 +11,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.resync.copy_task import CopyTask
 from target.scsi.unit.task import ScsiTask
-from tests.support.fake_volumes import PlainVolume
-from tests.support.pair_in_memory import BLOCK, HeldVolume, block
+from tests.support.pair_in_memory import BLOCK, block
 from tests.support.stretched_in_memory import Registers, Stretched, write
 
 LONG_BLOCKS = 5 * MIN_WINDOW_BYTES // BLOCK + 1
@@ -23,12 +22,13 @@ WRITES = {
 }
 
 
-@pytest.fixture(params=[PlainVolume, HeldVolume], ids=["page cache", "worker threads"])
+@pytest.fixture(params=[True, False], ids=["page cache", "worker threads"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Stretched]:
     """Two connected arrays whose volumes are not paired yet."""
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
-        site.disk.volume = request.param()
+        if request.param:
+            site.disk.volume.enable_fast_path()
     await pair.start()
     window = SendWindow()
     window.piece_bytes, window.free_bytes = MIN_WINDOW_BYTES, 1 << 30

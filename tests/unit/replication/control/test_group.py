@@ -11,7 +11,7 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal
 from storage_model.volume import MediumFailure
-from tests.support.group_in_memory import Group, GroupSite, answers_group_proposal, runs_out
+from tests.support.group_in_memory import Group, answers_group_proposal, runs_out
 from tests.support.pair_in_memory import Site, is_type, refusal
 
 PAIRS = ("data", "index", "log")
@@ -361,11 +361,11 @@ async def test_a_fault_of_one_pair_suspends_all_before_its_write_is_acknowledged
     await group.mirror()
     data, log = group.a.members["data"], group.a.members["log"]
     if fault == "s_vol":
-        await break_medium(group.b, "data")
+        group.b.members["data"].disk.volume.fail("write")
     elif fault == "s_side":
         await group.b.members["data"].replica.suspend("a fault there")
     else:
-        await break_medium(group.a, "data")
+        group.a.members["data"].disk.volume.fail("write")
     try:
         assert await data.write(1, "first")
     except MediumFailure:
@@ -374,13 +374,6 @@ async def test_a_fault_of_one_pair_suspends_all_before_its_write_is_acknowledged
     await log.write(2, "second, which the host orders behind the first")
     await group.quiet()
     assert await group.b.members["log"].medium(2) == ""
-
-
-async def break_medium(site: GroupSite, pair: str) -> None:
-    async def write(offset_bytes: int, data: object, *, fua: bool = False) -> None:
-        raise MediumFailure("broken")
-
-    site.members[pair].disk.volume.write = write  # type: ignore[method-assign]
 
 
 async def test_s_vols_hold_a_prefix_of_dependent_writes_after_link_loss(group: Group) -> None:

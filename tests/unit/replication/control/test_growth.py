@@ -78,10 +78,10 @@ async def test_old_content_of_the_added_range_is_equal_before_hosts_see_it(stret
     await grow_both(stretched)
     await a.disk.volume.write(OLD, block("kept") + bytes(3 * REGION_BYTES))
     await b.disk.volume.write(OLD, b"x" * (NEW - OLD))
-    b.disk.volume.hold.clear()
-    await b.disk.volume.writing.wait()
+    b.disk.volume.hold("write")
+    await b.disk.volume.until_held("write")
     assert served(a) == served(b) == OLD
-    b.disk.volume.hold.set()
+    b.disk.volume.release("write")
     await until_served(stretched, NEW)
     assert await are_equal(stretched) and await read(b, OLD // BLOCK) == "kept"
     sent = [frame for frame in stretched.wire.carried if frame.flags & WriteFlag.GROWTH]
@@ -92,10 +92,10 @@ async def test_failed_copy_of_the_added_range_is_retried_without_suspending_the_
     a, b = stretched.a, stretched.b
     await grow_both(stretched)
     await a.disk.volume.write(OLD, block("kept"))
-    b.disk.volume.bad_block = OLD // BLOCK
+    b.disk.volume.fail("write", at=OLD)
     await wait_until(lambda: "MEDIUM_FAILURE" in a.control.growth.problem, what="the failure")
     assert served(a) == OLD and await write(b, 0, "still mirrored") and a.replica.is_failover_ready
-    b.disk.volume.bad_block = None
+    b.disk.volume.repair()
     await until_served(stretched, NEW)
     assert await are_equal(stretched)
 
@@ -188,14 +188,14 @@ async def test_growth_of_a_split_pair_starts_again_after_the_peer_has_lost_power
     await pair.arm()
     await grow_both(pair)
     await a.disk.volume.write(OLD, b"x" * (NEW - OLD))
-    b.disk.volume.hold.clear()
-    await b.disk.volume.writing.wait()
-    a.disk.volume.hold_reads.clear()
-    b.disk.volume.hold.set()
+    b.disk.volume.hold("write")
+    await b.disk.volume.until_held("write")
+    a.disk.volume.hold("read")
+    b.disk.volume.release("write")
     await wait_until(lambda: a.control.growth.copied_to > OLD, what="the first chunk")
     pair.wire.cut()
     await b.disk.volume.unmap(OLD, NEW - OLD)  # it was not flushed
     await pair.connect()
-    a.disk.volume.hold_reads.set()
+    a.disk.volume.release("read")
     await until_served(pair, NEW)
     assert await are_equal(pair)

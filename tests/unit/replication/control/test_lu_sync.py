@@ -187,7 +187,7 @@ async def test_reset_takes_effect_at_both_arrays(
     await protect(there)
     await there.answer(STOP)
     assert await there.answer(RESERVE) is GOOD
-    pair.b.disk.volume.hold_reads.clear()
+    pair.b.disk.volume.hold("read")
     epoch = pair.a.replica.record.committed.epoch
     await reset(sites[0], function)
     assert sites[1].lu.reservation.holder is None
@@ -198,7 +198,7 @@ async def test_reset_takes_effect_at_both_arrays(
 
 async def test_reset_aborts_commands_at_peer_and_waits_for_them(pair: Pair) -> None:
     reader = host(pair.b, "reader", 0)
-    pair.b.disk.volume.hold_reads.clear()
+    pair.b.disk.volume.hold("read")
     task = reader.task(bytes.fromhex("28000000000000010000"))
     pair.b.lu.direct_volume = None  # disable synchronous reads, so that the read stalls
     reading = asyncio.create_task(pair.b.server.execute(task))
@@ -206,7 +206,7 @@ async def test_reset_aborts_commands_at_peer_and_waits_for_them(pair: Pair) -> N
     resetting = asyncio.create_task(reset(pair.a))
     await pair.quiet()
     assert task.is_aborted and not resetting.done(), "it has not ended yet"
-    pair.b.disk.volume.hold_reads.set()
+    pair.b.disk.volume.release("read")
     await resetting
     await reading
 
@@ -217,14 +217,14 @@ async def test_reset_completes_if_peer_does_not_reply(pair: Pair) -> None:
     await asyncio.wait_for(reset(pair.a), 5)
     await pair.connect()
     pair.b.lu.direct_volume = None
-    pair.b.disk.volume.hold_reads.clear()
+    pair.b.disk.volume.hold("read")
     await pair.a.do(PairVerb.DELETE, force=True)
     await pair.mirror()
     reading = asyncio.create_task(host(pair.b, "reader", 0).answer(bytes.fromhex("28000000000000010000")))
     await pair.quiet()
     pair.a.impatient.set()
     await asyncio.wait_for(reset(pair.a), 5)
-    pair.b.disk.volume.hold_reads.set()
+    pair.b.disk.volume.release("read")
     await reading
 
 

@@ -174,13 +174,13 @@ async def test_preempt_and_abort_waits_for_the_victims_writes_at_the_other_array
     winner = at.b if through == "b" else host(at.pair.a, "c", 0xC)
     if winner is not at.b:
         assert await winner.register() is GOOD
-    at.pair.a.disk.volume.hold.clear()
+    at.pair.a.disk.volume.hold("write")
     write = asyncio.create_task(at.a.answer(WRITE, b"v" * 512))
-    await at.pair.a.disk.volume.writing.wait()
+    await at.pair.a.disk.volume.until_held("write")
     preempting = asyncio.create_task(winner.preempt(at.a, action=PREEMPT_AND_ABORT))
     await at.pair.quiet()
     assert not at.a.let_in and not preempting.done()
-    at.pair.a.disk.volume.hold.set()
+    at.pair.a.disk.volume.release("write")
     assert await preempting is GOOD
     assert write.done()
     equal_tables(at.pair)
@@ -189,9 +189,9 @@ async def test_preempt_and_abort_waits_for_the_victims_writes_at_the_other_array
 async def test_preempt_and_abort_does_not_wait_for_the_disk_of_a_suspended_s_vol(at: Setting) -> None:
     """The victim's write has completed standalone at A. B's disk may finish it, but not after a resync has started."""
     await at.holds(at.a)
-    at.pair.b.disk.volume.hold.clear()
+    at.pair.b.disk.volume.hold("write")
     write = asyncio.create_task(at.a.answer(WRITE, b"v" * 512))
-    await at.pair.b.disk.volume.writing.wait()
+    await at.pair.b.disk.volume.until_held("write")
     at.pair.wire.cut()
     assert await write is GOOD
     await at.pair.connect()
@@ -199,19 +199,19 @@ async def test_preempt_and_abort_does_not_wait_for_the_disk_of_a_suspended_s_vol
     resync = asyncio.create_task(at.pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL))
     await at.pair.quiet()
     assert at.pair.b.replica.state is PairState.PSUE
-    at.pair.b.disk.volume.hold.set()
+    at.pair.b.disk.volume.release("write")
     await resync
 
 
 async def test_preempt_and_abort_at_the_p_vol_waits_for_commands_at_the_s_vol(at: Setting) -> None:
     await at.holds(at.b)
-    at.pair.b.disk.volume.hold_reads.clear()
+    at.pair.b.disk.volume.hold("read")
     read = asyncio.create_task(at.b.answer(READ))
     await at.pair.quiet()
     preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
     await at.pair.quiet()
     assert not at.b.let_in and not preempting.done()
-    at.pair.b.disk.volume.hold_reads.set()
+    at.pair.b.disk.volume.release("read")
     assert await preempting is GOOD
     assert read.done()
 

@@ -9,7 +9,6 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.pair.timeouts import RESYNC_STABLE_SECONDS
 from storage_model.protocol.link_frames import FrameType
-from storage_model.volume import Buffer, MediumFailure
 from tests.support.pair_in_memory import Pair
 
 
@@ -66,21 +65,16 @@ async def test_resync_is_not_delayed_if_hosts_cannot_write_without_it(pair: Pair
     assert timer.delays == []
 
 
-async def test_writes_stay_unreplicated_until_the_peers_disk_completes_a_write(
-    pair: Pair, timer: Timer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def fail(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        raise MediumFailure("the disk is broken")
-
+async def test_writes_stay_unreplicated_until_the_peers_disk_completes_a_write(pair: Pair, timer: Timer) -> None:
     pair.wire.cut()
     await pair.until(PairState.PSUE)
     assert await pair.a.write(3, "alone")
-    monkeypatch.setattr(pair.b.disk.volume, "write", fail)
+    pair.b.disk.volume.fail("write")
     pair.wire.carried.clear()
     await pair.connect()
     await wait_until(lambda: len(timer.delays) >= 3, what="several failed probes")
     assert not any(frame.type is FrameType.PROPOSE for frame in pair.wire.carried)
-    monkeypatch.undo()
+    pair.b.disk.volume.repair()
     await pair.until(PairState.PAIR)
     assert await pair.b.medium(3) == "alone"
 

@@ -310,9 +310,9 @@ async def test_image_of_a_disk_that_has_lost_writes_is_dropped(interrupted: Site
 
 async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(interrupted: Sites) -> None:
     b, data = interrupted.b, interrupted.b.members["data"]
-    data.disk.volume.hold.clear()
+    data.disk.volume.hold("write")
     await interrupted.take_over(b)
-    assert data.disk.volume.writing.is_set() and any(map(any, data.disk.pages.values()))
+    assert data.disk.volume.held("write") and any(map(any, data.disk.pages.values()))
     await b.restart()
     await interrupted.connect()
     assert b.images == both(ImageState.RESTORING)
@@ -322,7 +322,7 @@ async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(int
         with pytest.raises(NotReady):
             await member.read(0)
     assert await refusal(b.do(PairVerb.RECOVER, good_side=Side.S_VOL, force=True)) is Refusal.RESTORING
-    data.disk.volume.hold.set()
+    data.disk.volume.release("write")
     await interrupted.quiet()
     assert await b.contents() == {"old"}
     assert await data.read(0) == "old"
@@ -331,11 +331,11 @@ async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(int
 
 async def test_failed_restore_is_repeated_by_another_takeover(interrupted: Sites) -> None:
     b, data = interrupted.b, interrupted.b.members["data"]
-    data.disk.volume.broken = True
+    data.disk.volume.fail("write")
     await interrupted.take_over(b)
     assert b.images == both(ImageState.RESTORE_FAILED)
     assert await refusal(b.do(PairVerb.DELETE)) is Refusal.RESTORING
-    data.disk.volume.broken = False
+    data.disk.volume.repair()
     await interrupted.take_over(b)
     assert (await b.contents(), await data.read(0)) == ({"old"}, "old")
 
@@ -372,12 +372,14 @@ async def test_pairctl_waits_for_the_restore_and_reports_its_result(
 
     def report(line: str) -> None:
         lines.append(line)
-        volume.hold.set()
+        volume.release("write")
 
     monkeypatch.setattr(__main__, "find_pairs", find_pairs)
     monkeypatch.setattr(__main__, "_POLL_SECONDS", 0)
-    before, volume.broken = await find_pairs(), is_broken
-    volume.hold.clear()
+    before = await find_pairs()
+    if is_broken:
+        volume.fail("write")
+    volume.hold("write")
     await interrupted.take_over(b)
     exit_code = await __main__.wait_for_restore(Mock(), before[:1], 1, report)
     assert re.fullmatch(r"takeover: restoring the resync image: [1-9]\d %", lines[0])

@@ -54,7 +54,7 @@ async def test_s_vol_that_fails_during_swap_does_not_serve_alone_and_hands_back(
     with pair.wire.slow_from(pair.a, once=lambda: pair.a.replica.is_in_doubt):
         swap = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RESYNC)))
         await wait_until(lambda: pair.a.replica.is_in_doubt, what="the prepare")
-        pair.b.disk.volume.broken = True
+        pair.b.disk.volume.fail("write")
         await pair.b.replica.handle_disk_error(MediumFailure("EIO"))
     await swap
     promoted = next(each for each in pair.b.disk.records if each.committed.p_serial == pair.b.serial)

@@ -69,7 +69,7 @@ async def test_link_lost_anywhere_in_a_resync_loses_no_acknowledged_write(
 async def test_new_owner_never_reads_stale_data(pair: Pair) -> None:
     await pair.arm()
     await pair.a.write(7, "acknowledged by A")
-    pair.a.disk.volume.hold.clear()
+    pair.a.disk.volume.hold("write")
     await pair.b.claim()
     assert await pair.b.read(7) == "acknowledged by A"
 
@@ -216,14 +216,14 @@ async def test_write_blocked_by_failed_split_resumes(pair: Pair) -> None:
 
 async def test_in_flight_writes_complete_before_split_is_proposed(pair: Pair) -> None:
     await pair.mirror()
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     writing = asyncio.create_task(pair.a.write(0, "under way"))
     await pair.quiet()
     splitting = asyncio.create_task(refusal(pair.a.do(PairVerb.SPLIT)))
     before = len(pair.wire.carried)
     await pair.quiet()
     assert len(pair.wire.carried) == before
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     assert await writing and await splitting is None
     assert await pair.b.medium(0) == "under way"
 
@@ -231,17 +231,16 @@ async def test_in_flight_writes_complete_before_split_is_proposed(pair: Pair) ->
 async def test_write_from_lost_connection_is_not_applied_in_later_epoch(pair: Pair) -> None:
     """B's disk stalls, the link flaps, and B becomes the P-VOL. The old write must not overwrite newer data."""
     await pair.mirror()
-    pair.b.disk.volume.hold.clear()
-    pair.b.disk.volume.writing.clear()
+    pair.b.disk.volume.hold("write")
     writing = asyncio.create_task(pair.a.write(0, "old, never acknowledged"))
-    await asyncio.wait_for(pair.b.disk.volume.writing.wait(), 5)
+    await pair.b.disk.volume.until_held("write")
     pair.wire.cut()
     assert await writing  # fence level never: A completes the write standalone
     await pair.connect()
     swapping = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RECOVER, good_side=Side.S_VOL)))
     await pair.quiet()
     assert not swapping.done() and pair.b.replica.role is PairRole.S_VOL
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     assert await swapping is None
     await pair.quiet()
     assert await pair.b.write(0, "new")
@@ -252,14 +251,14 @@ async def test_write_from_lost_connection_is_not_applied_in_later_epoch(pair: Pa
 async def test_forced_delete_waits_for_write_of_fetched_region(pair: Pair) -> None:
     await pair.arm()
     await pair.a.write(7, "by A")
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     await pair.b.do(PairVerb.SWAP_RESYNC)
     reading = asyncio.create_task(pair.b.read(7))
     await pair.quiet()
     deleting = asyncio.create_task(refusal(pair.b.do(PairVerb.DELETE, force=True)))
     await pair.quiet()
     assert not deleting.done()
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     assert await reading == "by A"
     assert await deleting is None
 
@@ -297,12 +296,12 @@ async def test_write_rejected_by_s_vol_suspends_pair_and_is_resynced(pair: Pair)
 
 async def test_copy_does_not_overwrite_concurrent_write_with_old_data(pair: Pair) -> None:
     await pair.a.write(0, "before")
-    pair.a.disk.volume.hold_reads.clear()
+    pair.a.disk.volume.hold("read")
     await pair.a.do(PairVerb.CREATE)
     await pair.quiet()  # the copy task has read the region but not yet sent it
     writing = asyncio.create_task(pair.a.write(0, "written meanwhile"))
     await pair.quiet()
-    pair.a.disk.volume.hold_reads.set()
+    pair.a.disk.volume.release("read")
     assert await writing
     await pair.until(PairState.PAIR)
     assert await pair.a.medium(0) == await pair.b.medium(0) == "written meanwhile"
@@ -390,12 +389,12 @@ async def test_release_during_copy_arms_pair_once_copy_completes(pair: Pair) -> 
     lbas = range(0, 6 * 256, 256)  # more non-adjacent regions than the copy task keeps in flight
     for lba in lbas:
         await pair.a.write(lba, "by A")
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     await pair.b.claim()
     releasing = asyncio.create_task(pair.b.control.on_release(pair.b.nexus()))
     await pair.quiet()
     epoch = pair.b.replica.record.committed.epoch
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     await releasing
     await pair.until(PairState.PSUS)
     values = {record.committed.epoch: record.committed for record in pair.a.disk.records}
@@ -409,13 +408,13 @@ async def test_split_committed_after_link_loss_leaves_s_vol_without_dirty_region
     """Otherwise the next swap resync would fail with BOTH_WRITTEN, although only one replica was written."""
     await pair.arm()
     await pair.a.write(300, "changed")
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     await pair.a.do(PairVerb.RESYNC)
     await pair.quiet()
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     splitting = asyncio.create_task(refusal(pair.a.do(PairVerb.SPLIT)))
     await pair.quiet()
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     assert await splitting is Refusal.NO_VOTE
     await pair.connect()
     await pair.until(PairState.PSUS)

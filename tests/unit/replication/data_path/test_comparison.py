@@ -13,8 +13,8 @@ from storage_model.volume import Buffer, NotReady
 from target.replication.replica import throttle
 from target.replication.replica.throttle import CopyProgress
 from target.replication.resync import copy_task
-from tests.support.pair_in_memory import BLOCK, REGIONS, Site, is_type
-from tests.support.volatile_volume import VolatilePair, VolatileVolume
+from tests.support.fake_disk import FakeDisk
+from tests.support.pair_in_memory import BLOCK, REGIONS, Site, VolatilePair, is_type
 
 SIZE = REGIONS * REGION_BYTES
 SCATTERED = (0, 3 * REGION_BYTES + BLOCK_BYTES, 3 * REGION_BYTES + 9 * BLOCK_BYTES, SIZE - BLOCK_BYTES)
@@ -22,11 +22,11 @@ HOLE = 5 * REGION_BYTES
 NEW = b"n" * BLOCK_BYTES
 
 
-class PageCacheVolume(VolatileVolume):
-    """A volume whose ``phantoms`` are blocks that reads return and flushes skip, as after a failed writeback."""
+class PhantomDisk(FakeDisk):
+    """A ``ScannableVolume`` with ``phantoms``: blocks that reads return and flushes skip, after a failed writeback."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(SIZE)
         self.phantoms: dict[int, bytes] = {}
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
@@ -80,10 +80,10 @@ class CrashedPair(VolatilePair):
         """Wait for PAIR, and check that both disks durably have the data of the source."""
         await self.quiet()
         await self.until(PairState.PAIR)
-        expected = await self.volumes[self.source.name].cached()
+        expected = self.volumes[self.source.name].contents()
         for volume in self.volumes.values():
-            await volume.lose_power()
-            assert await volume.cached() == expected
+            volume.power_cut()
+            assert volume.contents() == expected
         assert self.a.replica.copy.progress is not None
         return self.a.replica.copy.progress
 
@@ -180,33 +180,33 @@ async def test_equal_data_stays_dirty_until_both_disks_are_flushed(pair: Crashed
     await pair.begin_resync()
     if pair.good is Side.S_VOL:
         await pair.a.read(0)  # the first comparison flushes the S-VOL
-    source.hold_flush.clear()
+    source.hold("flush")
     resume.set()
     await pair.quiet()
     assert (len(pair.a.replica.dirty), len(pair.a.replica.dirty.bitmap)) == (0, REGIONS)
     assert pair.a.replica.state is PairState.COPY
-    source.hold_flush.set()
+    source.release("flush")
     await pair.end_resync()
 
 
 async def test_target_is_flushed_before_it_is_compared(pair: CrashedPair) -> None:
     await pair.crash()
     target = pair.volumes[pair.target.name]
-    target.hold_flush.clear()
+    target.hold("flush")
     await pair.begin_resync()
     assert len(pair.a.replica.dirty) == REGIONS
-    target.hold_flush.set()
+    target.release("flush")
     await pair.end_resync()
 
 
 async def test_host_write_waits_for_the_comparison_of_its_region(pair: CrashedPair) -> None:
     await pair.crash()
-    pair.b.disk.volume.hold_reads.clear()
+    pair.b.disk.volume.hold("read")
     await pair.begin_resync()
     write = asyncio.create_task(pair.a.write(1, "racing"))
     await pair.quiet()
     assert not write.done()
-    pair.b.disk.volume.hold_reads.set()
+    pair.b.disk.volume.release("read")
     assert await write
     await pair.end_resync()
     assert await pair.b.medium(1) == "racing"
@@ -270,7 +270,7 @@ async def test_block_that_neither_replica_can_read_is_not_equal(pair: CrashedPai
 @pytest.mark.parametrize("good", [Side.P_VOL, Side.S_VOL])
 async def test_data_that_only_the_page_cache_of_the_target_has_is_copied(good: Side) -> None:
     pair = CrashedPair(good)
-    pair.volumes[pair.target.name] = pair.target.disk.volume = target = PageCacheVolume()
+    pair.volumes[pair.target.name] = pair.target.disk.volume = target = PhantomDisk()
     await pair.fill()
     await pair.crash()
     target.phantoms = dict.fromkeys(SCATTERED, NEW)  # the crash came before the failed flush was recorded

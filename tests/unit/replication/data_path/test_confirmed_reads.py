@@ -14,7 +14,6 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import Buffer
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.runtime.completion import Completion
-from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.stretched_in_memory import Registers, Stretched, execute
 
@@ -22,7 +21,7 @@ from tests.support.stretched_in_memory import Registers, Stretched, execute
 async def _started(*, leased: bool) -> Stretched:
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
-        site.disk.volume = PlainVolume()
+        site.disk.volume.enable_fast_path()
         site.identity = replace(site.identity, uses_leases=leased)
     await pair.start()
     await pair.mirror()

@@ -31,14 +31,14 @@ def progress(site: Site) -> tuple[object, object]:
 async def test_s_vol_knows_the_progress_only_while_the_pair_mirrors(pair: Pair) -> None:
     half = 50, REGIONS // 2 * REGION_BYTES
     assert (progress(pair.a), progress(pair.b)) == (half, (None, None))
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.COPY)
     assert progress(pair.b) == half
     pair.wire.cut()
     await pair.until(PairState.PSUE)
     assert progress(pair.b) == (None, None) and pair.b.control.status().copy_percent == 0
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     await pair.connect()
     await pair.recover()
     assert progress(pair.b) == (100, 0)

@@ -15,8 +15,7 @@ from storage_model.volume import InTransition, MediumFailure, NotStarted, SpaceE
 from target.replication.link.inflight_limit import InflightLimit
 from target.runtime.completion import Completion
 from target.scsi.unit.task import ScsiTask
-from tests.support.fake_volumes import PlainVolume
-from tests.support.pair_in_memory import BLOCK, Site, block
+from tests.support.pair_in_memory import BLOCK, block
 from tests.support.plain_write import execute_batched, submit_write
 from tests.support.stretched_in_memory import Registers, Stretched, execute
 
@@ -25,7 +24,7 @@ from tests.support.stretched_in_memory import Registers, Stretched, execute
 async def pair() -> AsyncIterator[Stretched]:
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
-        site.disk.volume = PlainVolume()
+        site.disk.volume.enable_fast_path()
     await pair.start()
     await pair.mirror()
     assert (await execute(pair.b, "2a000000000000000100", block("marked"))).status == 0
@@ -67,13 +66,8 @@ async def _wait(completion: "Completion[int]") -> int:
 
 
 def texts(pair: Stretched, lba: int) -> set[str]:
-    contents = [backing_store(site).contents[lba * BLOCK :][:BLOCK] for site in (pair.a, pair.b)]
+    contents = [site.disk.volume.contents(lba * BLOCK, BLOCK) for site in (pair.a, pair.b)]
     return {bytes(data).rstrip(b"\0").decode() for data in contents}
-
-
-def backing_store(site: Site) -> PlainVolume:
-    assert isinstance(site.disk.volume, PlainVolume)
-    return site.disk.volume
 
 
 async def test_forwarded_data_crosses_link_once(pair: Stretched, frames: list[Frame]) -> None:
@@ -145,11 +139,10 @@ async def test_frames_beyond_receiver_limit_are_rejected_until_backlog_drains(pa
 
 @pytest.mark.parametrize("waits", [False, True])
 async def test_unexpected_exception_fails_write_and_is_logged(
-    pair: Stretched, waits: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    pair: Stretched, waits: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    if waits:
-        monkeypatch.setattr(backing_store(pair.a), "can_write_now", lambda *_: False)
-    monkeypatch.setattr(backing_store(pair.a), "write" if waits else "write_now", lambda *_, **__: 1 / 0)
+    pair.a.disk.volume.is_busy = waits
+    pair.a.disk.volume.fail("write", ZeroDivisionError())
     (outcome,) = await outcomes(write(pair, 1, "lost"))
     assert isinstance(outcome, MediumFailure)
     assert "ZeroDivisionError" in caplog.text
@@ -196,15 +189,15 @@ async def test_write_that_outlives_its_connection_is_replicated_with_its_data(pa
 
 
 async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: Stretched) -> None:
-    disk = backing_store(pair.a)
-    disk.can_write_now = lambda offset_bytes, data: False  # type: ignore[method-assign]  # a busy disk
-    disk.hold.clear()
+    disk = pair.a.disk.volume
+    disk.is_busy = True
+    disk.hold("write")
     written = [write(pair, lba, "b") for lba in (1, 5)]
     await pair.quiet()
     assert texts(pair, 5) == {""}
     comparing = asyncio.create_task(execute(pair.a, "89000000000000000005000000010000", block("b") + block("c")))
     await pair.quiet()
-    disk.hold.set()
+    disk.release("write")
     assert await outcomes(*written) == [1, 5]
     assert (await comparing).status == 0
     assert texts(pair, 5) == {"c"}
@@ -263,16 +256,16 @@ def expire_heartbeats(pair: Stretched) -> None:
 
 @pytest.mark.parametrize("fault", [MediumFailure("broken"), SpaceExhausted("full")])
 async def test_disk_error_at_p_vol_fails_forwarded_write(pair: Stretched, fault: Exception) -> None:
-    backing_store(pair.a).fault = fault
+    pair.a.disk.volume.fail("write", fault)
     (outcome,) = await outcomes(write(pair, 1, "new"))
     assert type(outcome) in (type(fault), InTransition)
-    backing_store(pair.a).fault = None
+    pair.a.disk.volume.repair()
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
 async def test_write_is_retryable_while_peer_takes_over_from_failed_disk(pair: Stretched, name: str) -> None:
     """MEDIUM ERROR would make the hosts remount their file systems read-only."""
-    backing_store(pair.a).fault, backing_store(pair.a).broken = MediumFailure("broken"), True
+    pair.a.disk.volume.fail("write")
     site, answers = (pair.a, pair.b)[name == "b"], set[str]()
 
     async def good() -> bool:
@@ -282,7 +275,7 @@ async def test_write_is_retryable_while_peer_takes_over_from_failed_disk(pair: S
 
     await wait_until(good, what="the write at the other array's volume")
     assert answers == {"02040a", ""}
-    assert bytes(backing_store(pair.b).contents[BLOCK : 2 * BLOCK]) == block("new")
+    assert pair.b.disk.volume.contents(BLOCK, BLOCK) == block("new")
 
 
 def test_malformed_forwarded_writes_payload_is_rejected() -> None:
@@ -304,7 +297,7 @@ async def test_forwarded_frame_that_refers_to_no_kept_write_is_rejected(pair: St
 
 async def test_write_beyond_the_pair_is_a_protocol_error_although_the_volume_is_larger(pair: Stretched) -> None:
     replica = pair.a.replica
-    await backing_store(pair.a).grow(2 * replica.size_bytes)
+    await pair.a.disk.volume.grow(2 * replica.size_bytes)
     assert replica.peer.heartbeat is not None
     payload = ForwardedBatch(9, 0, [(replica.size_bytes, block("beyond"))]).encode()
     frame = replica.make_frame(FrameType.FORWARD_WRITES, replica.peer.heartbeat.last_received, 1, payload=payload)

@@ -7,46 +7,20 @@ import pytest
 
 from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
-from storage_model.volume import Buffer, MediumFailure
+from storage_model.volume import MediumFailure
 from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES
-from tests.support.fake_volumes import DirectHeldVolume
 from tests.support.pair_in_memory import BLOCK, Pair, block
 
 
-class RecordingVolume(DirectHeldVolume):
-    """A backing store that records its FUA writes, and whose flushes each wait for a permit once ``is_gated``."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.fua_offsets: list[int] = []
-        self.is_gated = False
-        self.flushes: list[asyncio.Future[None]] = []
-
-    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        await super().write(offset_bytes, data, fua=fua)
-        self.fua_offsets += [offset_bytes] * fua
-
-    async def flush(self) -> None:
-        if self.is_gated:
-            self.flushes.append(asyncio.Future())
-            await self.flushes[-1]
-
-
 @pytest.fixture
-def disks() -> dict[str, RecordingVolume]:
-    return {"a": RecordingVolume(), "b": RecordingVolume()}
-
-
-@pytest.fixture
-async def pair(disks: dict[str, RecordingVolume]) -> AsyncIterator[Pair]:
+async def pair() -> AsyncIterator[Pair]:
     pair = Pair(quorum=False)
-    pair.a.disk.volume, pair.b.disk.volume = disks.values()
+    for site in (pair.a, pair.b):
+        site.disk.volume.enable_fast_path()
     await pair.start()
     await pair.mirror()
     assert await pair.a.write(0, "sets the write intent")
     yield pair
-    for disk in disks.values():
-        disk.is_gated = False
     await pair.stop()
 
 
@@ -57,36 +31,36 @@ def submit_flush(pair: Pair) -> "asyncio.Future[Exception | None]":
 
 
 @pytest.mark.parametrize("slow", ["a", "b"])
-async def test_late_flushes_share_one_new_flush_at_each_replica(pair: Pair, disks, slow: str) -> None:
-    disk = disks[slow]
-    disk.is_gated = True
+async def test_late_flushes_share_one_new_flush_at_each_replica(pair: Pair, slow: str) -> None:
+    disk = getattr(pair, slow).disk.volume
+    disk.hold("flush")
     flushes = []
     for number in range(MAX_CONCURRENT_FLUSHES + 3):
         assert await pair.a.write(number, "data")
         flushes.append(asyncio.ensure_future(pair.a.volume.flush()) if number % 2 else submit_flush(pair))
         await pair.quiet()
-    assert len(disk.flushes) == MAX_CONCURRENT_FLUSHES
-    for running in disk.flushes:
+    assert len(disk.held("flush")) == MAX_CONCURRENT_FLUSHES
+    for running in disk.held("flush"):
         running.set_result(None)
     await pair.quiet()
     assert [flush.done() for flush in flushes] == [True] * MAX_CONCURRENT_FLUSHES + [False] * 3
-    (shared,) = disk.flushes[MAX_CONCURRENT_FLUSHES:]
+    (shared,) = disk.held("flush")
     shared.set_result(None)
     assert not any(await asyncio.gather(*flushes))
     assert not pair.a.replica.host_gate.in_flight
 
 
-async def test_failed_local_flush_fails_every_flush_of_its_group(pair: Pair, disks) -> None:
-    disks["a"].is_gated = True
+async def test_failed_local_flush_fails_every_flush_of_its_group(pair: Pair) -> None:
+    pair.a.disk.volume.hold("flush")
     flushes = [submit_flush(pair) for _ in range(3)]
     await pair.quiet()
-    (shared,) = disks["a"].flushes
+    (shared,) = pair.a.disk.volume.held("flush")
     shared.set_exception(MediumFailure("EIO"))
     assert [type(error) for error in await asyncio.gather(*flushes)] == [MediumFailure] * 3
     assert pair.a.replica.state is PairState.PSUE
 
 
-async def test_fua_writes_share_a_frame_without_ordinary_writes(pair: Pair, disks, monkeypatch) -> None:
+async def test_fua_writes_share_a_frame_without_ordinary_writes(pair: Pair, monkeypatch) -> None:
     sent: list[Frame] = []
     send_request = pair.a.replica.link.send_request
 
@@ -101,4 +75,5 @@ async def test_fua_writes_share_a_frame_without_ordinary_writes(pair: Pair, disk
         assert pair.a.volume.submit_writes([(lba * BLOCK, block("data"))], results[-1].set_result, fua=fua)
     assert not any(await asyncio.gather(*results))
     assert [(frame.type, frame.flags) for frame in sent if frame.flags] == [(FrameType.WRITES, WriteFlag.FUA)]
-    assert [disk.fua_offsets for disk in disks.values()] == [[4 * BLOCK, 6 * BLOCK]] * 2
+    for site in (pair.a, pair.b):
+        assert [call.offset_bytes for call in site.disk.volume.calls if call.fua] == [4 * BLOCK, 6 * BLOCK]

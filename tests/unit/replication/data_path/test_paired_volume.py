@@ -13,7 +13,7 @@ from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
 from storage_model.volume import FileRange, MediumFailure
 from target.replication.data_path import s_vol
 from target.replication.link.interface import LinkDown
-from tests.support.fake_volumes import DirectHeldVolume
+from tests.support.fake_disk import Call
 from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, block, is_type
 from tests.support.plain_write import submit_write
 
@@ -22,7 +22,7 @@ from tests.support.plain_write import submit_write
 async def pair() -> AsyncIterator[Pair]:
     pair = Pair(quorum=False)
     for site in (pair.a, pair.b):
-        site.disk.volume = DirectHeldVolume()
+        site.disk.volume.enable_fast_path()
     await pair.start()
     yield pair
     await pair.stop()
@@ -67,13 +67,13 @@ async def test_unfetched_region_is_not_read_locally(pair: Pair) -> None:
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
     assert await pair.a.write(1, "newer")
-    pair.a.disk.volume.hold_reads.clear()  # stall the fetch by the new P-VOL
+    pair.a.disk.volume.hold("read")  # stall the fetch by the new P-VOL
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.quiet()
     assert (pair.b.replica.role, pair.b.replica.state) == (PairRole.P_VOL, PairState.COPY)
     assert pair.b.volume.read_now(BLOCK, BLOCK) is None
     assert pair.b.volume.file_range_now(BLOCK, BLOCK) is None
-    pair.a.disk.volume.hold_reads.set()
+    pair.a.disk.volume.release("read")
     await pair.until(PairState.PAIR)
     assert pair.b.volume.read_now(BLOCK, BLOCK) == block("newer")
 
@@ -112,7 +112,7 @@ def submit_text(pair: Pair, text: str) -> Awaitable[bool] | None:
 
 async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(marked: Pair) -> None:
     pair = marked
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     completion = submit_text(pair, "second")
     assert completion is not None
     ended = asyncio.ensure_future(completion)
@@ -120,7 +120,7 @@ async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(marked
     assert pair.a.volume.read_now(0, BLOCK) == block("second")
     assert not ended.done() and pair.a.replica.host_gate.in_flight == 1
     assert submit_text(pair, "over the first") is None, "its blocks are locked"
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     assert await ended is True
     assert pair.b.volume.read_now(0, BLOCK) == block("second")
     assert not pair.a.replica.host_gate.in_flight and not len(pair.a.replica.dirty)
@@ -129,21 +129,18 @@ async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(marked
 async def test_single_write_is_sent_before_it_is_applied_locally(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """This lets both arrays write in parallel."""
     order: list[str] = []
-    send_request, write_now = marked.a.replica.link.send_request, DirectHeldVolume.write_now
-
-    def written(volume: DirectHeldVolume, *write: Any) -> None:
-        order.append("made" if volume is marked.a.disk.volume else "made there")
-        write_now(volume, *write)
+    send_request = marked.a.replica.link.send_request
 
     def sent(*arguments: Any) -> None:
         order.append("sent")
         send_request(*arguments)
 
     monkeypatch.setattr(marked.a.replica.link, "send_request", sent)
-    monkeypatch.setattr(DirectHeldVolume, "write_now", written)
+    marked.a.disk.volume.on_call = lambda call: order.append(call.operation)
+    marked.b.disk.volume.on_call = lambda call: order.append(f"{call.operation} at the peer")
     completion = submit_text(marked, "second")
     assert completion is not None and await completion is True
-    assert order[:2] == ["sent", "made"]
+    assert order[:2] == ["sent", "write"]
 
 
 @pytest.mark.parametrize("without", ["mark", "pair", "link"])
@@ -161,14 +158,11 @@ async def test_fast_path_write_is_not_started_without_its_preconditions(pair: Pa
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
-async def test_fast_path_write_that_fails_locally_suspends_pair(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fast_path_write_that_fails_locally_suspends_pair(marked: Pair) -> None:
     """The write may be partly applied. The host may not retry, and a successful retry would not clear the dirty bit."""
 
-    def fails(*ignored: object) -> bool:
-        raise MediumFailure("simulated")
-
     replica = marked.a.replica
-    monkeypatch.setattr(marked.a.disk.volume, "write_now", fails)
+    marked.a.disk.volume.fail("write")
     completion = submit_text(marked, "second")
     assert completion is not None
     with pytest.raises(MediumFailure):
@@ -285,11 +279,10 @@ async def test_s_vol_applies_long_write_in_pieces(pair: Pair, monkeypatch: pytes
     await pair.mirror()
     monkeypatch.setattr(s_vol, "_MAX_INLINE_WRITE_BYTES", BLOCK)
     volume, payload = pair.b.disk.volume, b"".join(map(block, "abc"))[: 2 * BLOCK + 512]
-    assert isinstance(volume, DirectHeldVolume)
     frame = replicated(pair, offset_bytes=BLOCK, length_bytes=len(payload), payload=payload)
     assert pair.b.control.pair.s_vol.try_apply_write(frame)
-    assert volume.taken[-3:] == [(BLOCK, BLOCK), (2 * BLOCK, BLOCK), (3 * BLOCK, 512)]
-    assert volume.contents[BLOCK : BLOCK + len(payload)] == payload
+    assert volume.calls[-3:] == [Call("write", lba * BLOCK, BLOCK) for lba in (1, 2, 3)]
+    assert volume.contents(BLOCK, len(payload)) == payload
 
 
 @pytest.mark.parametrize("ahead", [-1, 1])

@@ -10,20 +10,21 @@ from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import Buffer, InTransition, MediumFailure, NotStarted
-from tests.support.fake_volumes import PlainVolume
+from tests.support.fake_disk import FakeDisk
 from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.stretched_in_memory import Registers, Stretched, write
 
 
-class ColdVolume(PlainVolume):
-    """A volume whose odd blocks are not cached. The test completes their reads."""
+class ColdDisk(FakeDisk):
+    """A ``BatchVolume`` whose odd blocks are not cached. The test completes their reads."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, size_bytes: int) -> None:
+        super().__init__(size_bytes)
+        self.enable_fast_path()
         self.pending: list[tuple[Sequence[tuple[int, int]], Callable[[Any], None]]] = []
 
-    def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        return None if offset_bytes // BLOCK % 2 else super().read_now(offset_bytes, length_bytes)
+    def _read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        return None if offset_bytes // BLOCK % 2 else super()._read_now(offset_bytes, length_bytes)
 
     def submit_reads(self, extents: Sequence[tuple[int, int]], done: Callable[[Any], None]) -> bool:
         self.pending.append((extents, done))
@@ -40,7 +41,7 @@ class ColdVolume(PlainVolume):
 async def pair() -> AsyncIterator[Stretched]:
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
-        site.disk.volume = ColdVolume()
+        site.disk.volume = ColdDisk(site.disk.volume.size_bytes)
     await pair.start()
     await pair.mirror()
     for lba, text in enumerate(("zero", "one", "two", "three")):
@@ -57,9 +58,9 @@ def submit(site: Site, *lbas: int) -> "asyncio.Future[Any]":
 
 def complete_disk_read(site: Site, result: Sequence[bytes] | Exception | None = None) -> None:
     volume = site.disk.volume
-    assert isinstance(volume, ColdVolume)
+    assert isinstance(volume, ColdDisk)
     ((extents, done),) = volume.pending
-    done(result or [volume.contents[offset : offset + length] for offset, length in extents])
+    done(result or [volume.contents(offset, length) for offset, length in extents])
 
 
 def count_confirms(pair: Stretched) -> int:

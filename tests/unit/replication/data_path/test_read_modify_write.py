@@ -96,7 +96,7 @@ async def test_s_vol_rejects_compare_and_write_and_orwrite(pair: Pair) -> None:
 async def test_read_modify_write_is_aborted_if_p_vol_swaps_away_and_back(pair: Pair, cdb: bytes, data: bytes) -> None:
     """The data that the command read is stale, because the other site has written since."""
     first, _, other_site = await hosts(pair)
-    pair.a.disk.volume.hold_reads.clear()
+    pair.a.disk.volume.hold("read")
     slow = asyncio.create_task(first.answer(cdb, data))
     await pair.quiet()
     for site, text in ((pair.b, "b"), (pair.a, "")):
@@ -106,7 +106,7 @@ async def test_read_modify_write_is_aborted_if_p_vol_swaps_away_and_back(pair: P
         await pair.until(PairState.PAIR)
         if text:
             assert await other_site.answer(WRITE, block(text)) is GOOD
-    pair.a.disk.volume.hold_reads.set()
+    pair.a.disk.volume.release("read")
     assert await slow == ABORTED
     assert await pair.a.medium(0) == await pair.b.medium(0) == "b"
     assert await first.answer(READ) is GOOD
@@ -137,12 +137,12 @@ async def test_queued_command_of_former_owner_is_aborted(cdb: bytes, data: bytes
         await pair.until(PairState.PAIR)
         if owner is former:
             assert await former.answer(WRITE, block("0")) is GOOD
-            pair.a.disk.volume.hold_reads.clear()
+            pair.a.disk.volume.hold("read")
             first = asyncio.create_task(former.answer(COMPARE_AND_WRITE, swap("0", "1")))
             await pair.quiet()
             late = asyncio.create_task(former.answer(cdb, data))
             await pair.quiet()
-    pair.a.disk.volume.hold_reads.set()
+    pair.a.disk.volume.release("read")
     assert (await first, await late) == (ABORTED, ABORTED)
     assert await pair.a.medium(0) == await pair.b.medium(0) == "0"
     assert await latter.answer(WRITE, block("mine")) is GOOD
@@ -151,13 +151,13 @@ async def test_queued_command_of_former_owner_is_aborted(cdb: bytes, data: bytes
 
 async def test_swap_between_compare_and_write_fails_the_command(pair: Pair) -> None:
     first, _, _ = await hosts(pair)
-    pair.a.disk.volume.hold_reads.clear()
+    pair.a.disk.volume.hold("read")
     slow = asyncio.create_task(first.answer(COMPARE_AND_WRITE, swap("0", "1")))
     await pair.quiet()
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.until(PairState.PAIR)
-    pair.a.disk.volume.hold_reads.set()
+    pair.a.disk.volume.release("read")
     assert await slow in (ABORTED, PROTECTED, NOT_READY)
     assert await pair.a.medium(0) == await pair.b.medium(0) == "0"

@@ -13,7 +13,6 @@ from storage_model.volume import MediumFailure
 from target.replication.data_path.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, describe_mirror_failure
 from target.replication.link.interface import LinkDown
 from target.runtime.completion import Completion
-from tests.support.fake_volumes import DirectHeldVolume
 from tests.support.pair_in_memory import BLOCK, Pair, block
 from tests.support.plain_write import submit_write
 
@@ -23,16 +22,16 @@ async def pair() -> AsyncIterator[Pair]:
     """A pair in PAIR with three durable dirty bits and one write in flight, so that further writes are batched."""
     pair = Pair(quorum=False)
     for site in (pair.a, pair.b):
-        site.disk.volume = DirectHeldVolume()
+        site.disk.volume.enable_fast_path()
     await pair.start()
     await pair.mirror()
     for region in range(3):
         assert await pair.a.write(region * REGION_BYTES // BLOCK, "first")
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     first = asyncio.ensure_future(write(pair, 2 * REGION_BYTES, b"x" * BLOCK))
     await pair.quiet()
     yield pair
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     await first
     await pair.stop()
 
@@ -59,7 +58,7 @@ def sent(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> list[Frame]:
 
 
 async def ended(pair: Pair, writes: list[Awaitable[int]]) -> list[int | BaseException]:
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     return await asyncio.gather(*writes, return_exceptions=True)
 
 
@@ -103,17 +102,8 @@ async def test_overlapping_write_does_not_join_batch(pair: Pair) -> None:
     assert await ended(pair, [first]) == [0]
 
 
-async def test_local_error_in_batch_fails_only_that_write_and_suspends_pair(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write_now = DirectHeldVolume.write_now
-
-    def fails(volume: DirectHeldVolume, offset_bytes: int, data: bytes) -> None:
-        if volume is pair.a.disk.volume and offset_bytes == BLOCK:
-            raise MediumFailure("simulated")
-        write_now(volume, offset_bytes, data)
-
-    monkeypatch.setattr(DirectHeldVolume, "write_now", fails)
+async def test_local_error_in_batch_fails_only_that_write_and_suspends_pair(pair: Pair) -> None:
+    pair.a.disk.volume.fail("write", at=BLOCK)
     before, failed, after = (write(pair, number * BLOCK, block("new")) for number in (0, 1, 4))
     outcomes = await ended(pair, [before, failed, after])
     assert outcomes[::2] == [0, 4 * BLOCK] and isinstance(outcomes[1], MediumFailure)
@@ -145,20 +135,15 @@ async def test_unknown_reply_code_suspends_pair(pair: Pair, monkeypatch: pytest.
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
-async def test_s_vol_applies_batch_concurrently(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_s_vol_applies_batch_concurrently(pair: Pair) -> None:
     """On a slow disk, serial writes would add up and could exceed the link's request timeout."""
-    in_flight: list[int] = []
-    all_started = asyncio.Event()
-
-    async def slow(volume: DirectHeldVolume, offset_bytes: int, data: bytes, *, fua: bool = False) -> None:
-        in_flight.append(offset_bytes)
-        if len(in_flight) == 3:
-            all_started.set()
-        await all_started.wait()
-
+    disk = pair.b.disk.volume
+    disk.is_busy = True
+    disk.hold("write")
     writes = [write(pair, number * 2 * BLOCK, block("many")) for number in range(3)]
-    monkeypatch.setattr(DirectHeldVolume, "can_write_now", lambda *ignored: False)
-    monkeypatch.setattr(DirectHeldVolume, "write", slow)
+    await pair.quiet()
+    assert len(disk.held("write")) == 1 + 3, "the write of the fixture, and the batch"
+    disk.release()
     assert await asyncio.wait_for(asyncio.gather(*writes), 5) == [0, 2 * BLOCK, 4 * BLOCK]
 
 
@@ -175,7 +160,7 @@ async def test_s_vol_applies_batch_concurrently(pair: Pair, monkeypatch: pytest.
     ids=["empty", "too few extents", "too little data", "beyond the end", "a hole", "too many"],
 )
 async def test_s_vol_rejects_malformed_batch(pair: Pair, length: int, payload: bytes, flags: int) -> None:
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     await pair.quiet()
     before = pair.b.volume.read_now(0, 2 * REGION_BYTES)
     frame = Frame(FrameType.WRITES, 10, 1, pair.b.replica.record.committed.epoch, 0, length, flags, payload)

@@ -93,10 +93,10 @@ async def test_takeover_of_a_pair_without_an_arbiter_stops_the_peer(pair: Stretc
     await pair.a.do(PairVerb.SPLIT)
     if state is PairState.PSUE:  # interrupt a copy
         assert await write(pair.a, 1, "a")
-        pair.b.disk.volume.hold.clear()
+        pair.b.disk.volume.hold("write")
         await pair.a.do(PairVerb.RESYNC)
     pair.wire.cut()
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     await pair.until(state)
     await pair.b.do(PairVerb.TAKEOVER, force=True)
     await wait_until(lambda: pair.a.replica.is_fenced, what="A fenced")

@@ -48,11 +48,11 @@ async def test_peer_continues_after_planned_stop_without_the_witness(stopping: s
 async def test_peer_continues_if_link_is_lost_during_handover(delivered: bool) -> None:
     async with stretched_pair() as pair:
         pair.wire.cut_at(_is_proposal, delivered=delivered)
-        pair.a.disk.volume.broken = True
+        pair.a.disk.volume.fail("write")
         assert not await write(pair.a, 1, "failed")
         await wait_until(partial(write, pair.b, 1, "new"), what="a write at B")
         assert await read(pair.a, 1) is None
-        pair.a.disk.volume.broken = False
+        pair.a.disk.volume.repair()
         await pair.connect()
         await pair.armed()
         assert await pair.a.medium(1) == "new"
@@ -74,7 +74,8 @@ async def test_s_vol_stays_failover_ready_while_failed_peer_cannot_save() -> Non
     """If A suspended B first, and then could not commit the swap, neither array could serve hosts."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
-        pair.a.disk.volume.broken, pair.a.disk.fails = True, MediumFailure("EIO")
+        pair.a.disk.volume.fail("write")
+        pair.a.disk.fails = MediumFailure("EIO")
         assert not await write(pair.a, 1, "failed")
         await pair.quiet()
         await pair.a.crash()
@@ -84,7 +85,7 @@ async def test_s_vol_stays_failover_ready_while_failed_peer_cannot_save() -> Non
 @pytest.mark.parametrize("is_peer_alive", [True, False])
 async def test_array_with_failed_disk_wins_tiebreak_only_if_peer_is_dead(is_peer_alive: bool) -> None:
     async with stretched_pair() as pair:
-        pair.a.disk.volume.broken = True
+        pair.a.disk.volume.fail("write")
         if is_peer_alive:
             pair.wire.cut()
         else:
@@ -120,12 +121,11 @@ async def test_reservations_change_while_a_resync_is_in_doubt() -> None:
 async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended() -> None:
     """The flush holds the write gate, so it would block every later commit at that array."""
     async with stretched_pair() as pair:
-        thawed = asyncio.Event()
-        pair.b.disk.volume.flush = thawed.wait  # type: ignore[method-assign, assignment]  # a stalled flush
+        pair.b.disk.volume.hold("flush")
         flushing = asyncio.create_task(execute(pair.b, "35000000000000000000"))
         await pair.quiet()
         await pair.b.replica.suspend("a fault")
         for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):
             pair.b.replica.watched_disk.tick()
         await flushing
-        thawed.set()
+        pair.b.disk.volume.release()

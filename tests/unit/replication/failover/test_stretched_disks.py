@@ -11,10 +11,10 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
+from storage_model.volume import MediumFailure, SpaceExhausted
 from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES
-from tests.support.fake_volumes import DirectHeldVolume
-from tests.support.pair_in_memory import BLOCK, HeldVolume, Site, block, refusal
+from tests.support.fake_disk import Call, FakeDisk
+from tests.support.pair_in_memory import BLOCK, Site, block, refusal
 from tests.support.plain_write import submit_write
 from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
 
@@ -41,7 +41,7 @@ async def test_stalled_p_vol_disk_fails_over_to_peer(host: str) -> None:
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
         site, disk = {"a": pair.a, "b": pair.b}[host], pair.a.disk.volume
-        disk.hold.clear()
+        disk.hold("write")
         late = asyncio.create_task(execute(site, "2a000000000100000100", block("late")))
         await hanging(pair, pair.a)
         outcome = await late
@@ -51,7 +51,7 @@ async def test_stalled_p_vol_disk_fails_over_to_peer(host: str) -> None:
             await try_on(pair, where, 1, f"new at {where.name}")
         assert await read(pair.a, 1) == "new at b"
         assert await pair.a.medium(1) == "old"
-        disk.hold.set()
+        disk.release("write")
         await pair.armed()
         assert await pair.a.medium(1) == await pair.b.medium(1) == "new at b"
 
@@ -61,7 +61,7 @@ async def test_stalled_s_vol_disk_suspends_pair_and_both_sites_continue() -> Non
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
         disk = pair.b.disk.volume
-        disk.hold_reads.clear()
+        disk.hold("read")
         reading = asyncio.create_task(execute(pair.b, _READ_1))
         await hanging(pair, pair.b)
         outcome = await reading
@@ -70,7 +70,7 @@ async def test_stalled_s_vol_disk_suspends_pair_and_both_sites_continue() -> Non
         for site in (pair.a, pair.b):
             await try_on(pair, site, 1, f"new at {site.name}")
             assert await read(site, 1) == f"new at {site.name}"
-        disk.hold_reads.set()
+        disk.release("read")
         await pair.armed()
         assert pair.a.replica.role is PairRole.P_VOL and await pair.b.medium(1) == "new at b"
 
@@ -79,7 +79,7 @@ async def test_write_waits_while_both_disks_are_stalled() -> None:
     """Neither disk can replace the other, so hosts wait or retry, and no data is lost."""
     async with stretched_pair() as pair:
         for site in (pair.a, pair.b):
-            site.disk.volume.hold.clear()
+            site.disk.volume.hold("write")
         writing = asyncio.create_task(try_on(pair, pair.a, 1, "new"))
         await pair.quiet()
         for site in (pair.b, pair.a):
@@ -87,7 +87,7 @@ async def test_write_waits_while_both_disks_are_stalled() -> None:
             await pair.quiet()
         assert not writing.done()
         for site in (pair.a, pair.b):
-            site.disk.volume.hold.set()
+            site.disk.volume.release("write")
         await writing
         await pair.armed()
         assert await pair.a.medium(1) == await pair.b.medium(1) == "new"
@@ -96,7 +96,7 @@ async def test_write_waits_while_both_disks_are_stalled() -> None:
 async def test_array_with_stalled_disk_yields_tiebreak_after_link_loss() -> None:
     async with stretched_pair() as pair:
         disk = pair.a.disk.volume
-        disk.hold.clear()
+        disk.hold("write")
         writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
         await pair.quiet()
         pair.registers.reach()
@@ -104,7 +104,7 @@ async def test_array_with_stalled_disk_yields_tiebreak_after_link_loss() -> None
         expire_watchdog(pair.a)
         pair.registers.reach(pair.a, pair.b)
         assert await write(pair.b, 1, "b")
-        disk.hold.set()
+        disk.release("write")
         await writing
         await pair.connect()
         await pair.armed()
@@ -115,14 +115,14 @@ async def test_forced_delete_is_rejected_while_abandoned_write_is_in_flight() ->
     """Without the pair, no resync would overwrite the abandoned write."""
     async with stretched_pair() as pair:
         disk = pair.a.disk.volume
-        disk.hold.clear()
+        disk.hold("write")
         writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
         await pair.quiet()
         pair.registers.reach()
         pair.wire.cut()
         expire_watchdog(pair.a)
         assert await refusal(pair.a.do(PairVerb.DELETE, force=True)) is Refusal.BUSY
-        disk.hold.set()
+        disk.release("write")
         await writing
 
 
@@ -130,34 +130,27 @@ async def test_submit_write_returns_before_disk_is_written() -> None:
     """A write that stalls must not block other commands on the event loop."""
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
-        site.disk.volume = DirectHeldVolume()
+        site.disk.volume.enable_fast_path()
     await pair.start()
     await pair.mirror()
     assert await write(pair.a, 1, "old")
     disk = pair.a.disk.volume
-    assert isinstance(disk, DirectHeldVolume)
-    disk.taken.clear()
+    disk.calls.clear()
     completion = submit_write(pair.a.volume, BLOCK, block("new"))
-    assert completion is not None and not disk.taken
-    assert await completion and disk.taken
+    assert completion is not None and not disk.calls_of("write")
+    assert await completion and disk.calls_of("write")
     await pair.stop()
 
 
-def cannot_read(disk: HeldVolume, lba: int) -> None:
+def cannot_read(disk: FakeDisk, lba: int) -> None:
     """Make reads of ``lba`` fail until the block is rewritten."""
-    real_read, real_write = disk.read, disk.write
 
-    async def reading(offset_bytes: int, length_bytes: int) -> Buffer:
-        if offset_bytes <= lba * BLOCK < offset_bytes + length_bytes:
-            raise MediumFailure("EIO", offset_bytes=lba * BLOCK)
-        return await real_read(offset_bytes, length_bytes)
+    def repair_on_write(call: Call) -> None:
+        if call.operation == "write" and 0 <= lba * BLOCK - call.offset_bytes < call.length_bytes:
+            disk.repair()
 
-    async def writing(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        if offset_bytes <= lba * BLOCK < offset_bytes + len(data):
-            del disk.read, disk.write
-        await real_write(offset_bytes, data, fua=fua)
-
-    disk.read, disk.write = reading, writing  # type: ignore[method-assign]
+    disk.fail("read", MediumFailure("EIO", offset_bytes=lba * BLOCK), at=lba * BLOCK)
+    disk.on_call = repair_on_write
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
@@ -190,12 +183,9 @@ async def test_block_unreadable_at_both_replicas_returns_medium_error() -> None:
 async def test_flush_error_of_one_disk_is_hidden_from_hosts(site_of: Callable[[Stretched], Site]) -> None:
     """A file system that gets a flush error remounts read-only."""
 
-    async def fails() -> None:
-        raise MediumFailure("EIO")
-
     async with stretched_pair() as pair:
         site = site_of(pair)
-        site.disk.volume.flush = fails  # type: ignore[method-assign]
+        site.disk.volume.fail("flush")
         host: Callable[[], Awaitable[bool]] = partial(_flushed, pair.a)
         await wait_until(host, what="a flush")
         await wait_until(partial(_flushed, pair.b), what="a flush")
@@ -213,13 +203,14 @@ async def test_suspended_p_vol_accepts_flush_from_s_vol_still_in_pair_state() ->
 async def test_resync_to_full_disk_waits_until_space_is_available(bad: str) -> None:
     tries: list[tuple[PairState, float]] = []
 
-    async def full(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        tries.append((site.replica.state, asyncio.get_running_loop().time()))
-        raise SpaceExhausted("ENOSPC")
+    def note_write(call: Call) -> None:
+        if call.operation == "write":
+            tries.append((site.replica.state, asyncio.get_running_loop().time()))
 
     async with stretched_pair() as pair:
         site = {"a": pair.a, "b": pair.b}[bad]
-        site.disk.volume.write = full  # type: ignore[method-assign]
+        site.disk.volume.fail("write", SpaceExhausted("ENOSPC"))
+        site.disk.volume.on_call = note_write
         await try_on(pair, pair.a, 1, "new")
         await wait_until(lambda: len(tries) >= 7, what="seven failed writes")
         assert {state for state, _ in tries[-3:]} == {PairState.PSUE}, "test writes, which hosts do not wait for"
@@ -227,7 +218,7 @@ async def test_resync_to_full_disk_waits_until_space_is_available(bad: str) -> N
         await wait_until(
             lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="one state at both"
         )
-        del site.disk.volume.write
+        site.disk.volume.repair()
         await pair.armed()
         assert await pair.a.medium(1) == await pair.b.medium(1) == "new"
 
@@ -248,8 +239,7 @@ async def _flushed(site: Site) -> bool:
 
 async def test_stalled_flush_also_fails_the_flushes_that_are_queued_behind_it() -> None:
     async with stretched_pair() as pair:
-        thawed = asyncio.Event()
-        pair.a.disk.volume.flush = thawed.wait  # type: ignore[method-assign, assignment]  # a stalled flush
+        pair.a.disk.volume.hold("flush")
         flushes = []
         for _ in range(MAX_CONCURRENT_FLUSHES + 2):
             flushes.append(asyncio.create_task(execute(pair.a, _FLUSH)))
@@ -258,4 +248,4 @@ async def test_stalled_flush_also_fails_the_flushes_that_are_queued_behind_it() 
             pair.a.replica.watched_disk.tick()
         assert {outcome.sense[12:14] for outcome in await asyncio.gather(*flushes)} == {b"\x04\x0a"}
         await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
-        thawed.set()
+        pair.a.disk.volume.release()

@@ -8,7 +8,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_in_memory import Condition, Site, answers_proposal, block, refusal
+from tests.support.pair_in_memory import BLOCK, Condition, Site, answers_proposal, block, refusal
 from tests.support.reserving_hosts import GOOD, NOT_CURRENT, host
 from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
 
@@ -178,7 +178,7 @@ async def test_failed_p_vol_disk_fails_over_to_peer() -> None:
     """Hosts get only a retryable NOT READY, ALUA transition (2/04/0A)."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
-        pair.a.disk.volume.broken = True
+        pair.a.disk.volume.fail("write")
         await try_on(pair, pair.a, 1, "a")
         await try_on(pair, pair.b, 2, "b")
         assert pair.b.replica.role is PairRole.P_VOL
@@ -198,7 +198,7 @@ async def test_bad_block_at_p_vol_fails_over_despite_concurrent_writes() -> None
             acknowledged.append(lba)
 
     async with stretched_pair() as pair:
-        pair.a.disk.volume.bad_block = 1
+        pair.a.disk.volume.fail("write", at=BLOCK)
         hosts = [((pair.a, pair.b)[first % 2], range(first, 1500, 20)) for first in range(2, 22)]
         others = [asyncio.create_task(keep_writing(*host)) for host in hosts]
         await try_on(pair, pair.a, 1, "a")
@@ -211,7 +211,7 @@ async def test_bad_block_at_p_vol_fails_over_despite_concurrent_writes() -> None
 async def test_failed_p_vol_disk_is_not_resync_source_while_swap_is_blocked() -> None:
     async with stretched_pair() as pair:
         pair.a.replica.hooks.is_busy = lambda: True
-        pair.a.disk.volume.broken = True
+        pair.a.disk.volume.fail("write")
         before = len(pair.a.disk.records)
         writing = asyncio.create_task(try_on(pair, pair.a, 1, "a"))
         await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="the fault")

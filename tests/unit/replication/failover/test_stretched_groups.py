@@ -85,23 +85,23 @@ def expire_watchdog(site: GroupSite) -> None:
 
 async def test_failed_disk_of_one_p_vol_fails_over_whole_group(group: StretchedGroup) -> None:
     disk = group.a.members["log"].disk.volume
-    disk.broken = True
+    disk.fail("write")
     await group.write("new")
     group.check_p_vols(group.b)
     await group.check("new")
-    disk.broken = False
+    disk.repair()
 
 
 async def test_stalled_disk_of_one_p_vol_fails_over_whole_group(group: StretchedGroup) -> None:
     disk = group.a.members["log"].disk.volume
-    disk.hold.clear()
+    disk.hold("write")
     writing = asyncio.create_task(group.write("new"))
-    await disk.writing.wait()
+    await disk.until_held("write")
     expire_watchdog(group.a)
     await writing
     group.check_p_vols(group.b)
     await group.check("new")
-    disk.hold.set()
+    disk.release("write")
     await group.armed()
     group.check_one_side()
     await group.check("new")
@@ -109,18 +109,18 @@ async def test_stalled_disk_of_one_p_vol_fails_over_whole_group(group: Stretched
 
 async def test_failed_disk_of_one_s_vol_suspends_whole_group(group: StretchedGroup) -> None:
     disk = group.b.members["log"].disk.volume
-    disk.broken = True
+    disk.fail("write")
     await group.write("new")
     group.check_p_vols(group.a)
     assert PairState.PAIR not in {state for _, state in group.a.states}
     await group.check("new")
-    disk.broken = False
+    disk.repair()
 
 
 async def hang_s_vol_of_log(group: StretchedGroup) -> "asyncio.Task[str | None]":
     """Let the disk watchdog time out on a read of the S-VOL of "log"; return the host's read."""
     log = group.b.members["log"]
-    log.disk.volume.hold_reads.clear()
+    log.disk.volume.hold("read")
     reading = asyncio.create_task(read(log, 2))
     await group.quiet()
     expire_watchdog(group.b)
@@ -141,7 +141,7 @@ async def test_stalled_disk_of_one_s_vol_stops_writes_to_all_s_vols(group: Stret
     await group.check("new")
     for number, (name, member) in enumerate(group.b.members.items()):
         assert await stored(member, number) == "old", name
-    group.b.members["log"].disk.volume.hold_reads.set()
+    group.b.members["log"].disk.volume.release("read")
     await group.armed()
     await group.check("new")
 
@@ -167,7 +167,7 @@ async def test_write_is_not_acknowledged_alone_before_the_whole_group_is_suspend
     await writing
     assert {member.replica.state for member in group.members} == {PairState.PSUE}
     await asyncio.gather(hung, reading)
-    group.b.members["log"].disk.volume.hold_reads.set()
+    group.b.members["log"].disk.volume.release("read")
 
 
 async def test_pair_in_copy_does_not_let_group_bypass_tiebreak(group: StretchedGroup) -> None:
@@ -175,7 +175,7 @@ async def test_pair_in_copy_does_not_let_group_bypass_tiebreak(group: StretchedG
     data, log = group.a.members["data"], group.a.members["log"]
     await data.do(PairVerb.SPLIT)
     await try_on(group, data, 0, "to be copied")
-    group.b.members["data"].disk.volume.hold.clear()
+    group.b.members["data"].disk.volume.hold("write")
     await data.do(PairVerb.RESYNC)
     StretchedSite.registers.reach()
     group.wire.cut()
@@ -184,7 +184,7 @@ async def test_pair_in_copy_does_not_let_group_bypass_tiebreak(group: StretchedG
     assert log.replica.is_failover_ready and not any(each.done() for each in writes)
     StretchedSite.registers.reach(log)
     await asyncio.gather(*writes)
-    group.b.members["data"].disk.volume.hold.set()
+    group.b.members["data"].disk.volume.release("write")
 
 
 async def test_hand_over_does_not_yield_to_peer_that_lacks_part_of_group(group: StretchedGroup) -> None:

@@ -36,17 +36,14 @@ async def test_read_that_spans_partition_and_resync_returns_new_data() -> None:
     """B reads the old data before the partition, and could otherwise have the read confirmed after the resync."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
-        held = pair.b.disk.volume.hold_reads
-        held.clear()
+        pair.b.disk.volume.hold("read", times=1)  # the probe of the resync must pass
         reading = asyncio.create_task(read(pair.b, 1))
         await pair.quiet()
-        pair.b.disk.volume.hold_reads = asyncio.Event()  # hold no further read, such as that of the resync's probe
-        pair.b.disk.volume.hold_reads.set()
         pair.wire.cut()
         assert await write(pair.a, 1, "new")
         await pair.wire.connect()
         await pair.armed()
-        held.set()
+        pair.b.disk.volume.release()
         assert await reading == "new"
 
 
@@ -96,15 +93,15 @@ async def test_preempt_and_abort_stops_forwarded_command_after_takeover(monkeypa
             assert (await execute(site, _REGISTER, keys(0, key))).status is ScsiStatus.GOOD
         assert (await execute(pair.b, _RESERVE, keys(0xB, 0))).status is ScsiStatus.GOOD
         disk = pair.a.disk.volume
-        disk.hold.clear()
+        disk.hold("write")
         old = asyncio.create_task(execute(pair.b, _WRITE_SAME_ALL, block("old")))
-        await disk.writing.wait()
+        await disk.until_held("write")
         pair.registers.reach(pair.a)
         pair.wire.cut()
         fencing = asyncio.create_task(execute(pair.a, _PREEMPT_AND_ABORT, keys(0xA, 0xB)))
         await pair.quiet()
         assert not fencing.done()  # the chunk in flight could still be written
-        disk.hold.set()
+        disk.release("write")
         assert (await fencing).status is ScsiStatus.GOOD
         assert await write(pair.a, 1000, "new")
         await pair.quiet()

@@ -16,7 +16,6 @@ from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD
 from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.plain_write import submit_write
 from tests.support.stretched_in_memory import Registers, Stretched, read, try_on, write
-from tests.support.volatile_volume import VolatileVolume
 
 
 @pytest.fixture
@@ -29,21 +28,14 @@ def idle_seconds() -> float:
 async def pair(idle_seconds: float, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
     monkeypatch.setattr(monitor, "IDLE_FLUSH_SECONDS", idle_seconds)
     pair = Stretched(Registers())
-    for site in (pair.a, pair.b):
-        site.disk.volume = VolatileVolume()
     await pair.start()
     await pair.mirror()
     yield pair
     await pair.stop()
 
 
-def volume(site: Site) -> VolatileVolume:
-    assert isinstance(site.disk.volume, VolatileVolume)
-    return site.disk.volume
-
-
 async def power_on(pair: Stretched, site: Site) -> None:
-    await volume(site).lose_power()
+    site.disk.volume.power_cut()
     await pair.start_one(site)
     await fence_unless_clean(site.control.group.replicas, site.peer_serial)
 
@@ -90,22 +82,22 @@ async def test_idle_pair_becomes_clean_without_a_host_flush(pair: Stretched) -> 
 async def test_flush_does_not_cover_a_write_that_overlaps_it(pair: Stretched) -> None:
     assert await write(pair.a, 1, "before")
     for site in (pair.a, pair.b):
-        volume(site).hold_flush.clear()
+        site.disk.volume.hold("flush")
     flush = asyncio.create_task(pair.a.volume.flush())
     await pair.quiet()
     assert await write(pair.a, 1, "during")
     for site in (pair.a, pair.b):
-        volume(site).hold_flush.set()
+        site.disk.volume.release("flush")
     await flush
     assert not pair.a.disk.record.is_clean and not pair.b.disk.record.is_clean
 
 
 async def test_flush_does_not_cover_a_write_that_was_in_flight_before_it(pair: Stretched) -> None:
-    volume(pair.b).hold.clear()
+    pair.b.disk.volume.hold("write")
     writing = asyncio.create_task(write(pair.a, 1, "slow"))
-    await volume(pair.b).writing.wait()
+    await pair.b.disk.volume.until_held("write")
     await pair.a.volume.flush()
-    volume(pair.b).hold.set()
+    pair.b.disk.volume.release("write")
     assert await writing and not pair.b.disk.record.is_clean
 
 
@@ -161,13 +153,12 @@ async def test_planned_stop_does_not_hand_over_to_a_peer_that_has_just_lost_powe
     group = pair.a.control.group
     assert group.tiebreak is not None
     await group.tiebreak.stop()
-    volume(pair.b).flushing.clear()
-    volume(pair.b).hold_flush.clear()
+    pair.b.disk.volume.hold("flush")
     handover = asyncio.create_task(group.hand_over())
-    await volume(pair.b).flushing.wait()
+    await pair.b.disk.volume.until_held("flush")
     await pair.b.crash()
     assert not await handover
-    volume(pair.b).hold_flush.set()
+    pair.b.disk.volume.release("flush")
     await pair.a.crash()
     pair.registers.reach()
     await pair.start_one(pair.a)

@@ -145,7 +145,7 @@ async def test_host_at_surviving_site_wins_at_its_first_attempt(pair: Stretched,
 async def test_owner_keeps_volume_after_its_disk_fails(pair: Stretched, lost: str) -> None:
     """The P-VOL moves to the peer, and the ownership ends only when the owner's array is lost too."""
     assert await reserve(pair.a) and await write(pair.a, 1, "before")
-    pair.a.disk.volume.broken = True
+    pair.a.disk.volume.fail("write")
     await try_on(pair, pair.a, 1, "after")
     assert pair.b.replica.role is PairRole.P_VOL
     assert await reserve(pair.a) and not await reserve(pair.b)

@@ -12,8 +12,7 @@ from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState, PairVerb, Side
 from target.replication.replica import dirty_regions
 from target.replication.resync.resync import Resync
-from tests.support.pair_in_memory import BLOCK, REGIONS, Site
-from tests.support.volatile_volume import VolatilePair
+from tests.support.pair_in_memory import BLOCK, REGIONS, Site, VolatilePair
 
 PER_REGION = REGION_BYTES // BLOCK
 
@@ -45,7 +44,7 @@ async def resync(pair: VolatilePair, site: Site, verb: PairVerb = PairVerb.RECOV
     with patch.object(Resync, "start", recording_start):
         await site.do(verb, good_side=Side.P_VOL)
         await pair.until(PairState.PAIR)
-    assert await pair.volumes["a"].cached() == await pair.volumes["b"].cached()
+    assert pair.volumes["a"].contents() == pair.volumes["b"].contents()
     assert not site.replica.dirty.bitmap and not site.replica.dirty.has_coarse_bits
     return found[0]
 
@@ -79,7 +78,7 @@ async def test_peers_power_loss_adds_the_unflushed_regions_to_one_resync(pair: V
 async def test_writes_that_the_peer_loses_just_before_its_vote_are_resynced(pair: VolatilePair) -> None:
     await suspend_and_write(pair)
     await pair.connect()
-    await pair.volumes["b"].lose_power()
+    pair.volumes["b"].power_cut()
     with patch.object(pair.b.replica.disk_health, "clear_lost_writes", return_value=True):
         assert await resync(pair, pair.a) == ([1, 2, 5], True)
 
@@ -108,14 +107,14 @@ async def test_restart_while_suspended_resyncs_active_extents_only_after_a_crash
 
 
 async def test_pair_is_flushed_and_its_log_emptied_only_after_an_idle_period(pair: VolatilePair) -> None:
-    cleaner, flushing = pair.a.control.pair.intent_cleaner, pair.volumes["b"].flushing
-    flushing.clear()
+    cleaner, peer_disk = pair.a.control.pair.intent_cleaner, pair.volumes["b"]
+    peer_disk.calls.clear()
     cleaner.end_period()
     await pair.quiet()
-    assert is_stored_dirty(pair.a) and not flushing.is_set()
+    assert is_stored_dirty(pair.a) and not peer_disk.calls_of("flush")
     cleaner.end_period()
     await wait_until(lambda: not is_stored_dirty(pair.a), what="an empty log")
-    assert flushing.is_set()
+    assert peer_disk.calls_of("flush")
 
 
 async def test_shutdown_empties_the_log(pair: VolatilePair) -> None:
@@ -133,10 +132,9 @@ async def test_write_does_not_wait_for_the_checkpoint_that_it_starts(
 ) -> None:
     monkeypatch.setattr(dirty_regions, "MAX_UNFLUSHED_PAGES", 0)
     peer_disk = pair.volumes["b"]
-    peer_disk.flushing.clear()
-    peer_disk.hold_flush.clear()
+    peer_disk.hold("flush")
     assert await asyncio.wait_for(pair.a.write(0, "starts a checkpoint"), 5)
-    await asyncio.wait_for(peer_disk.flushing.wait(), 5)
+    await peer_disk.until_held("flush")
     assert pair.a.replica.host_gate.in_flight, "a pair change must wait for the checkpoint"
-    peer_disk.hold_flush.set()
+    peer_disk.release("flush")
     await wait_until(lambda: not pair.a.replica.dirty.bitmap, what="the checkpoint")

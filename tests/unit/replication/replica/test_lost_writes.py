@@ -10,22 +10,21 @@ from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import Buffer, MediumFailure, NotReady, ReplicationRefused, VolumeError
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.unflushed_writes import UnflushedWrites
+from tests.support.fake_disk import FakeDisk
 from tests.support.group_in_memory import Group
 from tests.support.health import health_text, suggested_commands
 from tests.support.pair_in_memory import BLOCK, Pair, Site, block, refusal
-from tests.support.volatile_volume import VolatileVolume
 
 
-class LosingVolume(VolatileVolume):
+class LosingDisk(FakeDisk):
     """A ``CachedVolume`` whose flush, while ``bad`` is set, fails and loses all writes since the previous flush.
 
     ``error_pending`` simulates a past writeback error that only the next flush reports.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, size_bytes: int) -> None:
+        super().__init__(size_bytes)
         self.bad = self.error_pending = False
-        self._dirty: list[tuple[int, int]] = []
         self._writes = UnflushedWrites()
 
     @property
@@ -39,41 +38,33 @@ class LosingVolume(VolatileVolume):
 
     def fail_writeback(self) -> None:
         """Fail a background writeback. Its data stays readable, in pages that count as clean."""
-        self._dirty, self.error_pending = [], True
+        self._unflushed, self.error_pending = [], True
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await super().write(offset_bytes, data)
-        self._changed(offset_bytes, len(data))
+        self._writes.record_write(offset_bytes, len(data))
         if fua:
             await self.flush()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await super().unmap(offset_bytes, length_bytes)
-        self._changed(offset_bytes, length_bytes)
-
-    def _changed(self, offset_bytes: int, length_bytes: int) -> None:
-        self._dirty.append((offset_bytes, length_bytes))
         self._writes.record_write(offset_bytes, length_bytes)
 
     async def flush(self) -> None:
-        dirty, self._dirty = self._dirty, []  # like the page cache, treat the data as clean even if the flush fails
         if self.bad or self.error_pending:
             self.error_pending = False
             self._writes.mark_all_lost(self.size_bytes)
-            for offset, length in self._writes.lost_ranges:  # evict the lost data from the page cache at once
-                await MemoryVolume.write(self, offset, self._medium[offset : offset + length])
+            self.power_cut()  # evict the lost data from the page cache at once
             raise MediumFailure("simulated")
         number = self._writes.begin_flush()
-        cached = await self.cached()
-        for offset, length in dirty:
-            self._medium[offset : offset + length] = cached[offset : offset + length]
+        await super().flush()
         self._writes.end_flush(number)
         if self.has_lost_writes:
             raise MediumFailure("lost before")
 
 
-def losing(site: Site) -> LosingVolume:
-    volume = LosingVolume()
+def losing(site: Site) -> LosingDisk:
+    volume = LosingDisk(site.disk.volume.size_bytes)
     site.disk.volume = volume
     return volume
 
@@ -247,7 +238,7 @@ async def test_data_copied_from_failed_replica_is_rewritten_to_its_disk(pair: Lo
     await MemoryVolume.write(volume, 7 * BLOCK, block("in the page cache"))
     await site.do(PairVerb.RECOVER, good_side=Side.P_VOL if source == "a" else Side.S_VOL, force=True)
     await pair.until(PairState.PAIR)
-    await volume.lose_power()
+    volume.power_cut()
     assert await pair.a.medium(7) == await pair.b.medium(7) == "in the page cache"
 
 
@@ -433,5 +424,5 @@ async def test_resync_rewrites_data_that_its_target_lost_in_an_unreported_writeb
     await pair.a.do(PairVerb.RECOVER, good_side=good)
     await pair.until(PairState.PAIR)
     await pair.a.volume.flush()
-    await pair.volumes[bad].lose_power()
+    pair.volumes[bad].power_cut()
     assert await pair.a.medium(7) == await pair.b.medium(7) == "acknowledged"

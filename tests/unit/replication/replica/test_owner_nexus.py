@@ -116,7 +116,7 @@ async def test_same_name_at_the_other_array_is_another_host(pair: Pair) -> None:
 
 async def test_new_login_gets_busy_until_commands_of_old_login_complete(pair: Pair) -> None:
     old = await owner_at(pair)
-    pair.a.disk.volume.hold.clear()
+    pair.a.disk.volume.hold("write")
     writing = asyncio.create_task(old.run(WRITE))
     await pair.quiet()
     leaving = asyncio.create_task(old.out())
@@ -125,7 +125,7 @@ async def test_new_login_gets_busy_until_commands_of_old_login_complete(pair: Pa
     assert (await new.run(RESERVE), await new.run(WRITE)) == (BUSY, BUSY)
     pair.a.lu.reservation.clear()
     assert (await new.run(RESERVE), await new.run(WRITE)) == (BUSY, BUSY)
-    pair.a.disk.volume.hold.set()
+    pair.a.disk.volume.release("write")
     await asyncio.gather(writing, leaving)
     assert (await new.run(RESERVE), await new.run(WRITE)) == (GOOD, GOOD)
 

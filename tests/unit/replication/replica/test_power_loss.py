@@ -10,9 +10,8 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal, Side
 from storage_model.volume import MediumFailure, NotReady, ReplicationRefused, VolumeError
 from tests.support.group_in_memory import Group
-from tests.support.pair_in_memory import BLOCK, Pair, Site, block, refusal
+from tests.support.pair_in_memory import BLOCK, Pair, Site, VolatilePair, block, refusal
 from tests.support.reserving_hosts import GOOD, WRITE, host
-from tests.support.volatile_volume import VolatilePair, VolatileVolume
 
 WRITE_SAME_UNMAP = bytes.fromhex("41080000000000000100")
 PER_REGION = REGION_BYTES // BLOCK
@@ -68,7 +67,7 @@ async def fetch_the_rest(pair: Pair, resume: asyncio.Event) -> None:
 
 
 async def check_equal(pair: VolatilePair) -> None:
-    assert await pair.volumes["a"].cached() == await pair.volumes["b"].cached()
+    assert pair.volumes["a"].contents() == pair.volumes["b"].contents()
 
 
 @pytest.mark.parametrize("turns", [0, 50])
@@ -148,14 +147,14 @@ async def test_flush_at_s_vol_also_flushes_p_vol(pair: VolatilePair) -> None:
 async def test_flush_at_s_vol_does_not_deadlock_with_split(pair: VolatilePair) -> None:
     pair.b.replica.hooks.has_peer_paths = lambda: True
     await pair.mirror()
-    pair.volumes["b"].hold_flush.clear()
+    pair.volumes["b"].hold("flush")
     flushes = [asyncio.create_task(site.volume.flush()) for site in (pair.b, pair.a, pair.b)]
     await pair.quiet()
     splits = [asyncio.create_task(site.do(PairVerb.SPLIT)) for site in (pair.a, pair.b)]
     await pair.quiet()
     late = asyncio.create_task(pair.b.volume.flush())
     await pair.quiet()
-    pair.volumes["b"].hold_flush.set()
+    pair.volumes["b"].release("flush")
     async with asyncio.timeout(5):
         await asyncio.gather(*flushes, *splits, late, return_exceptions=True)
     assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUS, PairState.PSUS)
@@ -180,20 +179,15 @@ async def test_flush_missed_by_peer_fails_until_resync_at_fence_level_data() -> 
     await pair.stop()
 
 
-async def test_local_flush_that_fails_once_keeps_dirty_bits(
-    pair: VolatilePair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_local_flush_that_fails_once_keeps_dirty_bits(pair: VolatilePair) -> None:
     """The kernel reports a writeback error once and drops the data, so the next flush succeeds without it."""
-
-    async def fails(self: VolatileVolume) -> None:
-        raise MediumFailure("simulated")
 
     await pair.mirror()
     assert await pair.a.write(FETCHED, "acknowledged")
-    with monkeypatch.context() as patch:
-        patch.setattr(VolatileVolume, "flush", fails)
-        with pytest.raises(MediumFailure):
-            await pair.a.volume.flush()
+    for disk in pair.volumes.values():
+        disk.fail("flush", times=1)
+    with pytest.raises(MediumFailure):
+        await pair.a.volume.flush()
     await pair.a.volume.flush()
     assert pair.a.replica.state is PairState.PSUE and 0 in pair.a.replica.dirty.bitmap
 
@@ -215,26 +209,25 @@ async def test_source_flushes_once_before_it_is_fetched_from(pair: VolatilePair)
     for region in range(4):
         assert await pair.a.write(region * PER_REGION, f"region {region}")
     volume = pair.volumes["a"]
-    volume.hold_flush.clear()
-    volume.flushing.clear()
+    volume.hold("flush")
     hold_copies_back(pair.b)
     await pair.b.do(PairVerb.SWAP_RESYNC)
     reads = [asyncio.create_task(pair.b.read(region * PER_REGION)) for region in range(4)]
     await pair.quiet()
-    assert volume.flushing.is_set() and not any(read.done() for read in reads)
-    volume.hold_flush.set()
+    assert volume.held("flush") and not any(read.done() for read in reads)
+    volume.release("flush")
     assert await asyncio.gather(*reads) == [f"region {region}" for region in range(4)]
-    volume.hold_flush.clear()
+    volume.hold("flush")
     assert await asyncio.wait_for(pair.b.read(0), 5) == "region 0"
 
 
 async def test_write_in_flight_while_last_region_is_fetched_survives(pair: VolatilePair) -> None:
     """The write starts during the fetch and may complete in PAIR, when B must be a valid resync source."""
     resume = await swap_that_still_fetches(pair)
-    pair.volumes["b"].hold.clear()
+    pair.volumes["b"].hold("write")
     writing = asyncio.create_task(pair.b.write(3 * PER_REGION, "acknowledged"))
     await pair.quiet()
-    pair.volumes["b"].hold.set()
+    pair.volumes["b"].release("write")
     resume.set()
     assert await writing
     await pair.until(PairState.PAIR)
@@ -249,13 +242,13 @@ async def test_write_in_flight_while_last_region_is_fetched_survives(pair: Volat
 
 async def test_write_that_the_source_missed_is_not_acknowledged(pair: VolatilePair) -> None:
     resume = await swap_that_still_fetches(pair)
-    pair.volumes["a"].hold.clear()
+    pair.volumes["a"].hold("write")
     writing = asyncio.create_task(pair.b.write(FETCHED, "in doubt"))
-    await pair.volumes["a"].writing.wait()
+    await pair.volumes["a"].until_held("write")
     await pair.lose_power("a")
     with pytest.raises((CheckCondition, VolumeError)):
         await writing
-    pair.volumes["a"].hold.set()
+    pair.volumes["a"].release("write")
     await fetch_the_rest(pair, resume)
     await check_equal(pair)
 
@@ -264,14 +257,14 @@ async def split_before_the_last_flush(pair: VolatilePair) -> None:
     """Split at the end of a copy, with one write still unflushed, and then lose that write at B in a power failure."""
     await pair.arm()
     assert await pair.a.write(FETCHED, "old")
-    pair.volumes["b"].hold_flush.clear()
+    pair.volumes["b"].hold("flush")
     await pair.a.do(PairVerb.RESYNC)
     await pair.quiet()
     assert pair.a.replica.state is PairState.COPY and not len(pair.a.replica.dirty)
     assert await pair.a.write(FETCHED, "acknowledged")
     splitting = asyncio.create_task(pair.a.do(PairVerb.SPLIT, s_vol_writable=True))
     await pair.quiet()
-    pair.volumes["b"].hold_flush.set()
+    pair.volumes["b"].release("flush")
     await splitting
     await pair.until(PairState.PSUS)
     assert len(pair.a.replica.dirty) == 0 and len(pair.a.replica.dirty.bitmap) == 1
@@ -313,18 +306,18 @@ async def test_swap_after_split_in_pair_state_keeps_s_vol_writes(pair: VolatileP
 
 async def test_group_swap_after_split_out_of_copy_is_rejected_as_both_written(group: Group) -> None:
     a, b = group.a.members["data"], group.b.members["data"]
-    volume = b.disk.volume = VolatileVolume()
+    volume = b.disk.volume
     await group.start()
     await group.suspend()
     assert await a.write(FETCHED, "old")
-    volume.hold_flush.clear()
+    volume.hold("flush")
     await a.do(PairVerb.RESYNC)
     await group.quiet()
     assert a.replica.state is PairState.COPY and not len(a.replica.dirty)
     assert await a.write(FETCHED, "acknowledged")
     splitting = asyncio.create_task(group.a.do(PairVerb.SPLIT, s_vol_writable=True))
     await group.quiet()
-    volume.hold_flush.set()
+    volume.release("flush")
     await splitting
     assert len(a.replica.dirty) == 0
     assert await b.write(LEFT, "elsewhere")

@@ -294,22 +294,15 @@ async def test_copy_pauses_while_flush_is_stalled(pair: Pair, ends: str, monkeyp
     monkeypatch.setattr(copy_task, "MAX_UNFLUSHED_REGIONS", 1)
     monkeypatch.setattr(copy_task, "CHUNK_REGIONS", 1)
     monkeypatch.setattr(copy_task, "MAX_CHUNKS_IN_FLIGHT", 1)
-    flushed = asyncio.Event()
-    flush = pair.b.disk.volume.flush
-
-    async def slow_flush() -> None:
-        await flushed.wait()
-        await flush()
-
     await pair.arm()
     await write_regions(pair.a, *range(REGIONS))
-    monkeypatch.setattr(pair.b.disk.volume, "flush", slow_flush)
+    pair.b.disk.volume.hold("flush")
     await pair.a.do(PairVerb.RESYNC)
     await pair.quiet()
     assert REGIONS - 2 <= len(pair.a.replica.dirty) < REGIONS
     if ends == "cut":
         pair.wire.cut()
-    flushed.set()
+    pair.b.disk.volume.release()
     await pair.until(PairState.PAIR if ends == "flushed" else PairState.PSUE)
     assert pair.a.control.pair.resync.task is not None and pair.a.control.pair.resync.task.done()
 

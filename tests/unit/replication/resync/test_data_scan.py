@@ -5,25 +5,19 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.volume import Buffer, Extent
+from storage_model.volume import Extent
 from target.replication.resync.data_scan import has_data
 from target.volumes.file_volume import FileVolume
-from target.volumes.memory_volume import MemoryVolume
+from tests.support.fake_disk import FakeDisk
 
 SIZE = 1 << 40
 
 
-class Device(MemoryVolume):
-    """A volume that reports no holes, and counts the bytes read."""
-
-    read_bytes = 0
+class Device(FakeDisk):
+    """A volume that reports no holes."""
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         return [Extent(offset_bytes, length_bytes, is_mapped=True)]
-
-    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        self.read_bytes += length_bytes
-        return await super().read(offset_bytes, length_bytes)
 
 
 async def test_one_block_anywhere_in_a_sparse_file_is_found_and_zeros_are_not_data(tmp_path: Path) -> None:
@@ -43,4 +37,4 @@ async def test_device_is_sampled_at_both_ends(offset: int | None) -> None:
     if offset is not None:
         await device.write(offset, b"\1" * 512)
     assert await has_data(device) is (offset is not None)
-    assert device.read_bytes <= 20 << 20
+    assert sum(call.length_bytes for call in device.calls_of("read")) <= 20 << 20

@@ -134,43 +134,43 @@ async def test_verify_clears_a_mismatch_that_a_host_has_overwritten(pair: Pair) 
 
 
 async def test_region_with_write_in_flight_counts_as_busy_not_differing(pair: Pair) -> None:
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     writing = asyncio.create_task(pair.a.write(0, "at the P-VOL, not yet at the S-VOL"))
     await pair.quiet()
     progress = pair.a.control.verify()
     await pair.quiet()
     assert progress.is_done
     assert (progress.compared, progress.busy, progress.differing) == (REGIONS - CHUNK_REGIONS, CHUNK_REGIONS, 0)
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     assert await writing
 
 
 async def test_busy_region_is_tried_again(pair: Pair) -> None:
     await pair.a.write(CHUNK_REGIONS * PER_REGION, "holes are not read")
-    pair.b.disk.volume.hold.clear()
+    pair.b.disk.volume.hold("write")
     writing = asyncio.create_task(pair.a.write(0, "slow"))
     await pair.quiet()
-    pair.b.disk.volume.hold_reads.clear()
+    pair.b.disk.volume.hold("read")
     progress = pair.a.control.verify()
     await pair.quiet()
     assert not progress.is_done
-    pair.b.disk.volume.hold.set()
+    pair.b.disk.volume.release("write")
     assert await writing
-    pair.b.disk.volume.hold_reads.set()
+    pair.b.disk.volume.release("read")
     await pair.quiet()
     assert (progress.compared, progress.busy, progress.differing) == (REGIONS, 0, 0)
 
 
 async def test_verify_blocks_host_writes_only_in_current_chunk(pair: Pair) -> None:
     await pair.a.write(1, "holes are not read")
-    pair.b.disk.volume.hold_reads.clear()
+    pair.b.disk.volume.hold("read")
     progress = pair.a.control.verify()
     await pair.quiet()
     assert await asyncio.wait_for(pair.a.write(CHUNK_REGIONS * PER_REGION, "elsewhere"), 5)
     held = asyncio.create_task(pair.a.write(0, "where it looks"))
     await pair.quiet()
     assert not held.done()
-    pair.b.disk.volume.hold_reads.set()
+    pair.b.disk.volume.release("read")
     assert await held
     await pair.quiet()
     assert (progress.compared, progress.differing) == (REGIONS, 0)
@@ -198,11 +198,11 @@ def refusal(site: Site) -> Refusal:
 async def test_status_reports_verify_progress(pair: Pair) -> None:
     assert pair.a.control.status().verify is VerifyState.NONE
     await corrupt_s_vol(pair, 3)
-    pair.b.disk.volume.hold_reads.clear()
+    pair.b.disk.volume.hold("read")
     pair.a.control.verify()
     await pair.quiet()
     assert pair.a.control.status().verify is VerifyState.RUNNING
-    pair.b.disk.volume.hold_reads.set()
+    pair.b.disk.volume.release("read")
     await pair.quiet()
     status = pair.a.control.status()
     assert (status.verify, status.verified_bytes) == (VerifyState.ENDED, status.size_bytes)
