@@ -6,8 +6,10 @@ its pair has no replica, so the peer continues as if this array were down. A rel
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import NoReturn
+
+from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.health.facts import CauseKind

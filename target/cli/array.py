@@ -9,11 +9,13 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import NoReturn
+
+from msgspec.structs import replace
 
 from storage_model import __version__, checksum
 from storage_model.errors import UserError, did_you_mean

@@ -5,9 +5,11 @@ Every error is a one-line UserError that names the file, the key and the value.
 
 import re
 import tomllib
-from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -55,8 +57,7 @@ def expand_credentials(value: Any, directory: str | None, source: str, key: str 
     return f"{directory}/{value[match.end() :]}"
 
 
-@dataclass(frozen=True, slots=True)
-class ArrayConfig:
+class ArrayConfig(Struct, frozen=True, kw_only=True):
     """The configuration of one array.
 
     ``iqn`` and ``serial`` are empty if not configured; ``Array.start`` then chooses defaults. ``source`` is the path of
@@ -71,7 +72,7 @@ class ArrayConfig:
     remote_copy: RemoteCopyConfig | None = None
     pairs: tuple[PairConfig, ...] = ()
     broker: Broker | None = None
-    source: str = field(default="command line", compare=False)
+    source: str = "command line"
     access: tuple[AccessConfig, ...] = ()
     """The access rules; the first match applies. If there are none, every initiator may log in and use every LUN."""
     discovery: AccessConfig = NO_AUTH
@@ -249,10 +250,10 @@ def _parse_array(array: _Table, source: str) -> ArrayConfig:
     site = array.take("site", str)
     array.reject_unknown_keys()
     return ArrayConfig(
-        iqn or "",
-        serial or "",
-        state_dir,
-        portals,
+        iqn=iqn or "",
+        serial=serial or "",
+        state_dir=state_dir,
+        portals=portals,
         source=source,
         background_rate=background_rate,
         copy_rate=copy_rate,

@@ -2,8 +2,9 @@
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import parse_copy_rate
@@ -13,8 +14,7 @@ from target.configuration.table import ConfigTable
 from target.configuration.volumes import VolumeConfig, check_name
 
 
-@dataclass(frozen=True, slots=True)
-class PairConfig:
+class PairConfig(Struct, frozen=True, kw_only=True):
     """The configuration of one pair. ``volume`` is the name of the volume that holds the local replica."""
 
     name: str
@@ -78,7 +78,15 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
         if any(pair.group == group and pair.is_stretched is not stretched for pair in pairs.values()):
             raise UserError(f"{table.key_location('stretched')} must be the same for all pairs of group {group}")
         paired.add(volume)
-        pairs[name] = PairConfig(name, group, volume, FenceLevel[fence.upper()], copy_rate, stretched, reads == "lease")
+        pairs[name] = PairConfig(
+            name=name,
+            group=group,
+            volume=volume,
+            fence=FenceLevel[fence.upper()],
+            copy_rate=copy_rate,
+            is_stretched=stretched,
+            uses_read_lease=reads == "lease",
+        )
         members[group] += 1
         if members[group] > MAX_GROUP_PAIRS:
             raise UserError(f"{table.key_location('group')} = {group!r} has more than {MAX_GROUP_PAIRS} pairs")

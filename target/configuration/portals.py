@@ -2,8 +2,10 @@
 
 import re
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
 from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address, format_address, is_wildcard_address
@@ -17,8 +19,7 @@ DEFAULT_GROUP_TAG = 1
 """The tag of the portal group whose addresses are ``array.portals``."""
 
 
-@dataclass(frozen=True, slots=True)
-class PortalGroupConfig:
+class PortalGroupConfig(Struct, frozen=True, kw_only=True):
     """One iSCSI portal group. ``tag`` is also the number of its SCSI target port and of its ALUA target port group.
 
     ``access_state`` is the initial ALUA state. ``redirect``, unless empty, is the ``host:port`` to which logins are
@@ -38,7 +39,7 @@ def all_portal_groups(portals: Sequence[Address], groups: Iterable[PortalGroupCo
 
     Group 1 takes its addresses from ``portals``, and its other settings from ``groups`` if it is listed there.
     """
-    by_tag = {DEFAULT_GROUP_TAG: PortalGroupConfig(DEFAULT_GROUP_TAG)} | {group.tag: group for group in groups}
+    by_tag = {DEFAULT_GROUP_TAG: PortalGroupConfig(tag=DEFAULT_GROUP_TAG)} | {group.tag: group for group in groups}
     by_tag[DEFAULT_GROUP_TAG] = replace(by_tag[DEFAULT_GROUP_TAG], portals=tuple(portals))
     return tuple(group for _, group in sorted(by_tag.items()) if group.portals)
 
@@ -96,7 +97,7 @@ def _parse_portal_group(table: ConfigTable) -> PortalGroupConfig:
         )
     advertised = tuple(_parse_reachable_address(str(text), table.key_location("advertise")) for text in texts)
     table.reject_unknown_keys()
-    return PortalGroupConfig(tag, portals, state, redirect, advertised)
+    return PortalGroupConfig(tag=tag, portals=portals, access_state=state, redirect=redirect, advertise=advertised)
 
 
 def _parse_reachable_address(text: str, where: str) -> str:
@@ -134,12 +135,12 @@ def replace_portals(
     portals = named.pop(DEFAULT_GROUP_TAG, portals)
     by_tag = {group.tag: group for group in groups}
     for tag, addresses in named.items():
-        by_tag[tag] = replace(by_tag.get(tag, PortalGroupConfig(tag)), portals=addresses)
+        by_tag[tag] = replace(by_tag.get(tag, PortalGroupConfig(tag=tag)), portals=addresses)
     if len(by_tag) > MAX_PORTAL_GROUPS or any(len(addresses) > MAX_PORTALS for addresses in named.values()):
         raise UserError(f"--portal: at most {MAX_PORTAL_GROUPS} groups of {MAX_PORTALS} portals are possible")
     tags = {group.tag for group in all_portal_groups(portals, by_tag.values())}
     for tag, advertised in _parse_advertise_options(advertise, tags).items():
-        by_tag[tag] = replace(by_tag.get(tag, PortalGroupConfig(tag)), advertise=advertised)
+        by_tag[tag] = replace(by_tag.get(tag, PortalGroupConfig(tag=tag)), advertise=advertised)
     return portals, tuple(by_tag.values())
 
 

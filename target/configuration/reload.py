@@ -1,6 +1,8 @@
 """Comparison of two configurations for a reload: finds the changes, and rejects those that require a restart."""
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass
+
+from msgspec.structs import fields, replace
 
 from storage_model.errors import UserError
 from storage_model.standards.scsi_target_port_groups import AccessState

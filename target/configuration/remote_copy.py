@@ -4,6 +4,8 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec import Struct
+
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.secret import SecretSource
@@ -24,8 +26,7 @@ class LinkTlsConfig:
     where: str = field(default="", compare=False)
 
 
-@dataclass(frozen=True, slots=True)
-class RemoteCopyConfig:
+class RemoteCopyConfig(Struct, frozen=True, kw_only=True):
     """The settings of the replication link. The array with the lower serial number connects; the other listens."""
 
     listen: Address
@@ -71,15 +72,15 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
             " (5 to 12 digits, and different from array.serial)"
         )
     return RemoteCopyConfig(
-        listen,
-        peer,
-        peer_serial,
-        key,
-        tls,
-        "" if peer_site is None else check_name(peer_site, table.key_location("peer_site")),
-        second_key,
-        None if second_peer is None else parse_address(second_peer, table.key_location("second_peer")),
-        waits_for_peer,
+        listen=listen,
+        peer=peer,
+        peer_serial=peer_serial,
+        key=key,
+        tls=tls,
+        peer_site="" if peer_site is None else check_name(peer_site, table.key_location("peer_site")),
+        second_key=second_key,
+        second_peer=None if second_peer is None else parse_address(second_peer, table.key_location("second_peer")),
+        waits_for_peer=waits_for_peer,
     )
 
 

@@ -1,9 +1,10 @@
 """Parsing of ``[[volumes]]`` and ``--volume``, which define the volumes and their backing stores."""
 
 import re
-from dataclasses import dataclass
 from enum import Enum
 from typing import Any
+
+from msgspec import Struct
 
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.sizes import parse_size
@@ -34,8 +35,7 @@ class Pending(Enum):
         return "remove" if self is Pending.REMOVE else "add"
 
 
-@dataclass(frozen=True, slots=True)
-class VolumeConfig:
+class VolumeConfig(Struct, frozen=True, kw_only=True):
     """The configuration of one volume and its LUN.
 
     Without ``file``, ``rbd`` or ``nbd``, the volume is in memory and its data is lost when the array exits. ``memory``

@@ -272,9 +272,9 @@ class SimulatedArray:
         features = self.features
         volumes = tuple(
             VolumeConfig(
-                name,
-                LUNS[name],
-                REGIONS[name] * REGION_BYTES,
+                name=name,
+                lun=LUNS[name],
+                size_bytes=REGIONS[name] * REGION_BYTES,
                 block_length=BLOCK,
                 quorum=name == "quorum0",
                 ldev=_FIRST_LDEV[self.name] + LUNS[name],
@@ -283,10 +283,10 @@ class SimulatedArray:
         )
         pairs = tuple(
             PairConfig(
-                name,
-                "group" if name in features.group else name,
-                name,
-                FenceLevel.DATA if name == "quorum0" and not features.is_stretched else features.fence,
+                name=name,
+                group="group" if name in features.group else name,
+                volume=name,
+                fence=FenceLevel.DATA if name == "quorum0" and not features.is_stretched else features.fence,
                 is_stretched=features.is_stretched,
                 uses_read_lease=features.uses_leases,
             )
@@ -299,9 +299,11 @@ class SimulatedArray:
             serial=self.serial,
             state_dir="/",
             portals=() if has_tag_2 else portals,
-            portal_groups=(PortalGroupConfig(2, portals),) if has_tag_2 else (),
+            portal_groups=(PortalGroupConfig(tag=2, portals=portals),) if has_tag_2 else (),
             volumes=volumes,
-            remote_copy=RemoteCopyConfig(Address(self.name, LINK), Address(self.peer, LINK), SERIALS[self.peer]),
+            remote_copy=RemoteCopyConfig(
+                listen=Address(self.name, LINK), peer=Address(self.peer, LINK), peer_serial=SERIALS[self.peer]
+            ),
             pairs=pairs,
             witness=WitnessConfig((Endpoint(self.name, 0),)) if features.is_stretched else None,
             copy_rate=features.copy_rate,

@@ -14,10 +14,11 @@ import re
 import shutil
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.pair.record import PairRefused, with_rolled_back

@@ -70,16 +70,38 @@ def test_valid_file_is_parsed() -> None:
         state_dir="state-a",
         portals=(Address("127.0.0.1", 3260), Address("::1", 3260)),
         volumes=(
-            VolumeConfig("quorum", 0, 16 << 20, "quorum.img", 512, True, 60),
-            VolumeConfig("data-70", 1, 64 << 20, "/srv/data.img", 4096, False, 2),
-            VolumeConfig("scratch", 9, 1 << 30, None, 512, False, 3, memory=True),
+            VolumeConfig(
+                name="quorum", lun=0, size_bytes=16 << 20, file="quorum.img", block_length=512, quorum=True, ldev=60
+            ),
+            VolumeConfig(
+                name="data-70",
+                lun=1,
+                size_bytes=64 << 20,
+                file="/srv/data.img",
+                block_length=4096,
+                quorum=False,
+                ldev=2,
+            ),
+            VolumeConfig(
+                name="scratch",
+                lun=9,
+                size_bytes=1 << 30,
+                file=None,
+                block_length=512,
+                quorum=False,
+                ldev=3,
+                memory=True,
+            ),
         ),
-        remote_copy=RemoteCopyConfig(Address("127.0.0.1", 3262), Address("site-b.example", 3272), "30096"),
+        remote_copy=RemoteCopyConfig(
+            listen=Address("127.0.0.1", 3262), peer=Address("site-b.example", 3272), peer_serial="30096"
+        ),
         pairs=(
-            PairConfig("quorum0", "qgrp", "quorum", FenceLevel.DATA),
-            PairConfig("data0", "data0", "data-70", FenceLevel.NEVER),
+            PairConfig(name="quorum0", group="qgrp", volume="quorum", fence=FenceLevel.DATA),
+            PairConfig(name="data0", group="data0", volume="data-70", fence=FenceLevel.NEVER),
         ),
         broker=Broker("127.0.0.1", 1883),
+        source="site-a.toml",
     )
 
 
@@ -98,7 +120,9 @@ def test_volumes_default_to_files_in_the_state_directory() -> None:
 def test_minimal_file_gets_defaults() -> None:
     config = parse_config('[array]\n[[volumes]]\nname = "v"\nsize = "1MiB"\n', "f")
     assert config.portals == (("127.0.0.1", 3260),)
-    assert config.volumes == (VolumeConfig("v", 0, 1 << 20, None, 512, False, 1),)
+    assert config.volumes == (
+        VolumeConfig(name="v", lun=0, size_bytes=1 << 20, file=None, block_length=512, quorum=False, ldev=1),
+    )
     assert (config.iqn, config.serial) == ("", "")  # the array generates both
     assert (config.remote_copy, config.pairs, config.broker, config.state_dir) == (None, (), None, None)
 
@@ -273,12 +297,24 @@ def test_invalid_address_is_rejected(text: str) -> None:
 @pytest.mark.parametrize(
     ("option", "volume"),
     [
-        ("256MiB", VolumeConfig("volume3", 3, 256 << 20, ldev=4)),
-        ("1MiB,file=a b.img,block=4096,name=n,quorum", VolumeConfig("n", 3, 1 << 20, "a b.img", 4096, True, 4)),
-        ("1MiB,thin", VolumeConfig("volume3", 3, 1 << 20, ldev=4)),
-        ("1MiB,full,removable", VolumeConfig("volume3", 3, 1 << 20, ldev=4, thin=False, removable=True)),
-        ("1MiB,physical=128KiB", VolumeConfig("volume3", 3, 1 << 20, ldev=4, physical_block_length=131072)),
-        ("file=a.iso,write-protected", VolumeConfig("volume3", 3, None, "a.iso", ldev=4, write_protected=True)),
+        ("256MiB", VolumeConfig(name="volume3", lun=3, size_bytes=256 << 20, ldev=4)),
+        (
+            "1MiB,file=a b.img,block=4096,name=n,quorum",
+            VolumeConfig(name="n", lun=3, size_bytes=1 << 20, file="a b.img", block_length=4096, quorum=True, ldev=4),
+        ),
+        ("1MiB,thin", VolumeConfig(name="volume3", lun=3, size_bytes=1 << 20, ldev=4)),
+        (
+            "1MiB,full,removable",
+            VolumeConfig(name="volume3", lun=3, size_bytes=1 << 20, ldev=4, thin=False, removable=True),
+        ),
+        (
+            "1MiB,physical=128KiB",
+            VolumeConfig(name="volume3", lun=3, size_bytes=1 << 20, ldev=4, physical_block_length=131072),
+        ),
+        (
+            "file=a.iso,write-protected",
+            VolumeConfig(name="volume3", lun=3, size_bytes=None, file="a.iso", ldev=4, write_protected=True),
+        ),
     ],
 )
 def test_volume_option_is_parsed(option: str, volume: VolumeConfig) -> None:
@@ -340,9 +376,9 @@ size = "1MiB"
 provisioning = "thin"
 """
     assert parse_config(text, "f").volumes == (
-        VolumeConfig("image", 0, None, "a.iso", ldev=1, write_protected=True, removable=True),
-        VolumeConfig("fast", 1, 1 << 20, ldev=2, thin=False, physical_block_length=4096),
-        VolumeConfig("usual", 2, 1 << 20, ldev=3),
+        VolumeConfig(name="image", lun=0, size_bytes=None, file="a.iso", ldev=1, write_protected=True, removable=True),
+        VolumeConfig(name="fast", lun=1, size_bytes=1 << 20, ldev=2, thin=False, physical_block_length=4096),
+        VolumeConfig(name="usual", lun=2, size_bytes=1 << 20, ldev=3),
     )
 
 

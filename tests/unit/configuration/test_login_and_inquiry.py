@@ -1,8 +1,7 @@
 """The settings that change what an initiator sees: the login keys, and a volume's vendor, product and revision."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from target.array.served_volume import make_identity

@@ -38,16 +38,22 @@ def groups_of(text: str) -> tuple[PortalGroupConfig, ...]:
 def test_valid_groups_are_parsed() -> None:
     assert groups_of(GOOD) == (
         PortalGroupConfig(
-            1, (Address("127.0.0.1", 3260),), AccessState.ACTIVE_NON_OPTIMIZED, advertise=("203.0.113.5:3260",)
+            tag=1,
+            portals=(Address("127.0.0.1", 3260),),
+            access_state=AccessState.ACTIVE_NON_OPTIMIZED,
+            advertise=("203.0.113.5:3260",),
         ),
         PortalGroupConfig(
-            7, (Address("127.0.0.1", 3270), Address("::1", 3270)), AccessState.STANDBY, "[2001:db8::1]:3260"
+            tag=7,
+            portals=(Address("127.0.0.1", 3270), Address("::1", 3270)),
+            access_state=AccessState.STANDBY,
+            redirect="[2001:db8::1]:3260",
         ),
     )  # fmt: skip
 
 
 def test_group_1_is_the_default() -> None:
-    assert groups_of(HEAD) == (PortalGroupConfig(1, (Address("127.0.0.1", 3260),)),)
+    assert groups_of(HEAD) == (PortalGroupConfig(tag=1, portals=(Address("127.0.0.1", 3260),)),)
 
 
 def test_port_0_is_not_a_duplicate_address() -> None:

@@ -1,8 +1,7 @@
 """The configuration changes that a reload may apply to a running array."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -22,16 +21,19 @@ from target.configuration.reload import (
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 
-A, B, C = (VolumeConfig(name, lun, 1 << 20, f"{name}.img", ldev=lun + 1) for lun, name in enumerate("abc"))
+A, B, C = (
+    VolumeConfig(name=name, lun=lun, size_bytes=1 << 20, file=f"{name}.img", ldev=lun + 1)
+    for lun, name in enumerate("abc")
+)
 OLD = ArrayConfig(
     iqn="iqn.2026-11.org.example:a",
     serial="30095",
     portals=(Address("127.0.0.1", 3260),),
     volumes=(A, B),
-    remote_copy=RemoteCopyConfig(Address("127.0.0.1", 1), Address("127.0.0.1", 2), "30096"),
-    pairs=(PairConfig("p", "p", "b", FenceLevel.DATA),),
+    remote_copy=RemoteCopyConfig(listen=Address("127.0.0.1", 1), peer=Address("127.0.0.1", 2), peer_serial="30096"),
+    pairs=(PairConfig(name="p", group="p", volume="b", fence=FenceLevel.DATA),),
     source="f.toml",
-    portal_groups=(PortalGroupConfig(2, (Address("127.0.0.1", 3270),)),),
+    portal_groups=(PortalGroupConfig(tag=2, portals=(Address("127.0.0.1", 3270),)),),
 )
 
 
@@ -58,7 +60,10 @@ def test_copy_rates_may_change() -> None:
 
 
 def test_changing_a_pair_leaves_the_rest_of_its_group_attached() -> None:
-    p, q, r = (PairConfig(name, group, name, FenceLevel.NEVER) for name, group in (("p", "g"), ("q", "g"), ("r", "r")))
+    p, q, r = (
+        PairConfig(name=name, group=group, volume=name, fence=FenceLevel.NEVER)
+        for name, group in (("p", "g"), ("q", "g"), ("r", "r"))
+    )
     old = replace(OLD, pairs=(p, r))
 
     def changes(*pairs: PairConfig) -> tuple[str, str]:
@@ -87,7 +92,10 @@ def test_lun_can_be_reassigned_to_another_volume() -> None:
         ({"remote_copy": None}, "[remote_copy] cannot be removed"),
         ({"portals": ()}, "portal group 1 cannot be added or removed"),
         ({"portal_groups": ()}, "portal group 2 cannot be added or removed"),
-        ({"portal_groups": (*OLD.portal_groups, PortalGroupConfig(3, (Address("h", 1),)))}, "group 3 cannot be added"),
+        (
+            {"portal_groups": (*OLD.portal_groups, PortalGroupConfig(tag=3, portals=(Address("h", 1),)))},
+            "group 3 cannot be added",
+        ),
         ({"volumes": (replace(A, block_length=4096), B)}, "block_length of volume a cannot change"),
         ({"volumes": (replace(A, lun=9), B)}, "or set lun = 0 and ldev = 1 to keep the current numbers"),
         ({"volumes": (replace(A, file="z.img"), B)}, "file of volume a cannot change"),
@@ -97,7 +105,7 @@ def test_lun_can_be_reassigned_to_another_volume() -> None:
 )
 def test_change_of_a_fixed_setting_is_rejected(changed: dict[str, object], what: str) -> None:
     with pytest.raises(UserError) as caught:
-        volume_changes(OLD, replace(OLD, **changed))  # type: ignore[arg-type]
+        volume_changes(OLD, replace(OLD, **changed))
     assert str(caught.value).startswith("f.toml: ") and what in str(caught.value)
     assert "\n" not in str(caught.value)
 

@@ -39,7 +39,7 @@ async def store() -> AsyncIterator[HeldStore]:
 @pytest.fixture
 async def peer(store: HeldStore) -> AsyncIterator[Peer]:
     """An array at its first contact with the peer. The test delivers the link's events."""
-    config = RemoteCopyConfig(Address("127.0.0.1", 0), Address("127.0.0.1", 1), "30095")
+    config = RemoteCopyConfig(listen=Address("127.0.0.1", 0), peer=Address("127.0.0.1", 1), peer_serial="30095")
     peer = Peer("30096", config, store, LinkSecurity(), TargetPortGroups([2]), TargetPortGroups([1]))
     peer.link.on_connected(NEW_PEER)
     yield peer
