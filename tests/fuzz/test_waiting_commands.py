@@ -15,11 +15,9 @@ from storage_model.reservations.persistent import PersistentReservation
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
-from storage_model.volume import Buffer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask
-from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.copy_bench import CopyBench, segment
 from tests.conformance.scsi.persistent_reserve import (
     KEYS,
@@ -32,6 +30,7 @@ from tests.conformance.scsi.persistent_reserve import (
     TYPES,
     out_cdb,
 )
+from tests.support.fake_disk import FakeDisk
 
 BLOCK = 512
 SIZE = 64 * BLOCK
@@ -60,35 +59,6 @@ class Turns:
             await asyncio.sleep(0)
 
 
-class SlowVolume(MemoryVolume):
-    """Volume that yields before and after each access, and in the middle of an atomic write."""
-
-    def __init__(self, turns: Turns) -> None:
-        super().__init__(SIZE, BLOCK)
-        self._turns = turns
-
-    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        await self._turns()
-        data = await super().read(offset_bytes, length_bytes)
-        await self._turns()
-        return data
-
-    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        await self._turns()
-        await super().write(offset_bytes, data, fua=fua)
-        await self._turns()
-
-    async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        half = len(data) // 2 // BLOCK * BLOCK
-        await super().write(offset_bytes, data[:half])
-        await self._turns()
-        await super().write(offset_bytes + half, data[half:])
-
-    async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._turns()
-        await super().unmap(offset_bytes, length_bytes)
-
-
 class SlowStore:
     """Reservation store slower than the volume, so that a PREEMPT or SANITIZE can arrive during a save."""
 
@@ -110,7 +80,7 @@ class WaitingCommandBench(CopyBench):
         self.units = [
             LogicalUnit(
                 lun,
-                SlowVolume(turns),
+                FakeDisk(SIZE, BLOCK, delay=turns),
                 UnitIdentity(f"fuzz-{lun}"),
                 reservation_store=SlowStore(turns),
             )

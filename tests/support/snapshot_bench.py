@@ -1,12 +1,11 @@
 """A volume in memory with two snapshots, and ways to damage its storage."""
 
 import asyncio
-from unittest.mock import AsyncMock
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.volume import MediumFailure
 from target.snapshots.array_snapshots import ArraySnapshots
-from tests.support.snapshot_storage import CachingFile, FakeCatalog, FakeSideFiles, Power
+from tests.support.fake_disk import FakeDisk
+from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
 SIZE_BYTES = 4 * REGION_BYTES
 
@@ -20,7 +19,11 @@ class Bench:
 
     def __init__(self) -> None:
         power = Power(0)
-        self.disk, self.store, self.catalog = CachingFile(power, SIZE_BYTES), FakeSideFiles(power), FakeCatalog(power)
+        self.disk, self.store, self.catalog = (
+            FakeDisk(SIZE_BYTES, delay=power.step),
+            FakeSideFiles(power),
+            FakeCatalog(power),
+        )
 
     async def start(self) -> None:
         self.snapshots = ArraySnapshots(self.catalog, lambda: 0.0, lambda _: asyncio.sleep(0))
@@ -59,11 +62,7 @@ async def make_bench() -> Bench:
     return bench
 
 
-def fail(file: CachingFile, method: str) -> None:
-    setattr(file, method, AsyncMock(side_effect=MediumFailure("bad disk")))
-
-
-async def flip_bit(file: CachingFile, offset_bytes: int) -> None:
+async def flip_bit(file: FakeDisk, offset_bytes: int) -> None:
     sector = bytearray(await file.read(offset_bytes - offset_bytes % 512, 512))
     sector[offset_bytes % 512] ^= 1
     await file.write(offset_bytes - offset_bytes % 512, sector)

@@ -5,8 +5,8 @@ import random
 from collections.abc import Collection, Sequence
 
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
-from target.volumes.memory_volume import MemoryVolume
+from storage_model.volume import MediumFailure, SpaceExhausted, Volume
+from tests.support.fake_disk import FakeDisk
 
 
 class Power:
@@ -19,53 +19,9 @@ class Power:
         for _ in range(self.random.randrange(3)):
             await asyncio.sleep(0)
 
-
-class CachingFile(MemoryVolume):
-    """A volume with a volatile cache. ``durable`` has the data that survives a power loss."""
-
-    def __init__(self, power: Power, size_bytes: int) -> None:
-        super().__init__(size_bytes)
-        self._power = power
-        self.durable = MemoryVolume(size_bytes)
-        self._unflushed: list[tuple[int, bytes]] = []
-
-    async def grow(self, size_bytes: int) -> None:
-        await super().grow(size_bytes)
-        await self.durable.grow(size_bytes)
-
-    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        await self._power.step()
-        data = await super().read(offset_bytes, length_bytes)
-        await self._power.step()
-        return data
-
-    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        await self._power.step()
-        await super().write(offset_bytes, data)
-        self._unflushed.append((offset_bytes, bytes(data)))
-        await (self.flush() if fua else self._power.step())
-
-    async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._power.step()
-        await super().unmap(offset_bytes, length_bytes)
-        self._unflushed.append((offset_bytes, bytes(length_bytes)))
-
-    async def flush(self) -> None:
-        covered = list(self._unflushed)
-        await self._power.step()
-        for write in covered:
-            if self._unflushed and self._unflushed[0] is write:  # otherwise a concurrent flush has written it
-                await self.durable.write(*self._unflushed.pop(0))
-
-    async def close(self) -> None:
-        return
-
-    async def lose_power(self) -> None:
-        for write in self._unflushed:
-            if self._power.random.random() < 0.5:
-                await self.durable.write(*write)
-        self._unflushed = []
-        await MemoryVolume.write(self, 0, await self.durable.read(0, self.size_bytes))
+    def cut(self, disk: FakeDisk) -> None:
+        """Keep or discard each unflushed write of ``disk`` at random."""
+        disk.power_cut(survives=lambda: self.random.random() < 0.5)
 
 
 class FakeSideFiles:
@@ -73,7 +29,7 @@ class FakeSideFiles:
 
     def __init__(self, power: Power) -> None:
         self._power = power
-        self.files: dict[int, CachingFile] = {}
+        self.files: dict[int, FakeDisk] = {}
         self.is_full, self.can_delete = False, True
 
     async def list_numbers(self) -> Collection[int]:
@@ -81,7 +37,7 @@ class FakeSideFiles:
 
     async def create(self, number: int, size_bytes: int) -> Volume:
         await self._power.step()
-        self.files[number] = CachingFile(self._power, size_bytes)
+        self.files[number] = FakeDisk(size_bytes, delay=self._power.step)
         return self.files[number]
 
     async def open(self, number: int) -> Volume:

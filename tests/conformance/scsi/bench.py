@@ -1,18 +1,14 @@
-"""Test bench: a device server with one memory volume and two I_T nexuses, driven by CDBs."""
+"""Test bench: a device server with one fake disk and two I_T nexuses, driven by CDBs."""
 
-import asyncio
 from dataclasses import dataclass, field
-
-import pytest
 
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sense import SenseData, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from storage_model.volume import Buffer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
-from target.volumes.memory_volume import MemoryVolume
+from tests.support.fake_disk import FakeDisk
 
 BLOCK = 512
 BLOCKS = 2048
@@ -39,7 +35,7 @@ class Bench:
 
     server: DeviceServer
     lu: LogicalUnit
-    volume: MemoryVolume
+    volume: FakeDisk
     nexus_a: ITNexus = NEXUS_A
     nexus_b: ITNexus = NEXUS_B
     block: int = BLOCK
@@ -66,8 +62,8 @@ class Bench:
         return decode_sense(outcome.sense)
 
 
-def make_bench(volume: MemoryVolume | None = None, **options: object) -> Bench:
-    volume = volume or MemoryVolume(BLOCKS * BLOCK, BLOCK)
+def make_bench(volume: FakeDisk | None = None, **options: object) -> Bench:
+    volume = volume or FakeDisk(BLOCKS * BLOCK, BLOCK)
     lu = LogicalUnit(0, volume, UnitIdentity("30095-0"), **options)  # type: ignore[arg-type]
     server = DeviceServer({0: lu})
     for nexus in (NEXUS_A, NEXUS_B):
@@ -76,28 +72,8 @@ def make_bench(volume: MemoryVolume | None = None, **options: object) -> Bench:
     return Bench(server, lu, volume)
 
 
-class SlowVolume(MemoryVolume):
-    """A volume whose writes set ``waiting`` and then block until ``proceed`` is set."""
-
-    def __init__(self) -> None:
-        super().__init__(BLOCKS * BLOCK, BLOCK)
-        self.proceed = asyncio.Event()
-        self.waiting = asyncio.Event()
-
-    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        self.waiting.set()
-        await self.proceed.wait()
-        await super().write(offset_bytes, data, fua=fua)
-
-
-def record_writes(volume: MemoryVolume, monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, bool]]:
-    """Return a list that records (length in bytes, FUA) for each later write. The writes still reach the volume."""
-    seen: list[tuple[int, bool]] = []
-    original = volume.write
-
-    async def write(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        seen.append((len(data), fua))
-        await original(offset_bytes, data, fua=fua)
-
-    monkeypatch.setattr(volume, "write", write)
-    return seen
+def stalled_disk(size_bytes: int = BLOCKS * BLOCK) -> FakeDisk:
+    """Return a disk that holds all writes until ``release``."""
+    disk = FakeDisk(size_bytes, BLOCK)
+    disk.hold("write")
+    return disk

@@ -2,17 +2,18 @@
 
 import pytest
 
-from tests.conformance.scsi.bench import Bench, SlowVolume, make_bench
+from tests.conformance.scsi.bench import Bench, make_bench, stalled_disk
 from tests.conformance.scsi.persistent_reserve import Reservations
+from tests.support.fake_disk import FakeDisk
 
 
 @pytest.fixture
-def slow_volume() -> SlowVolume:
-    return SlowVolume()
+def slow_volume() -> FakeDisk:
+    return stalled_disk()
 
 
 @pytest.fixture
-def slow_bench(slow_volume: SlowVolume) -> Bench:
+def slow_bench(slow_volume: FakeDisk) -> Bench:
     return make_bench(slow_volume)
 
 

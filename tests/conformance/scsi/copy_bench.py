@@ -19,8 +19,8 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
-from target.volumes.memory_volume import MemoryVolume
-from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, SlowVolume
+from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
+from tests.support.fake_disk import FakeDisk
 
 SIZE = 4 << 20
 PATTERN = bytes(range(256)) * (SIZE // 256)
@@ -29,9 +29,9 @@ PATTERN = bytes(range(256)) * (SIZE // 256)
 class CopyBench:
     """Three LUs without pending unit attentions. Commands go to LUN 0 by default; ``fill`` writes ``PATTERN`` to it."""
 
-    def __init__(self, destination: MemoryVolume | None = None) -> None:
-        volumes = (MemoryVolume(SIZE, 512), destination or MemoryVolume(SIZE, 512), MemoryVolume(SIZE, 4096))
-        self.units = [LogicalUnit(lun, volume, UnitIdentity(f"30095-{lun}")) for lun, volume in enumerate(volumes)]
+    def __init__(self, destination: FakeDisk | None = None) -> None:
+        self.disks = (FakeDisk(SIZE, 512), destination or FakeDisk(SIZE, 512), FakeDisk(SIZE, 4096))
+        self.units = [LogicalUnit(lun, volume, UnitIdentity(f"30095-{lun}")) for lun, volume in enumerate(self.disks)]
         self.server = DeviceServer(dict(enumerate(self.units)))
         self._tag = 0
         for nexus in (NEXUS_A, NEXUS_B):
@@ -95,9 +95,3 @@ def segment(source: int, destination: int, blocks: int, source_lba: int = 0, des
 
 
 __all__ = ["PATTERN", "SIZE", "THIS_UNIT_CSCD_ID", "CopyBench", "segment", "sense"]
-
-
-class SlowDestination(SlowVolume):
-    def __init__(self):
-        super().__init__()
-        self._size_bytes = SIZE

@@ -1,7 +1,6 @@
-"""Helpers that cause I/O errors and read the error counter log pages."""
+"""Helpers that read the error counter log pages."""
 
 from storage_model.standards.scsi_log import decode_log_page, decode_log_parameters
-from storage_model.volume import MediumFailure
 
 READ, WRITE, VERIFY = "28 00 00000000 00 0001", "2a 00 00000000 00 0001", "2f 02 00000000 00 0001"
 WRITE_ERRORS, READ_ERRORS, VERIFY_ERRORS, EXCEPTIONS = 0x02, 0x03, 0x05, 0x2F
@@ -22,7 +21,3 @@ async def uncorrected(bench, page, **options):
     parameters = dict(decode_log_parameters((await page_of(bench, page, **options))[2]))
     assert list(parameters) == [0x0006]
     return int.from_bytes(parameters[0x0006], "big")
-
-
-async def fail(*_args, **_options):
-    raise MediumFailure("injected")

@@ -8,8 +8,8 @@ from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.volume import MediumFailure, Volume
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.scsi.unit.task import TaskOutcome
-from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK, NEXUS_A, Bench, make_bench
+from tests.support.fake_disk import FakeDisk
 
 STEPS = 4
 SIZE = STEPS << 20
@@ -54,7 +54,7 @@ class SanitizeBench:
     """A bench whose LU takes four steps per pass. ``fill`` fills the volume with ``k``."""
 
     def __init__(self, volume: Volume | None = None, **options: object) -> None:
-        self.bench: Bench = make_bench(volume or MemoryVolume(SIZE, BLOCK), **options)  # type: ignore[arg-type]
+        self.bench: Bench = make_bench(volume or FakeDisk(SIZE, BLOCK), **options)  # type: ignore[arg-type]
         self.lu = self.bench.lu
         self.store, self.steps = FakeOperationStore(), Steps()
         self.lu.operation_store, self.lu.throttle = self.store, self.steps

@@ -43,7 +43,7 @@ async def test_zero_blocks_succeeds(bench):
 
 
 async def test_exactly_one_of_two_concurrent_commands_succeeds(slow_bench, slow_volume):
-    slow_volume.proceed.set()
+    slow_volume.release()
     await write(slow_bench, OLD)
     outcomes = await asyncio.gather(
         slow_bench.run(cdb(4, 1), OLD + NEW), slow_bench.run(cdb(4, 1), OLD + OTHER, slow_bench.nexus_b)
@@ -53,13 +53,13 @@ async def test_exactly_one_of_two_concurrent_commands_succeeds(slow_bench, slow_
 
 async def test_command_is_ordered_between_earlier_and_later_writes(slow_bench, slow_volume):
     earlier = asyncio.create_task(write(slow_bench, OLD))
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     compare = asyncio.create_task(slow_bench.run(cdb(4, 1), OLD + NEW))
     await asyncio.sleep(0)
     later = asyncio.create_task(write(slow_bench, OTHER))
     await asyncio.sleep(0)
     assert not compare.done()
-    slow_volume.proceed.set()
+    slow_volume.release()
     await asyncio.gather(earlier, later)
     assert (await compare).status is ScsiStatus.GOOD
     assert await slow_bench.good(READ) == OTHER

@@ -8,28 +8,26 @@ from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
-from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
-from tests.conformance.scsi.copy_bench import SIZE, CopyBench, SlowDestination, segment, segment_error
+from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, stalled_disk
+from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, segment_error
 
 
 @pytest.fixture
 async def slow():
     """Start a four-chunk copy that blocks in its first write. Return (bench, volume, SCSI task, asyncio task)."""
-    volume = SlowDestination()
+    volume = stalled_disk(SIZE)
     bench = await CopyBench(volume).fill()
     task = bench.task(bench.request(segment(0, 1, SIZE // 512)))
     running = asyncio.create_task(bench.server.execute(task))
-    await volume.waiting.wait()
+    await volume.until_held("write")
     return bench, volume, task, running
 
 
 async def finish(volume, running, managing):
     await asyncio.sleep(0)
     assert not managing.done(), "the function must wait for the write in flight"
-    volume.proceed.set()
+    volume.release()
     outcome = await running
-    writes = volume.waiting
-    writes.clear()
     return await managing, outcome
 
 
@@ -42,26 +40,19 @@ async def test_abort_stops_the_copy_after_the_current_chunk(slow, function):
     response, _ = await finish(volume, running, managing)
     assert response is TaskFunctionResponse.COMPLETE
     assert (await bench.content(1))[1 << 20 :] == bytes(SIZE - (1 << 20))
-    assert not volume.waiting.is_set()
+    assert len(volume.calls_of("write")) == 1
 
 
 async def test_abort_during_the_read_writes_nothing():
     bench = await CopyBench().fill()
-    source = bench.units[0].volume
-    read, reading, proceed = source.read, asyncio.Event(), asyncio.Event()
-
-    async def slow_read(offset_bytes, length_bytes):
-        reading.set()
-        await proceed.wait()
-        return await read(offset_bytes, length_bytes)
-
-    source.read = slow_read  # type: ignore[method-assign]
+    source = bench.disks[0]
+    source.hold("read")
     task = bench.task(bench.request(segment(0, 1, 8)))
     running = asyncio.create_task(bench.server.execute(task))
-    await reading.wait()
+    await source.until_held("read")
     aborting = asyncio.create_task(bench.server.manage_tasks(NEXUS_A, TaskFunction.ABORT_TASK, 0, task.tag))
     await asyncio.sleep(0)
-    proceed.set()
+    source.release()
     assert await aborting is TaskFunctionResponse.COMPLETE
     await running
     assert await bench.content(1) == bytes(SIZE)
@@ -104,7 +95,7 @@ async def test_an_ordered_command_waits_for_the_copy(slow):
     waiting = asyncio.create_task(bench.server.execute(ordered))
     await asyncio.sleep(0)
     assert not waiting.done()
-    volume.proceed.set()
+    volume.release()
     assert not (await running).status
     assert not (await waiting).status
 
@@ -119,7 +110,7 @@ async def test_replacing_an_lu_aborts_the_copy_without_writing_to_the_new_lu(slo
     other = LogicalUnit(gone, MemoryVolume(SIZE), UnitIdentity("another"))
     server.logical_units[gone] = other
     server.on_inventory_changed(gone)
-    volume.proceed.set()
+    volume.release()
     outcome = await running
     assert str(decode_sense(outcome.sense)) == "Ah 0Dh/02h"
     assert await other.volume.read(0, SIZE) == bytes(SIZE)

@@ -73,13 +73,7 @@ async def test_source_is_readable_under_write_exclusive_but_not_exclusive_access
 
 async def test_reservation_taken_during_the_copy_aborts_it():
     bench = await CopyBench().fill()
-    write = bench.units[1].volume.write
-
-    async def write_and_reserve(offset_bytes, data, *, fua=False):
-        await write(offset_bytes, data, fua=fua)
-        bench.units[1].reservation.reserve(NEXUS_B)
-
-    bench.units[1].volume.write = write_and_reserve  # type: ignore[method-assign]
+    bench.disks[1].on_call = lambda call: bench.units[1].reservation.reserve(NEXUS_B)
     sense_data = await bench.refused(segment(0, 1, SIZE // 512))
     assert (segment_error(sense_data).at_destination, segment_error(sense_data).status) == (
         True,

@@ -7,8 +7,7 @@ import pytest
 from storage_model.standards.scsi_copy import CopyRequest, encode_copy_request
 from storage_model.standards.scsi_pages import Designator, DesignatorType
 from storage_model.standards.scsi_sense import decode_sense
-from storage_model.volume import MediumFailure, SpaceExhausted
-from target.volumes.memory_volume import MemoryVolume
+from storage_model.volume import SpaceExhausted
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, CopyBench, segment, segment_error, sense
 
 LAST = SIZE // 512
@@ -57,22 +56,11 @@ async def test_cscd_block_length_of_zero_is_not_checked():
     assert not (await bench.copy(encode_copy_request(request))).status
 
 
-class FullAfter(MemoryVolume):
-    def __init__(self, writes: int) -> None:
-        super().__init__(SIZE, 512)
-        self.writes = writes
-
-    async def write(self, offset_bytes, data, *, fua=False):
-        if not self.writes:
-            raise SpaceExhausted("full")
-        self.writes -= 1
-        await super().write(offset_bytes, data, fua=fua)
-
-
 @pytest.mark.parametrize("descriptor_format", [False, True])
 async def test_destination_error_is_reported_as_third_party_device_failure(descriptor_format):
     """The sense data includes the destination's status and sense data, and the number of unwritten blocks."""
-    bench = await CopyBench(FullAfter(2)).fill()
+    bench = await CopyBench().fill()
+    bench.disks[1].fail("write", SpaceExhausted("full"), after=2)
     bench.units[0].uses_descriptor_sense = descriptor_format
     sense_data = await bench.refused(segment(0, 1, LAST))
     assert str(sense_data) == "Ah 0Dh/01h"
@@ -91,11 +79,7 @@ async def test_destination_error_is_reported_as_third_party_device_failure(descr
 
 async def test_source_error_is_reported_as_third_party_device_failure():
     bench = await CopyBench().fill()
-
-    async def fails(offset_bytes, length_bytes):
-        raise MediumFailure("injected")
-
-    bench.units[0].volume.read = fails  # type: ignore[method-assign]
+    bench.disks[0].fail("read")
     sense_data = await bench.refused(replace(segment(0, 1, 8), source_lba=1))
     assert (str(sense_data), sense_data.information) == ("Ah 0Dh/01h", 8)
     assert (segment_error(sense_data).at_destination, segment_error(sense_data).status) == (False, 0x02)

@@ -4,9 +4,7 @@ import pytest
 
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import MediumFailure
 from target.scsi.commands.table import COMMAND_ROWS
-from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, SIZE, STEPS, WRITE_ONE, SanitizeBench
 
@@ -109,26 +107,16 @@ async def test_defect_options_are_ignored(unit, flags):
     assert await unit.content() == bytes(SIZE)
 
 
-class Failing(MemoryVolume):
-    fails = False
-
-    async def unmap(self, offset_bytes, length_bytes):
-        if self.fails:
-            raise MediumFailure("injected")
-        await super().unmap(offset_bytes, length_bytes)
-
-
 async def test_a_failed_format_leaves_a_corrupt_medium():
     """FORMAT COMMAND FAILED, then MEDIUM FORMAT CORRUPTED until a format succeeds."""
-    volume = Failing(SIZE, 512)
-    unit = await SanitizeBench(volume).fill()
-    volume.fails = True
+    unit = await SanitizeBench().fill()
+    unit.bench.volume.fail("unmap")
     assert str(await unit.bench.refused("04")) == "3h 31h/01h"
     for cdb in (READ_ONE, WRITE_ONE, "00"):
         assert str(await unit.bench.refused(cdb, bytes(512))) == "3h 31h/00h"
     assert str(decode_sense(await unit.bench.good(REQUEST_SENSE))) == "3h 31h/00h"
     await unit.bench.good("1a 00 3f 00 ff")  # commands that do not access the medium still succeed
-    volume.fails = False
+    unit.bench.volume.repair()
     await unit.bench.good("04")
     await unit.bench.good(READ_ONE)
 

@@ -3,8 +3,8 @@
 import pytest
 
 from storage_model.standards.scsi_pages import BLOCK_LIMITS, Association, DesignatorType, decode_designators
-from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import make_bench
+from tests.support.fake_disk import FakeDisk
 
 
 async def page(bench, code):
@@ -67,7 +67,7 @@ async def test_block_limits_do_not_suggest_raid_stripes(block_length, physical):
 
     mkfs.xfs warns about a stripe unit without a stripe width unless the unit is the physical sector size.
     """
-    bench = make_bench(MemoryVolume(1 << 20, block_length), physical_block_length=physical)
+    bench = make_bench(FakeDisk(1 << 20, block_length), physical_block_length=physical)
     limits = BLOCK_LIMITS.parse((await page(bench, 0xB0))[4:])
     assert limits.optimal_transfer_length_granularity * block_length == physical
     assert limits.optimal_transfer_length == 0

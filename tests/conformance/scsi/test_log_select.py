@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.conformance.scsi.log_pages import READ, READ_ERRORS, WRITE, WRITE_ERRORS, fail, uncorrected
+from tests.conformance.scsi.log_pages import READ, READ_ERRORS, WRITE, WRITE_ERRORS, uncorrected
 
 
 def log_select(page=0, *, reset=False, control=1, subpage=0, length=0):
@@ -10,12 +10,11 @@ def log_select(page=0, *, reset=False, control=1, subpage=0, length=0):
 
 
 @pytest.fixture
-async def counted(bench, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(bench.volume, "read", fail)
-        patch.setattr(bench.volume, "write", fail)
-        await bench.refused(READ)
-        await bench.refused(WRITE, b"x" * 512)
+async def counted(bench):
+    bench.volume.fail("read", times=1)
+    bench.volume.fail("write", times=1)
+    await bench.refused(READ)
+    await bench.refused(WRITE, b"x" * 512)
     return bench
 
 

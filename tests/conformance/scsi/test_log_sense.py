@@ -11,7 +11,6 @@ from tests.conformance.scsi.log_pages import (
     VERIFY_ERRORS,
     WRITE,
     WRITE_ERRORS,
-    fail,
     log_sense,
     page_of,
     uncorrected,
@@ -44,18 +43,18 @@ async def test_pages_disable_saving(bench):
     ("method", "cdb", "page"),
     [("read", READ, READ_ERRORS), ("write", WRITE, WRITE_ERRORS), ("read", VERIFY, VERIFY_ERRORS)],
 )
-async def test_medium_errors_are_counted(bench, monkeypatch, method, cdb, page):
+async def test_medium_errors_are_counted(bench, method, cdb, page):
     """SPC-4 7.3.7: each error is counted only on the page for its operation."""
-    monkeypatch.setattr(bench.volume, method, fail)
+    bench.volume.fail(method)
     for _ in range(2):
         assert (await bench.refused(cdb, b"x" * 512)).sense_key == 0x3
     for each in (WRITE_ERRORS, READ_ERRORS, VERIFY_ERRORS):
         assert await uncorrected(bench, each) == (2 if each == page else 0)
 
 
-async def test_default_values_are_zero(bench, monkeypatch):
+async def test_default_values_are_zero(bench):
     """SPC-4 table 179: PC 11b."""
-    monkeypatch.setattr(bench.volume, "read", fail)
+    bench.volume.fail("read")
     await bench.refused(READ)
     assert await uncorrected(bench, READ_ERRORS, control=3) == 0
     assert await uncorrected(bench, READ_ERRORS, control=1) == 1

@@ -69,11 +69,11 @@ async def test_masked_lu_raises_no_unit_attention(bench, luns, is_notified):
 
 async def test_drain_waits_for_commands_in_flight(slow_bench, slow_volume):
     write = asyncio.create_task(slow_bench.run("2a 00 00000000 00 0001 00", bytes(512)))
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     drained = asyncio.create_task(slow_bench.server.drain(slow_bench.lu))
     await asyncio.sleep(0)
     assert not drained.done()
-    slow_volume.proceed.set()
+    slow_volume.release()
     await drained
     assert (await write).status == 0
 
@@ -81,10 +81,10 @@ async def test_drain_waits_for_commands_in_flight(slow_bench, slow_volume):
 async def test_nexus_being_torn_down_is_not_added_to_a_new_lu(slow_bench, slow_volume):
     """The LU is added during the last write of the nexus. A unit attention for that nexus would never be cleared."""
     write = asyncio.create_task(slow_bench.run("2a 00 00000000 00 0001 00", bytes(512)))
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     losing = asyncio.create_task(slow_bench.server.nexus_lost(slow_bench.nexus_a))
     await asyncio.sleep(0)
     unit = add_unit(slow_bench)
-    slow_volume.proceed.set()
+    slow_volume.release()
     await asyncio.gather(write, losing)
     assert unit.unit_attentions.nexuses == {slow_bench.nexus_b}

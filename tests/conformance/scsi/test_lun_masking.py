@@ -14,7 +14,8 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
-from tests.conformance.scsi.bench import BLOCK, SlowVolume
+from tests.conformance.scsi.bench import BLOCK
+from tests.support.fake_disk import FakeDisk
 
 MASKED = ITNexus("iqn.2026-11.org.example:masked", b"\x80\0\0\0\0\x01")
 OTHER = ITNexus("iqn.2026-11.org.example:other", b"\x80\0\0\0\0\x02")
@@ -204,15 +205,15 @@ async def test_target_cold_reset_is_denied_to_a_masked_nexus(server: DeviceServe
     assert server.affected_luns(OTHER, TaskFunction.TARGET_COLD_RESET, 0) == {HIDDEN, SEEN}
 
 
-async def test_a_reset_does_not_touch_a_command_on_a_masked_unit(slow_volume: SlowVolume) -> None:
+async def test_a_reset_does_not_touch_a_command_on_a_masked_unit(slow_volume: FakeDisk) -> None:
     server = DeviceServer({HIDDEN: unit(HIDDEN, slow_volume), SEEN: unit(SEEN)})
     server.nexus_established(MASKED, ONLY_SEEN)
     task = ScsiTask(OTHER, HIDDEN, 7, bytes.fromhex(WRITE).ljust(16, b"\0"), b"\xaa" * BLOCK, 0)
     writing = asyncio.create_task(server.execute(task))
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     async with asyncio.timeout(5):  # the reset must not wait for the blocked write
         await server.manage_tasks(MASKED, TaskFunction.TARGET_WARM_RESET, 0, 0)
     assert not task.is_aborted
-    slow_volume.proceed.set()
+    slow_volume.release()
     await wait_until(writing.done, within=5, what="the write's end")
     assert writing.result().status is ScsiStatus.GOOD and not task.is_aborted

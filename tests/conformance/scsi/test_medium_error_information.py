@@ -10,39 +10,32 @@ from storage_model.volume import MediumFailure
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.file_volume import FileVolume
-from target.volumes.memory_volume import MemoryVolume
+from tests.support.fake_disk import FakeDisk
 
 READ, WRITE = "28 00 00000010 00 0008", "2a 00 00000010 00 0008"
 
 
-def failing_at(offset_bytes):
-    async def fail(*_args, **_options):
-        raise MediumFailure("injected", offset_bytes=offset_bytes)
-
-    return fail
-
-
 @pytest.mark.parametrize(("method", "cdb", "code"), [("read", READ, 0x1100), ("write", WRITE, 0x0C00)])
-async def test_information_field_holds_the_failing_lba(bench, monkeypatch, method, cdb, code):
-    monkeypatch.setattr(bench.volume, method, failing_at(0x13 * 512 + 100))
+async def test_information_field_holds_the_failing_lba(bench, method, cdb, code):
+    bench.volume.fail(method, MediumFailure("injected", offset_bytes=0x13 * 512 + 100))
     sense = await bench.refused(cdb, b"x" * 4096)
     assert (sense.sense_key, sense.asc_ascq, sense.information) == (0x3, code, 0x13)
 
 
-async def test_valid_bit_is_clear_if_the_failing_lba_is_unknown(bench, monkeypatch):
-    monkeypatch.setattr(bench.volume, "read", failing_at(None))
+async def test_valid_bit_is_clear_if_the_failing_lba_is_unknown(bench):
+    bench.volume.fail("read")
     sense = await bench.refused(READ)
     assert (sense.asc_ascq, sense.information) == (0x1100, None)
 
 
 @pytest.mark.parametrize("descriptor_format", [False, True])
-async def test_lba_over_32_bits_is_reported_only_in_descriptor_format(bench, monkeypatch, descriptor_format):
+async def test_lba_over_32_bits_is_reported_only_in_descriptor_format(bench, descriptor_format):
     """SPC-4 4.5.3: INFORMATION has four bytes in fixed format, so VALID is 0. Descriptor format has eight."""
     lba = (1 << 32) + 5
-    volume = MemoryVolume(8 << 40)
+    volume = FakeDisk(8 << 40)
     bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("large"))})
     bench.server.logical_units[0].uses_descriptor_sense = descriptor_format
-    monkeypatch.setattr(volume, "read", failing_at(lba * 512))
+    volume.fail("read", MediumFailure("injected", offset_bytes=lba * 512))
     outcome = await bench.run(b"\x88\0" + lba.to_bytes(8, "big") + b"\0\0\0\x01\0\0")
     assert outcome.sense[0] & 0x7F == (DESCRIPTOR_CURRENT if descriptor_format else FIXED_CURRENT)
     assert decode_sense(outcome.sense).information == (lba if descriptor_format else None)

@@ -4,7 +4,6 @@ import pytest
 
 from storage_model.standards.scsi_sense import DESCRIPTOR_CURRENT
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.conformance.scsi.bench import record_writes
 
 SENSE_6_ALL = "1a 00 3f 00 ff 00"
 SENSE_6_CONTROL = "1a 08 0a 00 ff 00"
@@ -67,14 +66,13 @@ async def test_software_write_protect_rejects_writes_until_cleared(bench):
     await bench.good("2a 00 00000000 00 0001", b"x" * 512)
 
 
-async def test_write_cache_off_makes_writes_durable(bench, monkeypatch):
-    seen = record_writes(bench.volume, monkeypatch)
+async def test_write_cache_off_makes_writes_durable(bench):
     await bench.good("2a 00 00000000 00 0001", b"x" * 512)
     page = bytearray((await bench.good(SENSE_6_CACHING))[4:])
     page[2] &= ~0x04
     await bench.good(*select(bytes(page)))
     await bench.good("2a 00 00000000 00 0001", b"x" * 512)
-    assert seen == [(512, False), (512, True)]
+    assert [(call.length_bytes, call.fua) for call in bench.volume.calls_of("write")] == [(512, False), (512, True)]
 
 
 async def test_change_to_unchangeable_field_rejects_the_whole_list(bench):

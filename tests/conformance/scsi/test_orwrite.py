@@ -10,8 +10,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.commands.block import CHUNK_BYTES
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
-from target.volumes.memory_volume import MemoryVolume
-from tests.conformance.scsi.bench import record_writes
+from tests.support.fake_disk import FakeDisk
 
 READ = encode_block_cdb(Code.READ_16, 8, 4)
 
@@ -37,12 +36,11 @@ async def test_protection_is_refused(bench, flags):
     assert (await bench.refused(orwrite(0, 1, flags), bytes(512))).asc_ascq == 0x2400
 
 
-async def test_fua_is_passed_to_the_volume(bench, monkeypatch):
+async def test_fua_is_passed_to_the_volume(bench):
     """SBC-3 5.6: with FUA the data is durable before the status is sent."""
-    seen = record_writes(bench.volume, monkeypatch)
     await bench.good(orwrite(0, 1), bytes(512))
     await bench.good(orwrite(0, 1, 0x08), bytes(512))
-    assert seen == [(512, False), (512, True)]
+    assert [(call.length_bytes, call.fua) for call in bench.volume.calls_of("write")] == [(512, False), (512, True)]
 
 
 async def test_short_data_out_is_applied_as_far_as_received(bench):
@@ -55,35 +53,28 @@ async def test_short_data_out_is_applied_as_far_as_received(bench):
 async def test_concurrent_commands_lose_no_bits(slow_bench, slow_volume):
     """SBC-3 5.6: the read-modify-write is an uninterrupted series of actions."""
     first = asyncio.create_task(slow_bench.run(orwrite(8, 1), b"\x01" * 512))
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     second = asyncio.create_task(slow_bench.run(orwrite(8, 1), b"\x80" * 512, slow_bench.nexus_b))
     await asyncio.sleep(0)
-    slow_volume.proceed.set()
+    slow_volume.release()
     for outcome in await asyncio.gather(first, second):
         assert outcome.status is ScsiStatus.GOOD
     assert await slow_bench.good(encode_block_cdb(Code.READ_16, 8, 1)) == b"\x81" * 512
 
 
-async def test_long_transfer_is_written_in_chunks(bench, monkeypatch):
-    volume = MemoryVolume(4 * CHUNK_BYTES)
+async def test_long_transfer_is_written_in_chunks(bench):
+    volume = FakeDisk(4 * CHUNK_BYTES)
     bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("large"))})
-    seen = record_writes(volume, monkeypatch)
     data = bytes(range(256)) * (5 * CHUNK_BYTES // 512)
     await bench.good(orwrite(3, len(data) // 512), data)
-    sizes = [length for length, _ in seen]
+    sizes = [call.length_bytes for call in volume.calls_of("write")]
     assert sum(sizes) == len(data) and max(sizes) == CHUNK_BYTES
     assert await bench.good(encode_block_cdb(Code.READ_16, 3, len(data) // 512)) == data
 
 
-async def test_abort_after_the_read_writes_nothing(bench, monkeypatch):
+async def test_abort_after_the_read_writes_nothing(bench):
     """SAM-5 5.6: an abort may come between the read and the write."""
     task = bench.task(orwrite(8, 1), b"\xff" * 512)
-    original = bench.volume.read
-
-    async def read(offset_bytes, length_bytes):
-        task.is_aborted = True
-        return await original(offset_bytes, length_bytes)
-
-    monkeypatch.setattr(bench.volume, "read", read)
+    bench.volume.on_call = lambda call: setattr(task, "is_aborted", True)
     await bench.server.execute(task)
     assert await bench.good(encode_block_cdb(Code.READ_16, 8, 1)) == bytes(512)

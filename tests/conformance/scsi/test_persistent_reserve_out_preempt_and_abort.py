@@ -49,7 +49,7 @@ def start(pr, task):
 async def begin_write(pr, slow_volume, nexus=NEXUS_A, data=b"v"):
     task = pr.bench.task(WRITE, data * 512, nexus)
     running = start(pr, task)
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     return task, running
 
 
@@ -60,7 +60,7 @@ async def test_status_is_returned_after_preempted_writes_have_ended(pr, slow_vol
     response = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
     await wait_until(lambda: victim.is_aborted, what="the abort")
     assert not response.done()
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert await response is GOOD
     assert running.done() or not pr.bench.lu.tasks.find_by_nexus(NEXUS_A)
     await running
@@ -75,7 +75,7 @@ async def test_preempted_command_that_has_not_started_writing_never_writes(pr, s
     await asyncio.sleep(0)
     response = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
     await wait_until(lambda: compare.is_aborted, what="the abort")
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert await response is GOOD
     before = await pr.bench.good(READ, nexus=NEXUS_B)
     await asyncio.gather(first, second)
@@ -88,7 +88,7 @@ async def test_commands_of_other_nexuses_are_not_aborted(pr, slow_volume):
     task, running = await begin_write(pr, slow_volume, NEXUS_C)
     assert await pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO) is GOOD
     assert not task.is_aborted
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert (await running).status is GOOD
 
 
@@ -98,7 +98,7 @@ async def test_preempt_alone_aborts_nothing(pr, slow_volume):
     await pr.reserve(WE_RO)
     task, running = await begin_write(pr, slow_volume)
     assert await pr.out(PREEMPT, NEXUS_B, KEY_A, kind=WE_RO) is GOOD
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert not task.is_aborted and (await running).status is GOOD
 
 
@@ -107,7 +107,7 @@ async def test_a_command_that_has_begun_does_not_conflict_later(pr, slow_volume)
     await pr.register(NEXUS_B)
     _, running = await begin_write(pr, slow_volume)
     await pr.reserve(WE, NEXUS_B)
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert (await running).status is GOOD
 
 
@@ -122,7 +122,7 @@ async def test_queued_command_conflicts_with_a_later_reservation(pr, slow_volume
     reserve = pr.task(1, NEXUS_B, kind=WE)
     reserve.attribute = TaskAttribute.HEAD_OF_QUEUE
     assert await pr.execute(reserve) is GOOD
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert (await running).status is GOOD
     assert (await waiting).status == 0x18
 
@@ -141,7 +141,7 @@ async def test_preempted_command_queued_behind_the_preempt_does_not_deadlock(pr,
     behind = pr.bench.task(WRITE, b"l" * 512, NEXUS_A)
     waiting = [start(pr, ordered), start(pr, behind)]
     await asyncio.sleep(0)
-    slow_volume.proceed.set()
+    slow_volume.release()
     async with asyncio.timeout(5):
         assert await response is GOOD
         await asyncio.gather(running, *waiting)
@@ -158,7 +158,7 @@ async def test_mutual_preemption_does_not_deadlock(pr, slow_volume):
         asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A)),
     ]
     await asyncio.sleep(0)
-    slow_volume.proceed.set()
+    slow_volume.release()
     async with asyncio.timeout(5):
         await asyncio.gather(*both, running, other)
     assert list(pr.bench.lu.reservation.persistent.registrations) == [NEXUS_A]
@@ -184,7 +184,7 @@ async def test_preempting_with_key_0_aborts_own_other_commands(pr, slow_volume):
     task, running = await begin_write(pr, slow_volume, NEXUS_B)
     response = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, 0, kind=WE_AR))
     await wait_until(lambda: task.is_aborted, what="the abort")
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert await response is GOOD
     await running
 

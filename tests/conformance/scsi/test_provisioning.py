@@ -81,14 +81,9 @@ async def test_lba_status_beyond_the_capacity_is_rejected(bench):
     assert (await bench.refused(b"\x9e\x12" + (2048).to_bytes(8, "big") + b"\0\0\x04\0\0\0")).asc_ascq == 0x2100
 
 
-async def test_adjacent_ranges_are_unmapped_in_one_call(bench, monkeypatch):
+async def test_adjacent_ranges_are_unmapped_in_one_call(bench):
     """Each range costs a file system call, and the file system can free only whole pages."""
     await fill(bench)
-    calls = []
-
-    async def note(offset_bytes, length_bytes):
-        calls.append((offset_bytes // 512, length_bytes // 512))
-
-    monkeypatch.setattr(bench.volume, "unmap", note)
     assert (await unmap(bench, (8, 1), (9, 3), (12, 0), (12, 4), (2, 1), (1, 1), (20, 2))).status == 0
-    assert calls == [(8, 8), (2, 1), (1, 1), (20, 2)]
+    unmapped = [(call.offset_bytes // 512, call.length_bytes // 512) for call in bench.volume.calls_of("unmap")]
+    assert unmapped == [(8, 8), (2, 1), (1, 1), (20, 2)]

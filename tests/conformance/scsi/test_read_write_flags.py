@@ -11,49 +11,30 @@ VERIFIES = [Code.WRITE_AND_VERIFY_10, Code.WRITE_AND_VERIFY_12, Code.WRITE_AND_V
 DPO, FUA = 0x10, 0x08
 
 
-@pytest.fixture
-def calls(bench, monkeypatch):
-    """Record the calls to the volume, in order."""
-    recorded = []
-    write, read = bench.volume.write, bench.volume.read
-
-    async def watched_write(offset_bytes, data, *, fua=False):
-        recorded.append("write through" if fua else "write")
-        await write(offset_bytes, data, fua=fua)
-
-    async def watched_read(offset_bytes, length_bytes):
-        recorded.append("read")
-        return await read(offset_bytes, length_bytes)
-
-    async def flush():
-        recorded.append("flush")
-
-    monkeypatch.setattr(bench.volume, "write", watched_write)
-    monkeypatch.setattr(bench.volume, "read", watched_read)
-    monkeypatch.setattr(bench.volume, "flush", flush)
-    return recorded
+def operations(bench):
+    return ["write through" if call.fua else call.operation for call in bench.volume.calls]
 
 
 @pytest.mark.parametrize("code", READS, ids=lambda code: code.name)
-async def test_read_with_fua_flushes_first(bench, calls, code):
+async def test_read_with_fua_flushes_first(bench, code):
     """SBC-3 table 46: the data must come from the medium, so cached data is written back first."""
     await bench.good(encode_block_cdb(code, 0, 1, FUA))
-    assert calls == ["flush", "read"]
+    assert operations(bench) == ["flush", "read"]
 
 
 @pytest.mark.parametrize("code", WRITES, ids=lambda code: code.name)
-async def test_write_with_fua_writes_through(bench, calls, code):
+async def test_write_with_fua_writes_through(bench, code):
     """SBC-3 table 86: the data must be on the medium before the status is sent."""
     await bench.good(encode_block_cdb(code, 0, 1, FUA), bytes(512))
     await bench.good(encode_block_cdb(code, 0, 1), bytes(512))
-    assert calls == ["write through", "write"]
+    assert operations(bench) == ["write through", "write"]
 
 
 @pytest.mark.parametrize("code", VERIFIES, ids=lambda code: code.name)
-async def test_write_and_verify_always_writes_through(bench, calls, code):
+async def test_write_and_verify_always_writes_through(bench, code):
     """SBC-3 5.34: the command verifies the medium, not the cache."""
     await bench.good(encode_block_cdb(code, 0, 1, 0x02), bytes(512))
-    assert calls == ["write through", "read"]
+    assert operations(bench) == ["write through", "read"]
 
 
 @pytest.mark.parametrize("code", [*READS, *WRITES, *VERIFIES], ids=lambda code: code.name)
@@ -67,8 +48,8 @@ PROTECTED = [*READS, *WRITES, *VERIFIES, Code.VERIFY_10, Code.VERIFY_12, Code.VE
 
 @pytest.mark.parametrize("code", [*PROTECTED, Code.WRITE_SAME_16], ids=lambda code: code.name)
 @pytest.mark.parametrize("protect", range(1, 8))
-async def test_protection_information_is_refused(bench, calls, code, protect):
+async def test_protection_information_is_refused(bench, code, protect):
     """SBC-3 tables 47, 87: the medium has no protection information, so only 000b is valid."""
     sense = await bench.refused(encode_block_cdb(code, 0, 1, protect << 5), bytes(512))
     assert (sense.sense_key, sense.asc_ascq, sense.field_pointer) == (0x5, 0x2400, 1)
-    assert not calls
+    assert not bench.volume.calls

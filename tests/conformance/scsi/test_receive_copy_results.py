@@ -9,8 +9,8 @@ from storage_model.standards.scsi_copy import MAXIMUM_CONCURRENT_COPIES, ListIdU
 from storage_model.standards.scsi_sense import AscAscq, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.copy_operations import MAX_RETAINED_COPIES
-from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
-from tests.conformance.scsi.copy_bench import CopyBench, SlowDestination, segment, segment_error, sense
+from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, stalled_disk
+from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, segment_error, sense
 
 STATUS, DATA, PARAMETERS, FAILURE = 0x00, 0x01, 0x03, 0x04
 
@@ -42,16 +42,16 @@ async def test_status_of_completed_copy_reports_segments_and_bytes():
 
 
 async def test_status_of_running_copy_reports_progress():
-    volume = SlowDestination()
+    volume = stalled_disk(SIZE)
     bench = await CopyBench(volume).fill()
     running = asyncio.create_task(bench.copy(bench.request(segment(0, 2, 8), segment(0, 1, 8))))
-    await volume.waiting.wait()
+    await volume.until_held("write")
     assert await good(bench, STATUS) == struct.pack(">IBHBI", 8, 0x00, 1, 0, 4096)
     assert await is_unknown(bench, FAILURE) and await is_unknown(bench, DATA)
     again = sense(await bench.copy(bench.request(segment(0, 2, 8))))
     assert str(again) == "5h 00h/16h", "OPERATION IN PROGRESS: duplicate list identifier"
     assert not (await bench.copy(bench.request(segment(0, 2, 8)), NEXUS_B)).status, "list identifiers are per nexus"
-    volume.proceed.set()
+    volume.release()
     assert not (await running).status
 
 
@@ -118,13 +118,13 @@ async def test_operating_parameters_report_the_limits():
 
 
 async def test_copy_over_the_concurrency_limit_returns_busy():
-    volume = SlowDestination()
+    volume = stalled_disk(SIZE)
     bench = await CopyBench(volume).fill()
     lists = [bench.request(segment(0, 1, 8), list_id=number) for number in range(MAXIMUM_CONCURRENT_COPIES + 1)]
     running = [asyncio.create_task(bench.copy(one)) for one in lists[:-1]]
-    await volume.waiting.wait()
+    await volume.until_held("write")
     assert (await bench.copy(lists[-1])).status is ScsiStatus.BUSY
-    volume.proceed.set()
+    volume.release()
     assert {(await one).status for one in running} == {ScsiStatus.GOOD}
     assert not (await bench.copy(lists[-1])).status
 

@@ -71,13 +71,13 @@ async def test_new_session_gets_busy_while_the_old_holder_session_drains(slow_be
     slow_bench.lu.unit_attentions.take(again)
     await slow_bench.good("16")
     writing = asyncio.create_task(slow_bench.run("2a 00 00000000 00 0001", bytes(512)))
-    await slow_bench.volume.waiting.wait()
+    await slow_bench.volume.until_held("write")
     losing = asyncio.create_task(slow_bench.server.nexus_lost(slow_bench.nexus_a))
     await asyncio.sleep(0)
     for cdb in ("16", "00"):
         assert (await slow_bench.run(cdb, nexus=again)).status is ScsiStatus.BUSY
     assert (await slow_bench.run("16", nexus=slow_bench.nexus_b)).status is ScsiStatus.RESERVATION_CONFLICT
-    slow_bench.volume.proceed.set()
+    slow_bench.volume.release()
     await asyncio.gather(writing, losing)
     await slow_bench.good("16", nexus=again)
 

@@ -7,7 +7,7 @@ import pytest
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
 from target.scsi.unit.task import ScsiTask
-from tests.conformance.scsi.bench import ABORTING_FUNCTIONS, NEXUS_A, NEXUS_B, SlowVolume
+from tests.conformance.scsi.bench import ABORTING_FUNCTIONS, NEXUS_A, NEXUS_B, stalled_disk
 from tests.conformance.scsi.sanitize_bench import REQUEST_SENSE, SIZE, STEPS, SanitizeBench
 
 
@@ -53,17 +53,16 @@ async def test_stop_and_start_do_not_make_the_lu_accessible():
 
 async def test_operation_waits_for_earlier_writes():
     """The data of an earlier write must be sanitized too."""
-    volume = SlowVolume()
+    volume = stalled_disk()
     unit = SanitizeBench(volume)
     write = asyncio.create_task(unit.bench.run("2a 00 00000000 00 0001", b"k" * 512))
-    await volume.waiting.wait()
-    volume.waiting.clear()
+    await volume.until_held("write")
     sanitize = asyncio.create_task(unit.overwrite(immed=False))
     await asyncio.sleep(0)
     assert str(decode_sense((await unit.bench.run("2a 00 00000000 00 0001", b"l" * 512)).sense)) == "2h 04h/1Bh"
-    assert not volume.waiting.is_set(), "nothing is written before the older write has ended"
+    assert len(volume.calls_of("write")) == 1, "nothing is written before the older write has ended"
     unit.steps.allow(STEPS)
-    volume.proceed.set()
+    volume.release()
     assert (await write).status is ScsiStatus.GOOD
     assert (await sanitize).status is ScsiStatus.GOOD
     assert bytes(await volume.read(0, 512)) == b"\xaa" * 512
@@ -85,21 +84,21 @@ async def test_later_ordered_command_does_not_block_the_operation():
 
 async def test_sanitize_between_two_ordered_commands_does_not_deadlock():
     """SANITIZE starts after the first ORDERED command ends, and the second one waits for SANITIZE."""
-    volume = SlowVolume()
+    volume = stalled_disk()
     unit = SanitizeBench(volume)
     bench = unit.bench
     first = bench.task("2a 00 00000000 00 0001", b"k" * 512)
     second = bench.task("00", nexus=NEXUS_B)
     first.attribute = second.attribute = TaskAttribute.ORDERED
     writing = asyncio.create_task(bench.server.execute(first))
-    await volume.waiting.wait()
+    await volume.until_held("write")
     sanitize = asyncio.create_task(unit.overwrite(immed=False))
     await asyncio.sleep(0)
     waiting = asyncio.create_task(bench.server.execute(second))
     await asyncio.sleep(0)
     assert unit.lu.operation is None
     unit.steps.allow(STEPS)
-    volume.proceed.set()
+    volume.release()
     async with asyncio.timeout(5):
         for running in (writing, sanitize, waiting):
             assert (await running).status is ScsiStatus.GOOD
@@ -108,15 +107,15 @@ async def test_sanitize_between_two_ordered_commands_does_not_deadlock():
 
 async def test_command_aborted_while_waiting_starts_no_operation():
     """SAM-5 7.2: a command must not change the medium after its abort is confirmed."""
-    volume = SlowVolume()
+    volume = stalled_disk()
     unit = SanitizeBench(volume)
     write = asyncio.create_task(unit.bench.run("2a 00 00000000 00 0001", b"k" * 512))
-    await volume.waiting.wait()
+    await volume.until_held("write")
     sanitize = asyncio.create_task(unit.overwrite(immed=False))
     await asyncio.sleep(0)
     aborting = asyncio.create_task(unit.bench.server.manage_tasks(NEXUS_A, TaskFunction.ABORT_TASK, 0, unit.bench.tag))
     await asyncio.sleep(0)
-    volume.proceed.set()
+    volume.release()
     assert await aborting is TaskFunctionResponse.COMPLETE
     await asyncio.gather(write, sanitize)
     assert unit.lu.operation is None and unit.lu.is_accessible and unit.store.current is None

@@ -7,30 +7,19 @@ import pytest
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure, SpaceExhausted
-from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, SIZE, STEPS, WRITE_ONE, SanitizeBench
 
 FAILED = "3h 31h/03h"
 EXIT = "48 1f"
 
 
-class Failing(MemoryVolume):
-    error: Exception | None = None
-
-    async def write(self, offset_bytes, data, *, fua=False):
-        if self.error is not None and offset_bytes >= 1 << 20:
-            raise self.error
-        await super().write(offset_bytes, data, fua=fua)
-
-
 async def failed_unit(*, ause: bool, error: Exception | None = None) -> SanitizeBench:
-    volume = Failing(SIZE, 512)
-    unit = await SanitizeBench(volume).fill()
-    volume.error = error or MediumFailure("injected")
+    unit = await SanitizeBench().fill()
+    unit.bench.volume.fail("write", error, at=1 << 20)
     unit.steps.allow(STEPS)
     outcome = await unit.overwrite(immed=False, ause=ause)
     assert str(decode_sense(outcome.sense)) == FAILED, "SANITIZE COMMAND FAILED"
-    volume.error = None
+    unit.bench.volume.repair()
     return unit
 
 

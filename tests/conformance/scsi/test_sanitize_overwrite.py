@@ -7,6 +7,7 @@ from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.sanitize_bench import SIZE, STEPS, SanitizeBench
+from tests.support.fake_disk import Call
 
 
 @pytest.fixture
@@ -26,15 +27,13 @@ async def test_every_block_becomes_the_pattern(unit):
 @pytest.mark.parametrize(("passes", "invert", "wanted"), [(1, True, [0x0F]), (3, True, [0x0F, 0xF0, 0x0F])])
 async def test_invert_alternates_the_pattern_between_passes(unit, passes, invert, wanted):
     """The last pass writes the pattern uninverted."""
-    written = []
-    write = unit.bench.volume.write
+    disk, written = unit.bench.volume, []
 
-    async def watched(offset_bytes, data, *, fua=False):
-        if offset_bytes == 0:
-            written.append(data[0])
-        await write(offset_bytes, data, fua=fua)
+    def note_pass(call: Call) -> None:
+        if call.operation == "flush":
+            written.append(disk.contents(0, 512)[0])
 
-    unit.bench.volume.write = watched
+    disk.on_call = note_pass
     unit.steps.allow(passes * STEPS)
     assert not (await unit.overwrite(Overwrite(b"\x0f", passes, invert), immed=False)).status
     assert written == wanted
@@ -42,18 +41,11 @@ async def test_invert_alternates_the_pattern_between_passes(unit, passes, invert
 
 
 async def test_each_pass_is_flushed_before_the_next(unit):
-    log = []
-
-    async def flush():
-        log.append("flush")
-
-    async def write(offset_bytes, data, *, fua=False):
-        log.append(offset_bytes)
-
-    unit.bench.volume.flush, unit.bench.volume.write = flush, write
+    unit.bench.volume.calls.clear()
     unit.steps.allow(2 * STEPS)
     await unit.overwrite(Overwrite(b"x", 2), immed=False)
     one_pass = [step << 20 for step in range(STEPS)]
+    log = [call.offset_bytes if call.operation == "write" else call.operation for call in unit.bench.volume.calls]
     assert log == [*one_pass, "flush", *one_pass, "flush"]
 
 

@@ -19,11 +19,11 @@ def start(bench, task):
 async def test_response_is_sent_after_the_aborted_write_has_ended(slow_bench, slow_volume, function):
     task = slow_bench.task(WRITE, b"w" * 512)
     running = start(slow_bench, task)
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     response = asyncio.create_task(slow_bench.server.manage_tasks(slow_bench.nexus_a, function, 0, task.tag))
     await asyncio.sleep(0)
     assert task.is_aborted and not response.done()
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert await response is TaskFunctionResponse.COMPLETE
     assert running.done() or len(slow_bench.lu.tasks) == 0
     await running
@@ -31,7 +31,7 @@ async def test_response_is_sent_after_the_aborted_write_has_ended(slow_bench, sl
 
 async def test_aborted_queued_write_never_writes(slow_bench, slow_volume):
     first = start(slow_bench, slow_bench.task(WRITE, b"1" * 512))
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     ordered = slow_bench.task(WRITE, b"2" * 512)
     ordered.attribute = TaskAttribute.ORDERED
     second = start(slow_bench, ordered)
@@ -40,7 +40,7 @@ async def test_aborted_queued_write_never_writes(slow_bench, slow_volume):
         slow_bench.server.manage_tasks(slow_bench.nexus_a, TaskFunction.ABORT_TASK, 0, ordered.tag)
     )
     await asyncio.sleep(0)
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert await response is TaskFunctionResponse.COMPLETE
     await asyncio.gather(first, second)
     assert await slow_bench.good(READ) == b"1" * 512
@@ -49,7 +49,7 @@ async def test_aborted_queued_write_never_writes(slow_bench, slow_volume):
 async def test_ordered_task_waits_for_older_tasks_and_blocks_newer_ones(slow_bench, slow_volume):
     """SAM-5 8.7.3."""
     first = start(slow_bench, slow_bench.task(WRITE, b"1" * 512))
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     ordered = slow_bench.task(READ)
     ordered.attribute = TaskAttribute.ORDERED
     second = start(slow_bench, ordered)
@@ -59,7 +59,7 @@ async def test_ordered_task_waits_for_older_tasks_and_blocks_newer_ones(slow_ben
     head = slow_bench.task(READ)
     head.attribute = TaskAttribute.HEAD_OF_QUEUE
     assert (await slow_bench.server.execute(head)).status is ScsiStatus.GOOD
-    slow_volume.proceed.set()
+    slow_volume.release()
     assert (await second).data_in == (await third).data_in == b"1" * 512
     await first
 
@@ -67,9 +67,9 @@ async def test_ordered_task_waits_for_older_tasks_and_blocks_newer_ones(slow_ben
 async def test_abort_task_set_leaves_the_other_nexus_alone(slow_bench, slow_volume):
     mine, theirs = slow_bench.task(WRITE, b"1" * 512), slow_bench.task(WRITE, b"2" * 512, slow_bench.nexus_b)
     running = [start(slow_bench, mine), start(slow_bench, theirs)]
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     await asyncio.sleep(0)
-    slow_volume.proceed.set()
+    slow_volume.release()
     await slow_bench.server.manage_tasks(slow_bench.nexus_a, TaskFunction.ABORT_TASK_SET, 0, 0)
     assert mine.is_aborted and not theirs.is_aborted
     await asyncio.gather(*running)
@@ -79,8 +79,8 @@ async def test_clear_task_set_raises_unit_attention_for_other_nexuses(slow_bench
     """SAM-5 5.6: with TAS 0, tasks of other nexuses end without status, and those nexuses get 2Fh/00h."""
     theirs = slow_bench.task(WRITE, b"2" * 512, slow_bench.nexus_b)
     running = start(slow_bench, theirs)
-    await slow_volume.waiting.wait()
-    slow_volume.proceed.set()
+    await slow_volume.until_held("write")
+    slow_volume.release()
     await slow_bench.server.manage_tasks(slow_bench.nexus_a, TaskFunction.CLEAR_TASK_SET, 0, 0)
     await running
     assert theirs.is_aborted
@@ -91,11 +91,11 @@ async def test_clear_task_set_raises_unit_attention_for_other_nexuses(slow_bench
 async def test_nexus_loss_releases_the_reservation_after_its_last_write(slow_bench, slow_volume):
     await slow_bench.good("16")
     running = start(slow_bench, slow_bench.task(WRITE, b"1" * 512))
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     lost = asyncio.create_task(slow_bench.server.nexus_lost(slow_bench.nexus_a))
     await asyncio.sleep(0)
     assert (await slow_bench.run("16", nexus=slow_bench.nexus_b)).status is ScsiStatus.RESERVATION_CONFLICT
-    slow_volume.proceed.set()
+    slow_volume.release()
     await lost
     await slow_bench.good("16", nexus=slow_bench.nexus_b)
     await running

@@ -22,12 +22,9 @@ READ, WRITE = "28 00 00000000 00 0001", "2a 00 00000000 00 0001"
         (MediumFailure, WRITE, (0x3, 0x0C00)),
     ],
 )
-async def test_volume_error_maps_to_sense_data(bench, monkeypatch, error, cdb, expected):
-    async def fail(*_args, **_options):
-        raise error("injected")
-
-    monkeypatch.setattr(bench.volume, "read", fail)
-    monkeypatch.setattr(bench.volume, "write", fail)
+async def test_volume_error_maps_to_sense_data(bench, error, cdb, expected):
+    bench.volume.fail("read", error("injected"))
+    bench.volume.fail("write", error("injected"))
     sense = await bench.refused(cdb, b"x" * 512)
     assert (sense.sense_key, sense.asc_ascq) == expected
     assert len(bench.lu.tasks) == 0

@@ -11,7 +11,6 @@ import pytest
 from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.conformance.scsi.bench import record_writes
 
 WRITES = [
     Code.WRITE_6,
@@ -43,19 +42,18 @@ async def test_write_and_verify_compares_only_the_received_bytes(bench):
     assert await bench.good(encode_block_cdb(Code.READ_10, 0, 2)) == b"b" * 700 + bytes(324)
 
 
-async def test_partial_block_write_honors_fua(bench, monkeypatch):
-    seen = record_writes(bench.volume, monkeypatch)
+async def test_partial_block_write_honors_fua(bench):
     await bench.good(encode_block_cdb(Code.WRITE_10, 0, 2, 0x08), b"b" * 700)
-    assert seen == [(512, True), (512, True)]
+    assert [(call.length_bytes, call.fua) for call in bench.volume.calls_of("write")] == [(512, True), (512, True)]
 
 
 async def test_partial_block_write_does_not_undo_a_concurrent_write(slow_bench, slow_volume):
     """The read-modify-write is atomic, so another write to the block is ordered before or after it."""
     part = asyncio.create_task(slow_bench.run(encode_block_cdb(Code.WRITE_10, 8, 1), b"p" * 200))
-    await slow_volume.waiting.wait()
+    await slow_volume.until_held("write")
     whole = asyncio.create_task(slow_bench.run(encode_block_cdb(Code.WRITE_10, 8, 1), b"w" * 512, slow_bench.nexus_b))
     await asyncio.sleep(0)
-    slow_volume.proceed.set()
+    slow_volume.release()
     for outcome in await asyncio.gather(part, whole):
         assert outcome.status is ScsiStatus.GOOD
     assert await slow_bench.good(encode_block_cdb(Code.READ_10, 8, 1)) == b"w" * 512

@@ -9,7 +9,8 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotState
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.volumes.memory_volume import MemoryVolume
-from tests.support.snapshot_storage import CachingFile, FakeCatalog, FakeSideFiles, Power
+from tests.support.fake_disk import FakeDisk
+from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
 NAMES = ("x", "y")
 SIZE_BYTES = 3 * REGION_BYTES + 1024
@@ -21,7 +22,7 @@ class World:
     def __init__(self, seed: int) -> None:
         self.power = Power(seed)
         self.random = self.power.random
-        self.disks = {name: CachingFile(self.power, SIZE_BYTES) for name in NAMES}
+        self.disks = {name: FakeDisk(SIZE_BYTES, delay=self.power.step) for name in NAMES}
         self.stores = {name: FakeSideFiles(self.power) for name in NAMES}
         self.catalog = FakeCatalog(self.power)
         self.expected: dict[str, dict[str, bytes]] = {}
@@ -108,7 +109,7 @@ class World:
         await asyncio.gather(*failed)
         self.writers = []
         for file in (*self.disks.values(), *(file for store in self.stores.values() for file in store.files.values())):
-            await file.lose_power()
+            self.power.cut(file)
 
 
 @pytest.mark.parametrize("seed", range(12))

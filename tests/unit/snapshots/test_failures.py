@@ -1,7 +1,6 @@
 """Snapshots on storage that is full, broken or damaged. The live volume is unaffected, and no wrong data is served."""
 
 import asyncio
-from unittest.mock import patch
 
 import pytest
 
@@ -9,8 +8,9 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted, VolumeError
 from target.snapshots.interfaces import SnapshotLost
-from tests.support.snapshot_bench import Bench, block, fail, flip_bit, make_bench
-from tests.support.snapshot_storage import CachingFile, FakeSideFiles, Power
+from tests.support.fake_disk import FakeDisk, Operation
+from tests.support.snapshot_bench import Bench, block, flip_bit, make_bench
+from tests.support.snapshot_storage import FakeSideFiles, Power
 
 BITMAP_AT, ENTRIES_AT, DATA_AT = 0, REGION_BYTES, 2 * REGION_BYTES
 
@@ -38,14 +38,15 @@ async def test_full_store_loses_the_snapshots_and_not_the_write(bench: Bench) ->
 
 
 @pytest.mark.parametrize("method", ["write", "flush"])
-async def test_failed_side_file_loses_the_snapshots_and_not_the_write(bench: Bench, method: str) -> None:
-    fail(bench.store.files[2], method)
+async def test_failed_side_file_loses_the_snapshots_and_not_the_write(bench: Bench, method: Operation) -> None:
+    bench.store.files[2].fail(method, MediumFailure("bad disk"))
     await bench.check_volume_works()
     assert bench.states == ["invalid", "invalid"] and bench.problem == "a copy failed: bad disk"
 
 
 async def test_unavailable_volume_fails_the_write_and_keeps_the_snapshots(bench: Bench) -> None:
-    with patch.object(bench.disk, "read", side_effect=InTransition("the server is down")), pytest.raises(InTransition):
+    bench.disk.fail("read", InTransition("the server is down"), times=1)
+    with pytest.raises(InTransition):
         await bench.volume.write(REGION_BYTES, block(9))
     await bench.check_volume_works()
     assert await bench.read(1, REGION_BYTES) == block(0)
@@ -83,7 +84,8 @@ async def test_damaged_region_is_not_served_and_newer_snapshots_remain(bench: Be
 
 
 async def test_snapshot_survives_transient_read_error(bench: Bench) -> None:
-    with patch.object(bench.store.files[1], "read", side_effect=MediumFailure("timeout")), pytest.raises(MediumFailure):
+    bench.store.files[1].fail("read", MediumFailure("timeout"), times=1)
+    with pytest.raises(MediumFailure):
         await bench.snapshots.restore(1)
     assert bench.states == ["valid", "valid"] and await bench.read(1) == block(1)
 
@@ -115,7 +117,7 @@ async def test_unusable_side_file_invalidates_the_older_snapshots_at_startup(ben
     elif damage == "swapped":
         files[2] = files[1]
     else:
-        fail(files[2], "read")
+        files[2].fail("read", MediumFailure("bad disk"))
     await bench.start()
     await bench.check_volume_works()
     assert bench.states == ["invalid", "invalid", "valid"] and "side file of snapshot 2 is" in bench.problem
@@ -126,7 +128,7 @@ async def test_unusable_side_file_invalidates_the_older_snapshots_at_startup(ben
 async def test_catalog_that_lacks_a_newer_snapshot_invalidates_the_others(bench: Bench, is_readable: bool) -> None:
     del bench.catalog.records[2, "v"]
     if not is_readable:
-        fail(bench.store.files[2], "read")
+        bench.store.files[2].fail("read", MediumFailure("bad disk"))
     await bench.start()
     assert bench.states == ["invalid"] and "restored from a backup" in bench.problem and not bench.store.files
 
@@ -143,13 +145,13 @@ async def test_delete_that_lacks_space_keeps_the_older_snapshot_and_can_be_repea
 
 
 async def test_stalled_write_fails_the_snapshot_and_ends_the_pause(bench: Bench) -> None:
-    resumed = asyncio.Event()
-    with patch.object(bench.disk, "write", lambda *_, **__: resumed.wait()):
-        stalled = asyncio.create_task(bench.volume.write(0, block(3)))
-        with pytest.raises(UserError, match="writes in flight did not finish"):
-            await bench.create("3")
+    bench.disk.hold("write", times=1)
+    stalled = asyncio.create_task(bench.volume.write(0, block(3)))
+    await bench.disk.until_held("write")
+    with pytest.raises(UserError, match="writes in flight did not finish"):
+        await bench.create("3")
     await bench.check_volume_works()
-    resumed.set()
+    bench.disk.release()
     await stalled
     await bench.settle()
     assert bench.states == ["valid", "valid"] and list(bench.store.files) == [1, 2]
@@ -205,7 +207,7 @@ async def test_stalled_side_file_does_not_delay_the_snapshot_of_another_volume(
         stalled.set()
         await resumed.wait()
 
-    await bench.snapshots.attach("other", CachingFile(power, bench.disk.size_bytes), FakeSideFiles(power))
+    await bench.snapshots.attach("other", FakeDisk(bench.disk.size_bytes, delay=power.step), FakeSideFiles(power))
     monkeypatch.setattr(bench.store, "check_space", stall)
     waiting = asyncio.create_task(bench.create("late"))
     await stalled.wait()

@@ -1,7 +1,7 @@
 """Failures that coincide with a merge, a close or a start. Afterwards, a snapshot is either correct or invalid."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Sequence
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -23,10 +23,10 @@ async def bench() -> Bench:
 
 
 class Gate:
-    """A replacement for a method of ``owner``. It waits until the gate is opened, and then fails or continues."""
+    """A replacement for a method of ``owner``. It waits until the gate is opened, and then calls the method."""
 
-    def __init__(self, owner: object, method: str, error: Exception | None = None) -> None:
-        self._then = getattr(owner, method) if error is None else AsyncMock(side_effect=error)
+    def __init__(self, owner: object, method: str) -> None:
+        self._then = getattr(owner, method)
         setattr(owner, method, self)
         self.reached, self.opened = asyncio.Event(), asyncio.Event()
 
@@ -43,14 +43,15 @@ async def run_loop() -> None:
 
 async def test_copy_that_fails_during_a_merge_does_not_overwrite_the_older_snapshot(bench: Bench) -> None:
     await bench.create("3")
-    gate = Gate(bench.disk, "read", InTransition("the server is down"))
+    bench.disk.hold("read")
+    bench.disk.fail("read", InTransition("the server is down"))
     write = asyncio.create_task(bench.volume.write(0, block(4)))
-    await gate.reached.wait()
+    await bench.disk.until_held("read")
     await bench.snapshots.delete(3, wait=False)
     await run_loop()
-    gate.opened.set()
+    bench.disk.release()
     await asyncio.gather(write, return_exceptions=True)
-    del bench.disk.read
+    bench.disk.repair()
     await bench.settle()
     await bench.volume.write(0, block(4))
     assert await bench.read(2) == block(2)
@@ -60,13 +61,11 @@ async def test_merge_is_repeated_if_its_bits_were_not_flushed(bench: Bench) -> N
     await bench.check_volume_works()
     await bench.disk.flush()
     older = bench.store.files[1]
-    flushes: Iterator[Callable[[], Awaitable[None]]] = iter(
-        [older.flush, AsyncMock(side_effect=MediumFailure("bad disk"))]
-    )
-    with patch.object(older, "flush", lambda: next(flushes)()), pytest.raises(MediumFailure):
+    older.fail("flush", after=1, times=1)
+    with pytest.raises(MediumFailure):
         await bench.snapshots.delete(2)
     await bench.snapshots.delete(2)
-    await MemoryVolume.write(older, 0, await older.durable.read(0, older.size_bytes))  # a power loss
+    older.power_cut()
     await bench.start()
     assert await bench.read(1, REGION_BYTES) == block(0)
 
@@ -113,11 +112,13 @@ async def test_volume_that_has_shrunk_loses_its_snapshots(bench: Bench) -> None:
 
 
 async def test_read_in_flight_at_the_close_does_not_invalidate_snapshots(bench: Bench) -> None:
-    gate = Gate(bench.store.files[2], "read", MediumFailure("the file is closed"))
+    file = bench.store.files[2]
+    file.hold("read")
+    file.fail("read", MediumFailure("the file is closed"))
     read = asyncio.create_task(bench.read(2))
-    await gate.reached.wait()
+    await file.until_held("read")
     await bench.snapshots.detach("v")
-    gate.opened.set()
+    file.release()
     with pytest.raises(MediumFailure):
         await read
     assert bench.states == ["valid", "valid"] and list(bench.store.files) == [1, 2]

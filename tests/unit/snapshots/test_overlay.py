@@ -12,7 +12,8 @@ from storage_model.volume import SpaceExhausted
 from target.array.snapshots.exports import ExportedVolume
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
-from tests.support.snapshot_storage import CachingFile, FakeCatalog, FakeSideFiles, Power
+from tests.support.fake_disk import FakeDisk
+from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
 BLOCKS = 4 * REGION_BYTES // 512 + 24  # the last region is short
 SIZE = BLOCKS * 512
@@ -24,7 +25,7 @@ class Bench:
 
     def __init__(self, seed: int = 0) -> None:
         self.power = Power(seed)
-        self.base, self.store = CachingFile(self.power, SIZE), FakeSideFiles(self.power)
+        self.base, self.store = FakeDisk(SIZE, delay=self.power.step), FakeSideFiles(self.power)
         self.catalog = FakeCatalog(self.power)
         self.original = (b"o" * (SIZE // 2)).ljust(SIZE, b"\0")
 
@@ -44,7 +45,7 @@ class Bench:
 
     async def lose_power(self) -> None:
         for file in (self.base, *self.store.files.values()):
-            await file.lose_power()
+            self.power.cut(file)
         await self.start()
 
 
