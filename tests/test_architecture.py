@@ -1,7 +1,9 @@
 """Applies the rules in ``tests/support/architecture_rules.py`` to every file in the repository."""
 
+import gc
 import subprocess
 import warnings
+from collections.abc import Iterator
 from functools import cache
 
 import pytest
@@ -9,6 +11,15 @@ import pytest
 from scripts.harness.processes import ROOT
 from tests.support import architecture_rules as rules
 from tests.support.architecture_rules import Rule, SourceFile, Violation
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _without_garbage_collection() -> Iterator[None]:
+    """The syntax trees are a million live objects, which each full collection would scan."""
+    gc.disable()
+    yield
+    sources.cache_clear()
+    gc.enable()
 
 
 @cache

@@ -128,6 +128,20 @@ class SourceFile:
     def tree(self) -> ast.Module:
         return ast.parse(self.text, self.path)
 
+    @cached_property
+    def nodes(self) -> tuple[ast.AST, ...]:
+        """All nodes of the syntax tree, breadth first."""
+        return tuple(ast.walk(self.tree))
+
+    @cached_property
+    def statements(self) -> tuple[ast.AST, ...]:
+        """The nodes outside expressions, which are a small part of the tree, breadth first."""
+        found: list[ast.AST] = [*self.tree.body]
+        for node in found:
+            for field in ("body", "handlers", "cases", "orelse", "finalbody"):
+                found += getattr(node, field, ())
+        return tuple(found)
+
     @property
     def package(self) -> str:
         return self.path.partition("/")[0]
@@ -152,8 +166,8 @@ class SourceFile:
 
 
 def _imports(source: SourceFile) -> Iterator[Import]:
-    guarded = {id(node) for node in _nodes_for_type_checkers(source.tree)}
-    for node in ast.walk(source.tree):
+    guarded = {id(node) for node in _nodes_for_type_checkers(source)}
+    for node in source.statements:
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield Import(alias.name, None, node.lineno, id(node) in guarded)
@@ -167,11 +181,18 @@ def _imports(source: SourceFile) -> Iterator[Import]:
                 yield Import(module, alias.name, node.lineno, id(node) in guarded)
 
 
-def _nodes_for_type_checkers(tree: ast.Module) -> Iterator[ast.AST]:
-    for node in ast.walk(tree):
-        if isinstance(node, ast.If) and ast.unparse(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING"):
+def _nodes_for_type_checkers(source: SourceFile) -> Iterator[ast.AST]:
+    for node in source.statements:
+        if isinstance(node, ast.If) and _dotted_name(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING"):
             for statement in node.body:
                 yield from ast.walk(statement)
+
+
+def _dotted_name(node: ast.AST) -> str:
+    """Return a name such as ``a.b.c``, in which any other expression is ``?``. Much faster than ``ast.unparse``."""
+    if isinstance(node, ast.Attribute):
+        return f"{_dotted_name(node.value)}.{node.attr}"
+    return node.id if isinstance(node, ast.Name) else "?"
 
 
 # Imports between packages
@@ -324,16 +345,18 @@ def asyncio_is_for_waiting_only(source: SourceFile) -> Iterator[Violation]:
     """Check that a [C] file uses only asyncio's task and synchronization primitives, and ``sleep(0)``."""
     if source.kind is not Kind.COROUTINE:
         return
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         if isinstance(node, ast.alias) and node.name == "asyncio" and node.asname:
             yield source.violation(node, "import asyncio under its own name, so that its uses can be checked.")
     yielding = {
         id(node.func)
-        for node in ast.walk(source.tree)
-        if isinstance(node, ast.Call) and ast.unparse(node) == "asyncio.sleep(0)"
+        for node in source.nodes
+        if isinstance(node, ast.Call)
+        and _dotted_name(node.func) == "asyncio.sleep"
+        and ast.unparse(node) == "asyncio.sleep(0)"
     }
-    for node in ast.walk(source.tree):
-        if not (isinstance(node, ast.Attribute) and ast.unparse(node.value) == "asyncio"):
+    for node in source.nodes:
+        if not (isinstance(node, ast.Attribute) and _dotted_name(node.value) == "asyncio"):
             continue
         if node.attr not in COROUTINE_ASYNCIO and id(node) not in yielding:
             instead = {
@@ -363,8 +386,8 @@ def no_coroutines_in_pure_files(source: SourceFile) -> Iterator[Violation]:
     """Check that a pure file has no ``async def``, except for stubs in a Protocol."""
     if source.kind is not Kind.PURE:
         return
-    stubs = {id(stub) for stub in _protocol_stubs(source.tree)}
-    functions = (node for node in ast.walk(source.tree) if isinstance(node, ast.AsyncFunctionDef))
+    stubs = {id(stub) for stub in _protocol_stubs(source)}
+    functions = (node for node in source.statements if isinstance(node, ast.AsyncFunctionDef))
     coroutines = sorted((node for node in functions if id(node) not in stubs), key=lambda node: node.lineno)
     if coroutines:
         names = ", ".join(node.name for node in coroutines)
@@ -376,8 +399,8 @@ def no_coroutines_in_pure_files(source: SourceFile) -> Iterator[Violation]:
         )
 
 
-def _protocol_stubs(tree: ast.Module) -> Iterator[ast.AsyncFunctionDef]:
-    for node in ast.walk(tree):
+def _protocol_stubs(source: SourceFile) -> Iterator[ast.AsyncFunctionDef]:
+    for node in source.statements:
         if not isinstance(node, ast.ClassDef):
             continue
         bases = {ast.unparse(base).partition("[")[0].rpartition(".")[2] for base in node.bases}
@@ -397,12 +420,8 @@ def no_io_builtins(source: SourceFile) -> Iterator[Violation]:
     """Check that a pure or [C] file calls no I/O builtin such as ``open``, and no clock method of ``datetime``."""
     if source.kind is Kind.IO:
         return
-    for node in ast.walk(source.tree):
-        if isinstance(node, ast.Attribute) and ast.unparse(node) in (
-            "datetime.now",
-            "datetime.utcnow",
-            "datetime.today",
-        ):
+    for node in source.nodes:
+        if _dotted_name(node) in ("datetime.now", "datetime.utcnow", "datetime.today"):
             yield source.violation(node, f"{ast.unparse(node)}: pass the time as an argument `now`.")
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in IMPURE_BUILTINS:
             yield source.violation(
@@ -436,7 +455,7 @@ def kind_is_spelled_right(source: SourceFile) -> Iterator[Violation]:
 
 def functions_fit_one_screen(source: SourceFile) -> Iterator[Violation]:
     """Check that functions have at most 70 lines. The goal is 40."""
-    for node in ast.walk(source.tree):
+    for node in source.statements:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = (node.end_lineno or node.lineno) - node.lineno + 1
             if length > MAX_FUNCTION_LINES:
@@ -450,17 +469,17 @@ def no_generic_names(source: SourceFile) -> Iterator[Violation]:
     stem = source.path.rpartition("/")[2].removesuffix(".py")
     if re.fullmatch(r"(.*_)?(utils?|common|misc|helpers?)", stem):
         yield source.violation(1, f"{stem}.py is a generic name: name the file after its subject.")
-    for node in ast.walk(source.tree):
+    for node in source.statements:
         if isinstance(node, ast.ClassDef) and node.name.endswith("Manager"):
             yield source.violation(node, f"class {node.name}: replace 'Manager' with a specific noun.")
 
 
 def no_constant_sleep(source: SourceFile) -> Iterator[Violation]:
     """Check that a test has no fixed sleep, which wastes time on a fast machine and fails on a slow one."""
-    for node in ast.walk(source.tree):
+    for node in source.nodes if "sleep" in source.text else ():
         if not (isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant)):
             continue
-        called = ast.unparse(node.func).rpartition(".")[2]
+        called = _dotted_name(node.func).rpartition(".")[2]
         if called == "sleep" and node.args[0].value != 0:
             yield source.violation(
                 node,
@@ -471,8 +490,9 @@ def no_constant_sleep(source: SourceFile) -> Iterator[Violation]:
 
 def no_forbidden_text(path: str, text: str) -> Iterator[Violation]:
     """Check that the text contains no local path, registry host or reference to a file outside the repository."""
+    present = {word: reason for word, reason in FORBIDDEN_TEXT.items() if word in text}
     for number, line in enumerate(text.splitlines(), start=1):
-        for word, reason in FORBIDDEN_TEXT.items():
+        for word, reason in present.items():
             before, found, _ = line.partition(word)
             if found and not re.search(r"[\w.]$", before):
                 yield Violation(path, number, f"{word!r} is {reason}.")
