@@ -4,18 +4,21 @@ The default suite needs only Python. ``--system`` selects the other suite: tests
 tests that use one of the ``require_*`` fixtures. No test is ever skipped: a missing requirement is a failure.
 """
 
+import asyncio
 import gc
 import importlib
 import os
 import shutil
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from types import ModuleType
 
 import hypothesis
 import pytest
 
+from scripts.harness import processes
+from tests.support.fork_server import ForkServer
 from tests.support.loop_device import AttachLoop, loop_devices
 
 # A slow machine is not a failure. CI uses the same examples each time, so that a failed run can be repeated.
@@ -37,8 +40,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--system", action="store_true", help="run the slow tests and those that need programs or root")
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     _reset_signals()
+    if not config.getoption("system"):  # the system suite starts the programs as a user does
+        server = ForkServer()
+        processes.spawn = server.spawn
+        config.add_cleanup(server.close)
 
 
 def _reset_signals() -> None:
@@ -67,8 +74,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=others)
 
 
-def pytest_collection_finish() -> None:
-    """Exempt the collected tests from garbage collection, and from the heap scans of the leak tests."""
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Import the tests without garbage collection, which would take a third of the time and find little."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_heap() -> None:
+    """Exempt what earlier files have left, so that collections and heap scans do not slow down during a run."""
     gc.collect()
     gc.freeze()
 
@@ -113,6 +132,12 @@ def require_root() -> None:
     """Fail the test unless it runs as root."""
     if os.geteuid() != 0:
         pytest.fail("this test needs root; run `sudo scripts/test --system`", pytrace=False)
+
+
+@pytest.fixture
+def without_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the harness start each program in a new interpreter; see ``tests/support/fork_server.py``."""
+    monkeypatch.setattr(processes, "spawn", asyncio.create_subprocess_exec)
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import secrets
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -24,6 +24,9 @@ _LINE_LIMIT = 65536
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", 1))
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _allocated_ports: set[int] = set()
+
+spawn: Callable[..., Awaitable[asyncio.subprocess.Process]] = asyncio.create_subprocess_exec
+"""Starts each child process. The default test suite replaces it with a fork server."""
 
 
 class ProcessFailed(PairvolError):
@@ -67,7 +70,7 @@ class Completed(NamedTuple):
 
 async def run_to_end(command: Sequence[str], timeout: float) -> Completed:
     """Run ``command`` in this checkout. It is killed if the caller is cancelled, or with TimeoutError."""
-    process = await asyncio.create_subprocess_exec(
+    process = await spawn(
         *command, cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, preexec_fn=die_with_parent
     )
     try:
@@ -99,7 +102,7 @@ class ChildProcess:
         log = log_directory / f"{name}.log"
         search_path = {} if root == ROOT else {"PYTHONPATH": str(root)}
         with log.open("ab") as log_file:
-            process = await asyncio.create_subprocess_exec(
+            process = await spawn(
                 *command,
                 cwd=root,
                 env={**os.environ, **search_path, "PYTHONUNBUFFERED": "1"},

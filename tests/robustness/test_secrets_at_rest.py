@@ -124,6 +124,7 @@ def traces(directory: Path, *pids: int) -> dict[str, bytes]:
     return found
 
 
+@pytest.mark.usefixtures("without_fork_server")
 async def test_secrets_appear_in_no_log_state_file_or_command_line(tmp_path: Path) -> None:
     """Covers a shim's login and successful and failed logins at the array, which logs at debug level."""
     arguments = ("--log-level", "debug", "--state-dir", str(tmp_path / "state"))

@@ -1,11 +1,16 @@
 """Helpers that run a command to its end and check its one-line error message."""
 
+import asyncio
 import ctypes
 import subprocess
 import sys
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from scripts.harness.processes import run_to_end
 
 ANY = ("--portal", "127.0.0.1:0")
+_TIMEOUT_SECONDS = 20
 _PR_CAPBSET_DROP = 24
 _CAP_DAC_OVERRIDE, _CAP_NET_BIND_SERVICE = 1, 10
 
@@ -17,19 +22,26 @@ def _without_privileges() -> None:
 
 
 def run(*arguments: str, module: str = "target") -> "subprocess.CompletedProcess[str]":
-    """Run ``module`` to completion and capture its output. Raises TimeoutExpired after 20 s."""
-    return subprocess.run(
-        [sys.executable, "-m", module, *arguments],
-        capture_output=True,
-        text=True,
-        timeout=20,
-        preexec_fn=_without_privileges,
-    )
+    """Run ``module`` to completion and capture its output. Raises TimeoutError after 20 s."""
+    command = [sys.executable, "-m", module, *arguments]
+    with ThreadPoolExecutor(1) as thread:  # this thread may already run an event loop
+        return subprocess.CompletedProcess(
+            command, *thread.submit(asyncio.run, run_to_end(command, _TIMEOUT_SECONDS)).result()
+        )
 
 
 def assert_user_error(arguments: Sequence[str], *parts: str) -> None:
     """Assert that the array exits with status 2, no output, and one error line that contains all ``parts``."""
     result = run(*arguments)
+    assert_refusal(result.returncode, result.stdout, result.stderr, parts)
+
+
+def assert_user_error_without_privileges(arguments: Sequence[str], *parts: str) -> None:
+    """Do what :func:`assert_user_error` does, with an array that is subject to file modes and privileged ports."""
+    command = [sys.executable, "-m", "target", *arguments]
+    result = subprocess.run(
+        command, capture_output=True, text=True, timeout=_TIMEOUT_SECONDS, preexec_fn=_without_privileges
+    )
     assert_refusal(result.returncode, result.stdout, result.stderr, parts)
 
 

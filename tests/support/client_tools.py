@@ -3,16 +3,16 @@
 import asyncio
 import random
 
-from scripts.harness.processes import ROOT
+from scripts.harness import processes
 
 TOOL_SECONDS = 30.0
 
 
 async def run(*command: str, seconds: float = TOOL_SECONDS) -> tuple[int, str]:
     """Run ``command`` in the project root; return its exit status and its combined stdout and stderr."""
-    process = await asyncio.create_subprocess_exec(
+    process = await processes.spawn(
         *command,
-        cwd=ROOT,
+        cwd=processes.ROOT,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,

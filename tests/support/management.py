@@ -1,25 +1,18 @@
 """Helpers that run management commands on an array's admin socket."""
 
-import asyncio
 import secrets
-import sys
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
-from scripts.harness.processes import ROOT
+from scripts.harness.managed_sites import run_module
+from scripts.harness.processes import Completed
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 
 TIMEOUT_SECONDS = 60.0
-
-
-class Completed(NamedTuple):
-    status: int
-    output: str
-    error: str
 
 
 async def connect_admin(state_dir: Path) -> IscsiSession:
@@ -41,11 +34,4 @@ async def manage(state_dir: Path, command: str, /, **arguments: Any) -> JsonObje
 
 async def local_pairctl(state_dir: Path, *arguments: str) -> Completed:
     """Run the ``pairctl`` program against the array that runs on ``state_dir``."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "initiator_shim.pairctl", "-a", str(state_dir), *arguments,
-        cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    async with asyncio.timeout(TIMEOUT_SECONDS):
-        output, error = await process.communicate()
-    assert process.returncode is not None
-    return Completed(process.returncode, output.decode(), error.decode())
+    return await run_module("initiator_shim.pairctl", "-a", str(state_dir), *arguments)

@@ -28,6 +28,7 @@ from tests.support.array_command import (
     ANY,
     assert_refusal,
     assert_user_error,
+    assert_user_error_without_privileges,
     run,
 )
 from tests.support.array_process import HOST, STOP_SECONDS, ArrayProcess, running_array
@@ -42,7 +43,7 @@ Refused = Callable[[Sequence[str], Sequence[str]], None]
 
 @pytest.fixture
 def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
-    """Return an in-process version of ``assert_user_error``, which saves the 0.5 s that a new process takes.
+    """Return an in-process version of ``assert_user_error``.
 
     A resource that the command leaves open causes a ResourceWarning.
     """
@@ -228,7 +229,7 @@ def test_port_in_use_is_a_user_error(taken_port: int) -> None:
 
 @pytest.mark.system  # many containers have no privileged ports
 def test_privileged_port_is_a_user_error() -> None:
-    assert_user_error(["--volume", "1MiB", "--portal", "127.0.0.1:1"], "127.0.0.1:1", "ermission")
+    assert_user_error_without_privileges(["--volume", "1MiB", "--portal", "127.0.0.1:1"], "127.0.0.1:1", "ermission")
 
 
 @pytest.mark.parametrize(
@@ -248,7 +249,8 @@ def test_unusable_volume_file_is_a_user_error(
     make: Callable[[Path], object], name: str, reason: str, tmp_path: Path
 ) -> None:
     make(tmp_path / "disk.img")
-    assert_user_error([*ANY, "--volume", f"1MiB,file={tmp_path / name}"], str(tmp_path / name), reason)
+    check = assert_user_error_without_privileges if reason == "read-only" else assert_user_error
+    check([*ANY, "--volume", f"1MiB,file={tmp_path / name}"], str(tmp_path / name), reason)
 
 
 async def test_volume_file_in_use_by_another_array_is_rejected(tmp_path: Path) -> None:
@@ -267,7 +269,7 @@ def test_state_directory_that_is_a_file_is_rejected(tmp_path: Path) -> None:
 def test_read_only_state_directory_is_rejected(tmp_path: Path) -> None:
     state = tmp_path / "state"
     state.mkdir(mode=0o555)
-    assert_user_error([*ANY, "--volume", "1MiB", "--state-dir", str(state)], str(state))
+    assert_user_error_without_privileges([*ANY, "--volume", "1MiB", "--state-dir", str(state)], str(state))
 
 
 def test_corrupt_metadata_database_is_a_user_error(tmp_path: Path) -> None:

@@ -1,0 +1,192 @@
+"""A fork server, which starts ``python -m MODULE`` without the cost of importing pairvol again.
+
+Imports take half a second of CPU time in each array, shim and pairctl, and the default suite starts hundreds of them.
+The server imports everything once and forks for each command. The result is a real process with its own arguments,
+environment, signals and exit status. Unlike a new interpreter, it has all modules loaded, cannot read standard input,
+and shows the server's command line in /proc; a test for which that matters uses the fixture ``without_fork_server``.
+"""
+
+import asyncio
+import contextlib
+import gc
+import importlib
+import json
+import os
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from scripts.harness.processes import ROOT, ProcessFailed, die_with_parent
+
+_PROGRAMS = (
+    "initiator_shim.__main__",
+    "initiator_shim.pairctl.__main__",
+    "target.cli.pairvol",
+    "target.replication.witness.embedded",
+)
+_LOADED_ON_DEMAND = ("target.cli.check", "target.management.setup.commands", "target.replication.witness.etcd")
+_MAX_REQUEST_BYTES = 1 << 18
+
+
+class ForkServer:
+    """The client of a fork server, which starts at the first command and exits when this process does."""
+
+    def __init__(self) -> None:
+        self._requests, self._server_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._server: subprocess.Popen[bytes] | None = None
+
+    def close(self) -> None:
+        """Stop the server, and with it every process that it has started."""
+        self._requests.close()
+        self._server_end.close()
+        if self._server is not None:
+            self._server.wait()
+
+    async def spawn(self, *command: str, **options: Any) -> asyncio.subprocess.Process:
+        """Replace ``scripts.harness.processes.spawn``. Any command but a module of this checkout is executed."""
+        if command[:2] != (sys.executable, "-m") or options["cwd"] != ROOT:
+            return await asyncio.create_subprocess_exec(*command, **options)
+        if self._server is None:
+            server = [sys.executable, "-u", "-m", __name__]
+            with self._server_end:
+                self._server = subprocess.Popen(
+                    server, cwd=ROOT, stdin=self._server_end.fileno(), stdout=subprocess.DEVNULL, start_new_session=True
+                )
+        process = _ForkedProcess()
+        await process.start(self._requests, command[2:], options.get("env", os.environ), options["stderr"])
+        return process
+
+
+class _Pipe(asyncio.StreamReaderProtocol):
+    """The reading end of a pipe from a forked process."""
+
+    def __init__(self) -> None:
+        self.reader = asyncio.StreamReader()
+        self.closed = asyncio.Event()
+        super().__init__(self.reader)
+
+    async def open(self) -> BinaryIO:
+        """Create the pipe and return its writing end."""
+        read_end, write_end = os.pipe()
+        await asyncio.get_running_loop().connect_read_pipe(lambda: self, os.fdopen(read_end, "rb"))
+        return os.fdopen(write_end, "wb")
+
+    def connection_lost(self, error: Exception | None) -> None:
+        super().connection_lost(error)
+        self.closed.set()
+
+
+class _ForkedProcess(asyncio.subprocess.Process):
+    """A process of the fork server. Its parent reports first its process ID, then its exit status, on a pipe."""
+
+    pid: int
+
+    def __init__(self) -> None:
+        self._pipes = self._reports, self._output, self._errors = _Pipe(), _Pipe(), _Pipe()
+        self.stdin, self.stdout, self.stderr = None, self._output.reader, self._errors.reader
+        self._status: int | None = None
+
+    async def start(
+        self, requests: socket.socket, arguments: tuple[str | Path, ...], env: Mapping[str, str], stderr: int | BinaryIO
+    ) -> None:
+        with await self._reports.open() as reports, await self._output.open() as out, await self._errors.open() as err:
+            errors = {subprocess.PIPE: err, subprocess.STDOUT: out}[stderr] if isinstance(stderr, int) else stderr
+            request = json.dumps([list(map(str, arguments)), dict(env)]).encode()
+            socket.send_fds(requests, [request], [reports.fileno(), out.fileno(), errors.fileno()])
+        if not (line := await self._reports.reader.readline()):
+            raise ProcessFailed("the fork server has exited; see the captured standard error")
+        self.pid = int(line)
+        self._exited = asyncio.create_task(self._read_status())
+
+    async def _read_status(self) -> int:
+        self._status = int(await self._reports.reader.readline() or -signal.SIGKILL)  # no report if the server exits
+        for pipe in self._pipes:
+            await pipe.closed.wait()
+        return self._status
+
+    @property
+    def returncode(self) -> int | None:
+        return self._status
+
+    async def wait(self) -> int:
+        return await asyncio.shield(self._exited)
+
+    async def communicate(self, input: object = None) -> tuple[bytes, bytes]:
+        output, errors, _ = await asyncio.gather(self._output.reader.read(), self._errors.reader.read(), self.wait())
+        return output, errors
+
+    def send_signal(self, signal: int) -> None:
+        if self._status is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signal)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+# The server
+
+
+def _import_programs() -> None:
+    gc.disable()
+    importlib.import_module("target.cli.array").import_deferred_modules()
+    for name in _LOADED_ON_DEMAND + _PROGRAMS:
+        importlib.import_module(name)
+    for name in _PROGRAMS:
+        del sys.modules[name]  # each runs again as __main__
+    gc.freeze()
+    gc.enable()
+
+
+def _fork_for_each_request() -> tuple[bytes, list[int]]:
+    """Serve the socket on standard input until it is closed. Returns only in a child, with its request."""
+    with socket.socket(fileno=os.dup(0)) as requests:
+        while True:
+            request, descriptors, _, _ = socket.recv_fds(requests, _MAX_REQUEST_BYTES, 3)
+            with contextlib.suppress(ChildProcessError):
+                while os.waitpid(-1, os.WNOHANG)[0]:
+                    pass
+            if not request:
+                os._exit(0)
+            if os.fork() == 0:
+                die_with_parent()
+                return request, descriptors
+            for descriptor in descriptors:
+                os.close(descriptor)
+
+
+def _fork_and_report(reports: int) -> None:
+    """Return in a new child. The parent writes the child's process ID and exit status to ``reports``, and exits."""
+    if pid := os.fork():
+        with contextlib.suppress(BrokenPipeError):
+            os.write(reports, b"%d\n" % pid)
+            os.write(reports, b"%d\n" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        os._exit(0)
+    os.close(reports)
+    os.setsid()
+    die_with_parent()
+
+
+def _serve() -> None:
+    _import_programs()
+    request, (reports, output, errors) = _fork_for_each_request()
+    _fork_and_report(reports)
+    for number, descriptor in enumerate((os.open(os.devnull, os.O_RDONLY), output, errors)):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    sys.argv[:], environment = json.loads(request)
+    os.environ.clear()
+    os.environ.update(environment)
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    _serve()

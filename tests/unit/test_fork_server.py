@@ -1,0 +1,47 @@
+"""``tests/support/fork_server.py``: a forked program behaves like one in a new interpreter."""
+
+import asyncio
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from scripts.harness import processes
+from scripts.harness.arrays import Array
+from scripts.harness.processes import run_to_end
+from scripts.harness.waiting import wait_until
+from tests.support.array_command import ANY
+from tests.support.fork_server import ForkServer
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ForkServer]:
+    server = ForkServer()
+    monkeypatch.setattr(processes, "spawn", server.spawn)
+    yield server
+    server.close()
+
+
+async def test_forked_program_has_the_result_of_a_new_interpreter(monkeypatch: pytest.MonkeyPatch) -> None:
+    commands = [[sys.executable, "-m", "target", option] for option in ("--help", "--no-such-option")]
+    await run_to_end(commands[0], 60)  # starts the server before the environment changes
+    monkeypatch.setenv("COLUMNS", "55")
+    forked = [await run_to_end(command, 60) for command in commands]
+    monkeypatch.setattr(processes, "spawn", asyncio.create_subprocess_exec)
+    assert forked == [await run_to_end(command, 60) for command in commands]
+    assert [result.status for result in forked] == [0, 2]
+
+
+async def test_forked_array_reports_its_signal_and_dies_with_the_server(server: ForkServer, tmp_path: Path) -> None:
+    array = await Array(tmp_path, *ANY, "--volume", "1MiB", name="array").start()
+    assert b"fork_server" in Path(f"/proc/{array.process.pid}/cmdline").read_bytes()
+    await array.kill()
+    assert array.process.exit_status == -signal.SIGKILL
+    await array.start()
+    server.close()
+    await wait_until(lambda: not array.running)
+    await array.stop()
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection(*array.address)
