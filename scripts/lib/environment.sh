@@ -79,7 +79,11 @@ pairvol_venv() {
         pairvol_is_installed "$fingerprint" "$extras" && exit 0
         pairvol_venv_is_usable || pairvol_make_venv || exit 1
         pairvol_say "installing pairvol${extras:+[$extras]} into $PAIRVOL_VENV (first run only; up to a minute)"
-        "$PAIRVOL_PYTHON" -m pip install --quiet --editable "$PAIRVOL_ROOT${extras:+[$extras]}" </dev/null >&2 9>&- || exit 1
+        # The build hook adds nothing to an editable install, but pip would install all dependencies again for it.
+        HATCH_BUILD_NO_HOOKS=true "$PAIRVOL_PYTHON" -m pip install --quiet --no-compile \
+            --editable "$PAIRVOL_ROOT${extras:+[$extras]}" </dev/null >&2 9>&- || exit 1
+        # Unlike pip, use all cores, and leave out the sources that are never loaded.
+        "$PAIRVOL_PYTHON" -m compileall -qq -j 0 -x '/(mypyc?|pygments/lexers)/' "$PAIRVOL_VENV/lib" || true
         for extra in base ${extras//,/ }; do printf '%s\n' "$fingerprint" >"$PAIRVOL_VENV/.pairvol-stamp-$extra"; done
     ) || { pairvol_say "could not set up $PAIRVOL_VENV (see above)"; return 1; }
     pairvol_compile
@@ -97,5 +101,5 @@ pairvol_is_installed() {
 # Many containers set PYTHONDONTWRITEBYTECODE. Without bytecode, every array that a test starts would compile itself.
 pairvol_compile() {
     [ -z "${PYTHONDONTWRITEBYTECODE:-}" ] ||
-        "$PAIRVOL_PYTHON" -m compileall -qq "$PAIRVOL_ROOT"/{storage_model,target,initiator_shim,scripts} || true
+        "$PAIRVOL_PYTHON" -m compileall -qq -j 0 "$PAIRVOL_ROOT"/{storage_model,target,initiator_shim,scripts} || true
 }
