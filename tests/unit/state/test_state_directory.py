@@ -9,15 +9,14 @@ import pytest
 from storage_model.errors import UserError
 from target.state.state_directory import StateDirectory
 
-NOBODY = 65534
-
 
 def give_away(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make ``path`` appear to belong to another user."""
+    other_user = os.geteuid() + 1
     if os.geteuid() == 0:
-        os.chown(path, NOBODY, -1, follow_symlinks=False)
+        os.chown(path, other_user, -1, follow_symlinks=False)
     else:
-        monkeypatch.setattr(os, "geteuid", lambda: NOBODY)
+        monkeypatch.setattr(os, "geteuid", lambda: other_user)
 
 
 def refusal(path: Path) -> str:
