@@ -18,15 +18,9 @@ import hypothesis
 import pytest
 
 from scripts.harness import processes
+from tests.support.campaigns import SAMPLE_PERCENT
 from tests.support.fork_server import ForkServer
 from tests.support.loop_device import AttachLoop, loop_devices
-
-# A slow machine is not a failure. CI uses the same examples each time, so that a failed run can be repeated.
-hypothesis.settings.register_profile(
-    "local", deadline=None, print_blob=True, suppress_health_check=[hypothesis.HealthCheck.too_slow]
-)
-hypothesis.settings.register_profile("ci", hypothesis.settings.get_profile("local"), derandomize=True, database=None)
-hypothesis.settings.load_profile("ci" if os.environ.get("CI", "").lower() in ("true", "1") else "local")
 
 # Debian installs daemons in sbin, which is not on an ordinary user's PATH.
 _TOOL_PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin", "/sbin"])
@@ -42,10 +36,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     _reset_signals()
+    _configure_hypothesis(100 if config.getoption("system") else SAMPLE_PERCENT)
     if not config.getoption("system"):  # the system suite starts the programs as a user does
         server = ForkServer()
         processes.spawn = server.spawn
         config.add_cleanup(server.close)
+
+
+def _configure_hypothesis(examples: int) -> None:
+    """A slow machine is not a failure. CI uses the same examples each time, so that a failed run can be repeated."""
+    checks = [hypothesis.HealthCheck.too_slow]
+    settings = hypothesis.settings(max_examples=examples, deadline=None, print_blob=True, suppress_health_check=checks)
+    if os.environ.get("CI", "").lower() in ("true", "1"):
+        settings = hypothesis.settings(settings, derandomize=True, database=None)
+    hypothesis.settings.register_profile("pairvol", settings)
+    hypothesis.settings.load_profile("pairvol")
 
 
 def _reset_signals() -> None:
@@ -63,14 +68,16 @@ def _reset_signals() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the groups in its own implementation of this hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the tests of the selected suite."""
-    suites: dict[bool, list[pytest.Item]] = {False: [], True: []}
+    """Keep the tests of the selected suite. Property tests are in both, with more examples in the system suite."""
+    kept: list[pytest.Item] = []
+    others: list[pytest.Item] = []
     for item in items:
-        suites[_is_system_test(item)].append(item)
+        is_selected = _is_system_test(item) == config.getoption("system")
+        is_in_both = not _is_system_test(item) and hypothesis.is_hypothesis_test(getattr(item, "obj", None))
+        (kept if is_selected or is_in_both else others).append(item)
         for folder in _SHARED_SERVICES & {item.path.parent.name} if _is_system_test(item) else ():
             item.add_marker(pytest.mark.xdist_group(folder))
-    items[:] = suites.pop(config.getoption("system"))
-    (others,) = suites.values()
+    items[:] = kept
     config.hook.pytest_deselected(items=others)
 
 

@@ -5,19 +5,20 @@ import gc
 import random
 import tracemalloc
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
 from tests.fuzz.cdbs import Command
 from tests.fuzz.units_of_every_kind import LUNS, NEXUSES, EveryKind
+from tests.support.campaigns import examples
 
 SEEDS = st.integers(0, (1 << 32) - 1)
 NEXUS_INDEX = st.integers(0, len(NEXUSES) - 1)
 LUN_INDEX = st.sampled_from(LUNS)
 
 
-@settings(max_examples=400)
+@examples(400)
 @given(steps=st.lists(st.tuples(NEXUS_INDEX, LUN_INDEX, SEEDS), min_size=1, max_size=40))
 def test_commands_generated_from_cdb_usage_data_complete(steps: list[tuple[int, int, int]]) -> None:
     """Several I_T nexuses take turns, so each sees the reservations, mode pages and stopped LUs of the others."""
@@ -33,7 +34,7 @@ def test_commands_generated_from_cdb_usage_data_complete(steps: list[tuple[int, 
     asyncio.run(example())
 
 
-@settings(max_examples=300)
+@examples(300)
 @given(
     lun=st.integers(0, 6),
     cdb=st.binary(min_size=1, max_size=32),
@@ -56,7 +57,7 @@ def test_arbitrary_cdb_bytes_complete(
     asyncio.run(example())
 
 
-@settings(max_examples=60)
+@examples(60)
 @given(seed=SEEDS)
 def test_concurrent_commands_complete_despite_task_management(seed: int) -> None:
     """Sixty commands run concurrently with aborts, resets and I_T nexus loss."""

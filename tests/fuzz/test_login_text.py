@@ -3,7 +3,7 @@
 import random
 from dataclasses import replace
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.options.secret import Secret
@@ -22,6 +22,7 @@ from target.iscsi.chap import ChapAccount
 from target.iscsi.connection import Phase
 from target.iscsi.events import Limits
 from tests.fuzz.login_texts import login_request, text_request
+from tests.support.campaigns import examples
 from tests.support.iscsi_driver import ISID, NAMES, Driver
 
 SEEDS = st.integers(0, (1 << 32) - 1)
@@ -48,7 +49,7 @@ def check_login_answers(driver: Driver, answers: list[Pdu]) -> None:
     assert len(driver.connection._login._text) <= LIMITS.login_bytes
 
 
-@settings(max_examples=150)
+@examples(150)
 @given(seed=SEEDS, requests=st.integers(1, 8), with_chap=st.booleans())
 def test_fuzzed_login_requests_get_valid_responses(seed: int, requests: int, with_chap: bool) -> None:
     rng = random.Random(seed)
@@ -65,7 +66,7 @@ def test_fuzzed_login_requests_get_valid_responses(seed: int, requests: int, wit
         assert driver.connection.phase in (Phase.LOGIN, Phase.ENDED)
 
 
-@settings(max_examples=100)
+@examples(100)
 @given(texts=st.lists(st.binary(max_size=400), min_size=1, max_size=5), csg=st.sampled_from((0, 1)), cont=st.booleans())
 def test_arbitrary_login_text_gets_valid_responses(texts: list[bytes], csg: int, cont: bool) -> None:
     driver = Driver()
@@ -75,7 +76,7 @@ def test_arbitrary_login_text_gets_valid_responses(texts: list[bytes], csg: int,
         check_login_answers(driver, driver.send(request))
 
 
-@settings(max_examples=80)
+@examples(80)
 @given(seed=SEEDS, discovery=st.booleans(), segment_length=st.sampled_from(("512", "8192")))
 def test_fuzzed_text_requests_get_bounded_responses(seed: int, discovery: bool, segment_length: str) -> None:
     """Each response must fit the initiator's segment length, and the buffered text must stay within its limit."""

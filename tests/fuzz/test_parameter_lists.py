@@ -4,7 +4,7 @@ import asyncio
 import random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.standards.scsi_sense import decode_sense
@@ -12,6 +12,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.fuzz.cdbs import Command
 from tests.fuzz.parameter_lists import PARAMETER_LISTS, Landmarks, ParameterList
 from tests.fuzz.units_of_every_kind import INITIATORS, LUNS, NEXUSES, EveryKind
+from tests.support.campaigns import examples
 
 # PARAMETER_LISTS covers more service actions than exist; test only the plausible ones.
 _CASES = [
@@ -36,7 +37,7 @@ def _cdb(opcode: int, action: int | None, made: ParameterList, length: int, flag
 @pytest.mark.parametrize(
     ("opcode", "action", "made"), _CASES, ids=lambda case: f"{case:02X}" if isinstance(case, int) else ""
 )
-@settings(max_examples=30)
+@examples(30)
 @given(
     seed=st.integers(0, (1 << 32) - 1),
     lun=st.sampled_from(LUNS),

@@ -7,7 +7,7 @@ import asyncio
 import random
 from typing import cast
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.standards.iscsi_pdu import DataInPdu, NopInPdu, NopOutPdu, Pdu, R2TPdu, TextResponsePdu, decode_pdu
@@ -24,6 +24,7 @@ from target.iscsi.outstanding_commands import Command
 from target.scsi.unit.task import TaskOutcome
 from tests.fuzz.pdu_streams import StreamState, stream_bytes
 from tests.fuzz.units_of_every_kind import LUNS, NEXUSES, EveryKind
+from tests.support.campaigns import examples
 from tests.support.iscsi_driver import TARGET, Driver
 
 LIMITS = Limits(
@@ -134,7 +135,7 @@ class Wire:
         assert collected <= LIMITS.data_out_bytes_per_command + LIMITS.data_out_bytes + most * 65536
 
 
-@settings(max_examples=160)
+@examples(160)
 @given(
     terms=TERMS,
     slow=st.sampled_from((0.0, 0.5, 1.0)),
@@ -179,7 +180,7 @@ def _cut(rng: random.Random, data: bytes) -> list[bytes]:
     return [data[start:end] for start, end in zip([0, *cuts], [*cuts, len(data)], strict=True)]
 
 
-@settings(max_examples=200)
+@examples(200)
 @given(data=st.lists(st.binary(max_size=200), max_size=10), terms=TERMS)
 def test_random_bytes_after_login_keep_state_bounded(data: list[bytes], terms: dict[str, str]) -> None:
     async def example() -> None:
@@ -191,7 +192,7 @@ def test_random_bytes_after_login_keep_state_bounded(data: list[bytes], terms: d
     asyncio.run(example())
 
 
-@settings(max_examples=60)
+@examples(60)
 @given(terms=TERMS, seed=st.integers(0, (1 << 32) - 1))
 def test_connection_answers_a_ping_after_fuzzed_pdus_unless_it_ended(terms: dict[str, str], seed: int) -> None:
     """The PDUs are not corrupted, so the stream stays in frame."""

@@ -30,6 +30,7 @@ from tests.conformance.scsi.persistent_reserve import (
     TYPES,
     out_cdb,
 )
+from tests.support.campaigns import sampled
 from tests.support.fake_disk import FakeDisk
 
 BLOCK = 512
@@ -200,7 +201,7 @@ async def run_seed(seed: int) -> None:
             await unit.operation.stop()
 
 
-@pytest.mark.parametrize("first_seed", range(0, 400, 100))
+@pytest.mark.parametrize("first_seed", sampled(range(0, 400, 100), 1))
 async def test_waiting_commands_never_deadlock(first_seed: int) -> None:
     for seed in range(first_seed, first_seed + 100):
         await run_seed(seed)

@@ -31,6 +31,7 @@ def test_small_bound_is_explored_to_the_end_without_a_violation(scope: Scope) ->
     assert outcome.complete and outcome.states > 200 and outcome.audited == 20
 
 
+@pytest.mark.slow
 def test_depth_limited_search_is_complete_with_unexpanded_states() -> None:
     whole = run_search(SCOPES["race"], Limits(audits=0))
     bounded = run_search(replace(SCOPES["race"], depth=20), Limits(audits=0))

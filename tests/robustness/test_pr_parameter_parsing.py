@@ -7,7 +7,7 @@ import asyncio
 import tracemalloc
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from storage_model.errors import CheckCondition
@@ -22,6 +22,7 @@ from storage_model.standards.scsi_persistent_reservation import (
 from storage_model.standards.scsi_sense import SenseData, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench, make_bench
+from tests.support.campaigns import examples
 
 REGISTER, RESERVE, REGISTER_AND_MOVE = 0, 1, 7
 OWN_KEY, NEW_KEY = 0xA, 0x99
@@ -219,7 +220,7 @@ identities = st.lists(
     ),
     max_size=4,
 ).map(b"".join)
-FUZZ = settings(max_examples=150, deadline=None)
+FUZZ = examples(150)
 
 
 @FUZZ

@@ -27,6 +27,7 @@ def test_campaign_prints_first_seed_and_statistics() -> None:
     assert "blocks read and checked" in checked and faults.startswith("faults: ")
 
 
+@pytest.mark.slow
 def test_time_limit_cuts_campaign_short() -> None:
     run = simulate("--seeds", "400", "--seed", "114", "--minutes", "0.0001", "--jobs", "1")
     assert (run.returncode, run.stderr) == (0, "")
@@ -41,6 +42,7 @@ def test_violation_prints_command_that_reproduces_it() -> None:
     assert run.stdout.endswith("to reproduce: scripts/simulate --seed 5 --variant vote-told-before-durable\n")
 
 
+@pytest.mark.slow
 def test_log_option_prints_requested_number_of_lines() -> None:
     run = simulate("--seed", "110", "--log", "5")
     assert (run.returncode, run.stderr) == (0, "")
@@ -74,6 +76,7 @@ def test_invalid_arguments_print_error(arguments: list[str], capsys: pytest.Capt
     assert "scripts/simulate: " in output.err
 
 
+@pytest.mark.slow
 def test_invalid_arguments_exit_with_2() -> None:
     run = simulate("--seeds", "0")
     assert (run.returncode, run.stdout, run.stderr) == (2, "", "scripts/simulate: --seeds must be 1 or more\n")

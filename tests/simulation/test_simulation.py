@@ -30,12 +30,13 @@ from tests.simulation.registers import Outcome, Registers
 from tests.simulation.run import run_until_violation
 from tests.simulation.sites import Sites
 from tests.simulation.world import run_seed
+from tests.support.campaigns import sampled
 
 CAUGHT_WITHIN = 60
 """Number of seeds to try from the stored one, because code changes alter the run that a seed produces."""
 
 
-@pytest.mark.parametrize("seed", range(112, 128))
+@pytest.mark.parametrize("seed", sampled(range(112, 128), 4))
 def test_seed_passes(seed: int) -> None:
     result = run_seed(seed)
     assert not result.violations
@@ -334,6 +335,7 @@ def digest_in_subprocess(seed: int, hash_seed: int) -> str:
     return last.removeprefix("digest ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [120, 121])
 def test_seed_gives_same_digest_in_every_process(seed: int) -> None:
     one, other = (digest_in_subprocess(seed, hash_seed) for hash_seed in (1, 2))
@@ -341,6 +343,7 @@ def test_seed_gives_same_digest_in_every_process(seed: int) -> None:
     assert run_seed(seed, verbose=True, digest=True).digest == one
 
 
+@pytest.mark.slow
 def test_seed_gives_same_digest_regardless_of_earlier_runs() -> None:
     digests = [run_seed(seed, digest=True).digest for seed in (110, 111, 110, 111)]
     assert digests[:2] == digests[2:] and digests[0] != digests[1]

@@ -14,6 +14,7 @@ from tests.simulation.stretched import StretchedCluster
 from tests.simulation.stretched_mutants import _returns_at_once
 from tests.simulation.witness import WITNESS
 from tests.simulation.world import Script, run_seed
+from tests.support.campaigns import sampled
 
 
 def violations(script: Script, seed: int, *, uses_leases: bool = False) -> list[str]:
@@ -49,7 +50,7 @@ def test_array_does_not_enroll_at_witness_over_link_that_only_seems_up(seed: int
     assert violations(script, seed) == []
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", sampled(range(4), 1))
 def test_failed_flush_causes_no_stale_read_and_mirroring_resumes(seed: int) -> None:
     async def script(cluster: StretchedCluster) -> None:
         arrays = cluster.sites.arrays

@@ -1,7 +1,7 @@
 """Full feature phase of one iSCSI connection: data transfer, digests, text, keepalive, logout and limits."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.standards.iscsi_pdu import (
@@ -25,6 +25,7 @@ from target.iscsi.connection import Phase
 from target.iscsi.events import Limits, LogoutReceived
 from target.iscsi.outstanding_commands import BufferUsage
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from tests.support.campaigns import examples
 from tests.support.iscsi_driver import INITIATOR, IQN, Driver, good
 
 
@@ -67,7 +68,7 @@ def test_failed_read_sends_its_data_and_then_the_sense() -> None:
     assert (response.underflow, response.residual_count) == (True, 412)
 
 
-@settings(max_examples=30)
+@examples(30)
 @given(st.booleans(), st.booleans(), st.booleans(), st.integers(1, 5000), st.integers(1, 3))
 def test_write_succeeds_with_any_initial_r2t_and_immediate_data_setting(
     initial_r2t: bool, immediate_data: bool, digests: bool, length: int, outstanding: int
@@ -310,7 +311,7 @@ def test_completion_after_connection_end_is_ignored() -> None:
     assert driver.send_bytes(bytes(48)) == []
 
 
-@settings(max_examples=150)
+@examples(150)
 @given(st.lists(st.binary(min_size=1, max_size=120), min_size=1, max_size=6), st.booleans())
 def test_random_bytes_never_raise(noise: list[bytes], login: bool) -> None:
     driver = logged_in() if login else Driver(good)
@@ -321,7 +322,7 @@ def test_random_bytes_never_raise(noise: list[bytes], login: bool) -> None:
             pytest.fail(str(error))
 
 
-@settings(max_examples=200)
+@examples(200)
 @given(
     st.sampled_from([0x00, 0x01, 0x02, 0x04, 0x05, 0x06, 0x10, 0x03, 0x1F, 0x41, 0x42, 0x44, 0x46, 0x40]),
     st.binary(min_size=43, max_size=43),

@@ -4,7 +4,7 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.errors import RemoteProtocolError
@@ -28,6 +28,7 @@ from storage_model.protocol.link_frames import (
 )
 from target.configuration.volumes import MAX_VOLUMES
 from target.scsi.unit.logical_unit import MAXIMUM_TRANSFER_BYTES
+from tests.support.campaigns import examples
 
 _uint32 = st.integers(0, 0xFFFFFFFF)
 _frames = st.builds(
@@ -326,7 +327,7 @@ def test_parts_round_trip(parts: list[bytes]) -> None:
 
 
 @given(st.lists(st.binary(max_size=20), min_size=1, max_size=4), st.data())
-@settings(max_examples=200)
+@examples(200)
 def test_truncated_or_padded_parts_are_a_protocol_error(parts: list[bytes], data: st.DataObject) -> None:
     payload = encode_parts(*parts)
     cut = data.draw(st.integers(0, len(payload) - 1))

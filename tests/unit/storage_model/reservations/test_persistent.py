@@ -16,6 +16,7 @@ from storage_model.reservations.persistent import (
     ReservationChange,
     ReservationType,
 )
+from tests.support.campaigns import examples
 
 PORTS = (1, 2)
 A = ITNexus("iqn.2026-11.org.example:ä", b"\x80\0\0\0\0\x01")
@@ -194,7 +195,7 @@ class PersistentReservations(RuleBasedStateMachine):
         assert (again.generation, again.aptpl) == (0, True)
 
 
-PersistentReservations.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+PersistentReservations.TestCase.settings = settings(examples(60), stateful_step_count=40)
 TestPersistentReservations = PersistentReservations.TestCase
 
 
