@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
-
-from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, Volume
@@ -15,15 +15,12 @@ from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.scsi.device_server import DeviceServer
-from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.block_device import is_block_device
 from target.volumes.encrypted_volume import EncryptableVolume, EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.nbd_volume import NbdVolume
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, NetworkVolume
-from target.volumes.unflushed_writes import UnflushedWrites
 from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:
@@ -35,129 +32,111 @@ log = logging.getLogger("pairvol.array")
 BackingStore: TypeAlias = "FileVolume | MemoryVolume | NbdVolume | RbdVolume"
 
 
-class Backends:
-    """A factory for the backing stores of one array. It also holds their encryption keys and Ceph gateways."""
+@dataclass(frozen=True, slots=True)
+class Backend:
+    """An open backing store, with its identity and the objects that were opened for it."""
 
-    def __init__(self) -> None:
-        self._keys: dict[str, KeyFile | MemoryKey] = {}
-        self._lost_writes: dict[Path, UnflushedWrites] = {}
-        self._gateways: dict[BackingStore, Gateway] = {}
+    store: BackingStore
+    volume_id: str
+    """The ID of the data. That of a store in memory is new after every start, because the store is empty then."""
+    is_persistent: bool = True
+    path: Path | None = None
+    """The file or block device, if the store is one."""
+    file: Path | None = None
+    """The same as ``path``, but None for a block device."""
+    key: KeyFile | MemoryKey | None = None
+    """The key of an encrypted volume."""
+    gateway: Gateway | None = None
+    """This array's gateway for an unpaired RBD image, through which it shares SCSI state with the other arrays."""
 
-    async def open(self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None = None) -> BackingStore:
-        """Open the backing store of a volume, creating its file if necessary. Raises UserError.
+    @property
+    def persistent_id(self) -> str:
+        """The volume ID if it is stable across restarts, or else ""."""
+        return self.volume_id if self.is_persistent else ""
 
-        If ``old_size_bytes`` is given, the file has that size and is extended to the configured one.
-        """
-        if old_size_bytes is not None:
-            return await self._open_and_grow(config, array, old_size_bytes)
-        if (
-            config.remote_url is not None
-            and [each.remote_url for each in array.volumes if each.ceph_conf == config.ceph_conf].count(
-                config.remote_url
-            )
-            > 1
-        ):
-            raise UserError(f"{array.source}: {config.remote_url} is used twice")
-        if config.rbd is not None:
-            return await self._open_image(config, array)
-        if config.nbd is not None:
-            return await NbdVolume.open(config.nbd, config.block_length, array.serial, read_only=config.write_protected)
-        if config.file is not None:
-            # In a thread, because creating a file waits for the disk, and full provisioning can take minutes.
-            return await asyncio.to_thread(self._open_file, config, base_directory(array) / config.file)
+    def decrypt(self, volume: Volume) -> Volume:
+        """Return ``volume``, which has this store's data or a snapshot of it, as hosts see it."""
+        return volume if self.key is None else EncryptedVolume(cast(EncryptableVolume, volume), self.key)
+
+
+async def open_backend(
+    config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None, free_space: Callable[[int], None]
+) -> Backend:
+    """Open the backing store of a volume, creating its file if necessary. Raises UserError.
+
+    If ``old_size_bytes`` is given, the file has that size and is extended to the configured one. ``free_space`` is
+    passed to ``FileVolume``.
+    """
+    urls = [each.remote_url for each in array.volumes if config.remote_url and each.ceph_conf == config.ceph_conf]
+    if urls.count(config.remote_url) > 1:
+        raise UserError(f"{array.source}: {config.remote_url} is used twice")
+    if config.rbd is not None:
+        return await _open_image(config, array)
+    if config.nbd is not None:
+        export = await NbdVolume.open(config.nbd, config.block_length, array.serial, read_only=config.write_protected)
+        return Backend(export, export.volume_id)
+    if config.file is None:
         assert config.size_bytes is not None, "the parser requires a size for an in-memory volume"
-        if config.encrypted:
-            self._keys[config.name] = MemoryKey()
-        return MemoryVolume(config.size_bytes, config.block_length)
-
-    async def _open_and_grow(self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int) -> FileVolume:
-        assert config.file is not None and config.size_bytes is not None
-        volume = self._open_file(replace(config, size_bytes=old_size_bytes), base_directory(array) / config.file)
+        memory, key = MemoryVolume(config.size_bytes, config.block_length), MemoryKey() if config.encrypted else None
+        return Backend(memory, generate_volume_id(), is_persistent=False, key=key)
+    # In a thread, because creating a file waits for the disk, and full provisioning can take minutes.
+    path = base_directory(array) / config.file
+    backend = await asyncio.to_thread(_open_file, config, path, old_size_bytes or config.size_bytes, free_space)
+    if old_size_bytes is not None and config.size_bytes is not None:
         try:
-            await volume.grow(config.size_bytes)
+            await backend.store.grow(config.size_bytes)
         except UserError as error:
             log.error("volume %s: %s; it keeps its size of %d bytes", config.name, error, old_size_bytes)
         else:
             log.info("volume %s has grown to %d bytes", config.name, config.size_bytes)
-        return volume
+    return backend
 
-    def _open_file(self, config: VolumeConfig, path: Path) -> FileVolume:
-        if config.encrypted and is_block_device(path):
-            raise UserError(
-                f"volume {config.name}: block device {config.file} cannot be encrypted, because the key file must be"
-                " stored beside the volume",
-                fix="use a regular file or dm-crypt",
-            )
-        if config.encrypted:  # open the key first, so that an existing file without a key is not modified
-            self._keys[config.name] = KeyFile.open(path)
-        else:
-            check_has_no_key(path)
-        volume = FileVolume.open(
-            path,
-            config.size_bytes,
-            config.block_length,
-            create=config.size_bytes is not None,
-            read_only=config.write_protected,
-            thin=config.thin,
+
+def check_encryption(config: VolumeConfig, path: Path) -> None:
+    """Raise UserError if the file or device ``path`` cannot be encrypted as configured, or is and should not be."""
+    if not config.encrypted:
+        check_has_no_key(path)
+    elif is_block_device(path):
+        raise UserError(
+            f"volume {config.name}: block device {config.file} cannot be encrypted, because the key file must be"
+            " stored beside the volume",
+            fix="use a regular file or dm-crypt",
         )
-        volume.unflushed = self._lost_writes.pop(volume.path.resolve(), volume.unflushed)
-        return volume
-
-    async def _open_image(self, config: VolumeConfig, array: ArrayConfig) -> RbdVolume:
-        from target.ceph.gateway import Gateway  # see import_deferred_modules
-        from target.ceph.rbd_image import ImageName
-        from target.ceph.record import Member
-
-        assert config.rbd is not None
-        name = ImageName(
-            config.rbd, config.ceph_conf and str(Path(array.source).parent / config.ceph_conf), config.ceph_user
-        )
-        settings = {
-            "write_protected": config.write_protected,
-            "physical": config.physical_block_length or config.block_length,
-        }
-        member = Member(
-            array.serial, [group.tag for group in all_portal_groups(array.portals, array.portal_groups)], settings
-        )
-        gateway = await Gateway.open(name, member, config.block_length, paired=array.is_paired(config))
-        if not array.is_paired(config):
-            self._gateways[gateway.volume] = gateway
-        return gateway.volume
-
-    def attach(self, unit: LogicalUnit, store: BackingStore, server: DeviceServer) -> None:
-        """If ``store`` is an unpaired Ceph RBD image, connect the logical unit to this array's gateway for the image.
-
-        The unit then shares its reservations and other SCSI state with the other arrays that serve the image.
-        """
-        if gateway := self._gateways.pop(store, None):
-            from target.ceph.gateway_unit import GatewayUnit  # see import_deferred_modules
-
-            GatewayUnit(gateway, server, unit)
-
-    def wrap_volume(self, name: str, volume: Volume, *, encrypted: bool = False) -> Volume:
-        """Return the ``Volume`` that serves host I/O for the unpaired ``volume``, which decrypts it if necessary."""
-        return EncryptedVolume(cast(EncryptableVolume, volume), self._keys[name]) if encrypted else volume
-
-    def on_closed(self, store: BackingStore) -> None:
-        """Remember which ranges of a closed file volume were lost to writeback errors.
-
-        If a later reload adds the same file again, these ranges still count as lost.
-        """
-        if isinstance(store, FileVolume) and store.has_lost_writes:
-            self._lost_writes[store.path.resolve()] = store.unflushed
 
 
-def persistent_volume_id(store: Volume) -> str:
-    """Return the volume ID, which is stable across restarts, or "" for an in-memory volume."""
-    return store.volume_id if isinstance(store, FileVolume | NetworkVolume) else ""
+def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_space: Callable[[int], None]) -> Backend:
+    check_encryption(config, path)
+    key = KeyFile.open(path) if config.encrypted else None  # first, so that a file without its key is not modified
+    store = FileVolume.open(
+        path,
+        size_bytes,
+        config.block_length,
+        create=size_bytes is not None,
+        read_only=config.write_protected,
+        thin=config.thin,
+        free_space=free_space,
+    )
+    return Backend(store, store.volume_id, path=path, file=None if is_block_device(path) else path, key=key)
 
 
-def get_volume_id(store: BackingStore) -> str:
-    """Return the persistent volume ID, or a new random ID for an in-memory volume.
+async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
+    from target.ceph.gateway import Gateway  # see import_deferred_modules
+    from target.ceph.rbd_image import ImageName
+    from target.ceph.record import Member
 
-    An in-memory volume is empty after every start, so hosts must not mistake it for the previous disk.
-    """
-    return persistent_volume_id(store) or generate_volume_id()
+    assert config.rbd is not None
+    name = ImageName(
+        config.rbd, config.ceph_conf and str(Path(array.source).parent / config.ceph_conf), config.ceph_user
+    )
+    settings = {
+        "write_protected": config.write_protected,
+        "physical": config.physical_block_length or config.block_length,
+    }
+    member = Member(
+        array.serial, [group.tag for group in all_portal_groups(array.portals, array.portal_groups)], settings
+    )
+    gateway = await Gateway.open(name, member, config.block_length, paired=array.is_paired(config))
+    return Backend(gateway.volume, gateway.volume.volume_id, gateway=None if array.is_paired(config) else gateway)
 
 
 def has_atomic_writes(store: Volume) -> bool:

@@ -11,14 +11,13 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from storage_model.health.evaluate import evaluate_health
 from storage_model.health.facts import (
@@ -41,15 +40,14 @@ from storage_model.protocol.pair_cdb import is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.protocol.typed_json import decode_dataclass, encode_dataclass
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
-from target.array.backends import BackingStore
-from target.array.offline_volumes import OfflineCause, OfflineSet
-from target.array.served_volume import VolumeFilters
+from target.array.offline_volumes import OfflineCause
+from target.array.remote_sites import RemoteSites
+from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
-from target.configuration.config import ArrayConfig
+from target.array.volumes import ServedVolumes
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.replication.data_path.status_report import build_pair_status, get_host_service
-from target.replication.witness.registers import WitnessClient
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -184,33 +182,12 @@ def _find_export_problem(snapshots: ArraySnapshots, exports: SnapshotExports, re
     return ""
 
 
-class ObservedArray(Protocol):
-    """The parts of an array that the monitor reads. A reload can replace any of them."""
-
-    units: dict[int, LogicalUnit]
-    peer: Peer | None
-    join_problem: str
-    filters: VolumeFilters
-    exports: SnapshotExports
-
-    @property
-    def witness(self) -> WitnessClient: ...
-
-    @property
-    def config(self) -> ArrayConfig: ...
-
-    @property
-    def volumes(self) -> Mapping[str, BackingStore]: ...
-
-    def list_certificates(self) -> list[tuple[str, datetime]]: ...
-
-
 class HealthMonitor:
-    """The health of ``array``. ``get_offline`` returns its offline volumes."""
+    """The health of the array that serves ``volumes`` and is connected to the ``remote`` sites."""
 
-    def __init__(self, array: ObservedArray, get_offline: Callable[[], OfflineSet]) -> None:
-        self._array = array
-        self._get_offline = get_offline
+    def __init__(self, volumes: ServedVolumes, remote: RemoteSites) -> None:
+        self._volumes = volumes
+        self._remote = remote
         self._history = History()
         self._file_systems: tuple[FileSystemFacts, ...] = ()
         self._tasks = BackgroundTasks("health")
@@ -245,13 +222,15 @@ class HealthMonitor:
         return evaluate_health(local, peer, {status.pair_name: status for status in self._list_statuses()}, time.time())
 
     def _list_statuses(self) -> Iterator[PairStatus]:
-        yield from (unit.offline.status for unit in self._array.units.values() if unit.offline and unit.offline.status)
-        for group in [] if self._array.peer is None else self._array.peer.groups:
+        yield from (
+            unit.offline.status for unit in self._volumes.units.values() if unit.offline and unit.offline.status
+        )
+        for group in [] if self._remote.peer is None else self._remote.peer.groups:
             protection = group.replicas.get_protection()  # once, because it examines every pair of the group
             yield from (build_pair_status(replica, protection) for replica in group.replicas.values())
 
     def _decode_peer_facts(self) -> SiteFacts | None:
-        peer = self._array.peer
+        peer = self._remote.peer
         if peer is None or not peer.received_facts or not peer.link.is_up:
             return None
         try:
@@ -259,32 +238,28 @@ class HealthMonitor:
         except (ValueError, RecursionError) as error:
             log.debug("health: the peer's report cannot be read: %s", error)
             return None
-        return replace(facts, name=self._array.config.peer_site_name)
+        return replace(facts, name=self._volumes.config.peer_site_name)
 
     async def _sample_forever(self) -> None:
         sent: tuple[Peer, SiteFacts] | None = None
         while True:
-            array = self._array
-            blocked = set(filter(array.filters.is_stalled, array.volumes))
-            replicas = [] if array.peer is None else array.peer.replicas
-            blocked.update(replica.identity.volume_name for replica in replicas if replica.watched_disk.is_slow)
-            self._history.add_disk_sample(blocked)
-            facts = self._gather()
+            self._history.add_disk_sample({name for name, volume in self._volumes.items() if _is_blocked(volume)})
+            facts, peer = self._gather(), self._remote.peer
             self._history.expire()
-            if array.peer is not None and sent != (array.peer, facts):
-                sent = array.peer, facts
-                array.peer.publish_facts(encode_dataclass(facts))
+            if peer is not None and sent != (peer, facts):
+                sent = peer, facts
+                peer.publish_facts(encode_dataclass(facts))
             await asyncio.sleep(SAMPLE_SECONDS * max(1, len(facts.volumes) / _VOLUMES_PER_SECOND))
 
     async def _measure_space_forever(self) -> None:
         thread = WorkerThreads(1, "free-space")
         try:
             while True:
-                config = self._array.config
+                config = self._volumes.config
                 state_dir = None if config.state_dir is None else Path(config.state_dir)
                 base = base_directory(config)
                 files = [base / volume.file for volume in config.volumes if volume.file is not None]
-                side_files = self._array.filters.list_directories()
+                side_files = self._volumes.list_side_file_directories()
                 if state_dir is not None or files:
                     self._file_systems = await thread.run(partial(measure_file_systems, state_dir, files, side_files))
                 await asyncio.sleep(SPACE_CHECK_SECONDS)
@@ -292,17 +267,16 @@ class HealthMonitor:
             thread.abandon()
 
     def _gather(self) -> SiteFacts:
-        array, offline, now = self._array, self._get_offline(), time.time()
-        config, peer = array.config, array.peer
-        controls = {} if peer is None else {each.replica.identity.volume_name: each for each in peer.controls.values()}
+        served, now = self._volumes, time.time()
+        config, offline, peer = served.config, served.offline, self._remote.peer
         volumes = [
-            self._observe_volume(volume, unit, controls.get(volume.name), offline.volumes.get(volume), now)
+            self._observe_volume(volume, unit, offline.volumes.get(volume), now)
             for volume in sorted((*config.volumes, *offline.volumes), key=lambda volume: volume.lun)
-            if (unit := array.units.get(volume.lun)) is not None
+            if (unit := served.units.get(volume.lun)) is not None
         ]
         facts = SiteFacts(config.site_name, config.serial, tuple(volumes), file_systems=self._file_systems)
-        facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=array.join_problem)
-        facts = replace(facts, snapshots=tuple(list_snapshot_facts(array.filters.snapshots, array.exports)))
+        facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=self._remote.join_problem)
+        facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
         if peer is None:
             return facts
         return replace(
@@ -315,14 +289,10 @@ class HealthMonitor:
         )
 
     def _observe_volume(
-        self,
-        config: VolumeConfig,
-        unit: LogicalUnit,
-        control: PairControl | None,
-        offline: OfflineCause | None,
-        now: float,
+        self, config: VolumeConfig, unit: LogicalUnit, offline: OfflineCause | None, now: float
     ) -> VolumeFacts:
-        name, store = config.name, self._array.volumes.get(config.name)
+        name, volume = config.name, self._volumes.get(config.name)
+        store, control = (None, None) if volume is None else (volume.store, volume.control)
         if offline is not None:
             service, cause, cause_kind = Service.OFFLINE, str(offline.error), offline.kind
         elif unit.is_restoring:
@@ -346,12 +316,12 @@ class HealthMonitor:
             pair,
             service,
             self._history.since(("service", name), service, now),
-            cause and self._array.config.site_names.apply(cause),
+            cause and self._volumes.config.site_names.apply(cause),
             cause_kind,
             disk,
             self._history.since(("disk", name), disk, now),
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
-            mismatch=mismatch and self._array.config.site_names.apply(mismatch),
+            mismatch=mismatch and self._volumes.config.site_names.apply(mismatch),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
             stale_lun_sessions=_count_stale_hosts(unit),
@@ -361,17 +331,17 @@ class HealthMonitor:
 
     def _find_service(self, unit: LogicalUnit, control: PairControl | None) -> tuple[Service, str]:
         """Return the service of a volume that is online, and its cause if there is one to report."""
-        if control is None or self._array.peer is None:
+        if control is None or self._remote.peer is None:
             return Service.READ_WRITE, ""
         if unit.offline is not None:
             if unit.offline.wait is not None:
                 return Service.HELD, "the array is waiting for the first contact with its peer"
-            return Service.REFUSED, self._array.peer.first_contact.problem
+            return Service.REFUSED, self._remote.peer.first_contact.problem
         service = _get_service(control.replica)
         return service, "" if service is Service.READ_WRITE else control.group.problem
 
     def _observe_link(self, peer: Peer, now: float) -> LinkFacts:
-        link, config = peer.link, self._array.config
+        link, config = peer.link, self._volumes.config
         name_sites = config.site_names.apply
         return LinkFacts(
             config.peer_site_name,
@@ -390,20 +360,24 @@ class HealthMonitor:
     def _observe_witness(self, peer: Peer, now: float) -> WitnessFacts:
         endpoints = tuple(
             EndpointFacts(url, error, self._history.since(("endpoint", url), bool(error), now))
-            for url, error in self._array.witness.endpoint_errors.items()
+            for url, error in self._remote.witness.endpoint_errors.items()
         )
         is_needed = any(replica.identity.is_stretched for replica in peer.replicas)
         since = self._history.since("witness", peer.is_witness_responding, now)
         reason = peer.witness_unusable_reason.removeprefix("witness: ").removeprefix("the witness cannot be used: ")
         return WitnessFacts(
-            is_needed, peer.is_witness_responding, self._array.config.site_names.apply(reason), since, endpoints
+            is_needed, peer.is_witness_responding, self._volumes.config.site_names.apply(reason), since, endpoints
         )
 
     def _list_certificates(self) -> Iterator[CertificateFacts]:
-        config = self._array.config
-        for label, expiry in self._array.list_certificates():
+        config = self._volumes.config
+        for label, expiry in self._remote.list_certificates():
             name = label.replace("this array", config.site_name).replace("the peer", config.peer_site_name)
             yield CertificateFacts(name, expiry.timestamp())
+
+
+def _is_blocked(volume: ServedVolume) -> bool:
+    return volume.is_stalled or (volume.control is not None and volume.control.replica.watched_disk.is_slow)
 
 
 def _count_stale_hosts(unit: LogicalUnit) -> int:

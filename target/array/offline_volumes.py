@@ -4,8 +4,7 @@ An offline volume does not keep the array from serving the others. Its LUN has a
 its pair has no replica, so the peer continues as if this array were down. A reload tries the volume again.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NoReturn
 
@@ -18,15 +17,14 @@ from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
-from storage_model.volume import Buffer, NotReady, VolumeError
-from target.array.backends import Backends, BackingStore
+from storage_model.volume import Buffer, NotReady
 from target.array.served_volume import make_identity
+from target.array.storage import Storage
 from target.configuration.config import ArrayConfig
-from target.configuration.pair_parameters import PairParameters, StoredPair, find_conflicts
+from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.state.metadata_store import MetadataStore
-from target.state.served_files import ServedFiles
 from target.volumes.volume_identity import generate_volume_id
 
 
@@ -78,121 +76,89 @@ class OfflineSet:
         )
 
 
-class OfflineVolumes:
-    """The offline volumes of one array. ``open_volume`` opens and validates a backing store, or raises an error."""
+def find_offline(
+    config: ArrayConfig,
+    stored: Mapping[str, StoredPair],
+    volume_of: Mapping[str, str],
+    conflicts: Mapping[str, str],
+    failures: Mapping[str, UserError],
+) -> OfflineSet:
+    """Return the offline part of ``config``.
 
-    def __init__(
-        self,
-        store: MetadataStore,
-        served_files: ServedFiles,
-        backends: Backends,
-        open_volume: Callable[[VolumeConfig, ArrayConfig], Awaitable[BackingStore]],
-    ) -> None:
-        self._store = store
-        self._served_files = served_files
-        self._backends = backends
-        self._open_volume = open_volume
-        self.current = OfflineSet()
-        self.touched: set[str] = set()
-        """The names of the volumes that :meth:`open_all` has opened and closed again, which can change their mtime."""
+    ``stored``, ``volume_of`` and ``conflicts`` give the metadata, the volume's name and the result of
+    ``find_conflicts``, by pair name. ``failures`` has the error of each store that did not open, by volume name.
+    """
+    causes = {volume_of[name]: OfflineCause(UserError(message)) for name, message in conflicts.items()}
+    causes |= {volume: OfflineCause(error) for volume, error in failures.items()}
+    causes = _extend_to_groups(config, stored, volume_of, causes)
+    configured = {volume.name for volume in config.volumes}
+    return OfflineSet(
+        {volume: causes[volume.name] for volume in config.volumes if volume.name in causes},
+        {name: volume for name, volume in volume_of.items() if volume in causes},
+        {name: message for name, message in conflicts.items() if volume_of[name] not in configured},
+    )
 
-    async def open_all(
-        self,
-        config: ArrayConfig,
-        stored: Mapping[str, StoredPair],
-        volumes: Sequence[VolumeConfig],
-        opened: dict[str, BackingStore],
-    ) -> OfflineSet:
-        """Open those ``volumes`` that can be served, add them to ``opened``, and return the offline part of ``config``.
 
-        Raises the error of a volume that the array has never served, because that is a mistake in the configuration.
-        """
-        volume_of = {name: pair.parameters.volume_name for name, pair in stored.items()}
-        volume_of |= {pair.name: pair.volume for pair in config.pairs if pair.name in stored}
-        conflicts = find_conflicts(config, stored)
-        causes = {volume_of[name]: OfflineCause(UserError(message)) for name, message in conflicts.items()}
-        for volume in (volume for volume in volumes if volume.name not in causes):
-            try:
-                opened[volume.name] = await self._open_volume(volume, config)
-            except (UserError, VolumeError, OSError) as error:
-                if volume.name not in volume_of.values() and self._served_files.find(volume) is None:
-                    raise
-                causes[volume.name] = OfflineCause(UserError.of(error))
-        causes = _extend_to_groups(config, stored, volume_of, causes)
-        await self.close({name: opened.pop(name) for name in causes if name in opened})
-        configured = {volume.name for volume in config.volumes}
-        return OfflineSet(
-            {volume: causes[volume.name] for volume in config.volumes if volume.name in causes},
-            {name: volume for name, volume in volume_of.items() if volume in causes},
-            {name: message for name, message in conflicts.items() if volume_of[name] not in configured},
-        )
+def check_none_added(before: OfflineSet, offline: OfflineSet) -> None:
+    """Raise UserError if ``offline`` has a volume or pair that ``before`` lacks."""
+    names = before.volume_names
+    causes = [cause for volume, cause in offline.volumes.items() if volume.name not in names]
+    causes += [
+        OfflineCause(UserError(message)) for name, message in offline.orphans.items() if name not in before.pairs
+    ]
+    if causes:
+        raise min(causes, key=lambda cause: cause.kind is CauseKind.GROUP).error
 
-    async def close(self, opened: Mapping[str, BackingStore]) -> None:
-        """Close backing stores that have served no host."""
-        for name, store in opened.items():
-            with suppress(VolumeError):  # the backends remember lost writes for the next open
-                await store.close()
-            self._backends.on_closed(store)
-            self.touched.add(name)
 
-    def check_none_added(self, offline: OfflineSet) -> None:
-        """Raise UserError if ``offline`` has a volume or pair that is now online. A reload must not take it offline."""
-        names = self.current.volume_names
-        causes = [cause for volume, cause in offline.volumes.items() if volume.name not in names]
-        causes += [
-            OfflineCause(UserError(message))
-            for name, message in offline.orphans.items()
-            if name not in self.current.pairs
-        ]
-        if causes:
-            raise min(causes, key=lambda cause: cause.kind is CauseKind.GROUP).error
+async def fence_offline_pairs(metadata: MetadataStore, pairs: Collection[str]) -> None:
+    """At startup, fence the failover-ready replicas among the offline ``pairs``. Raises MediumFailure.
 
-    async def fence(self, pairs: Collection[str]) -> None:
-        """At startup, fence the failover-ready replicas among the offline ``pairs``. Raises MediumFailure.
+    They miss the check for a power loss, so they must not win a tiebreak when they return.
+    """
+    fenced = {}
+    for name in pairs:
+        record, parameters = metadata.load_pair(name), metadata.load_known_pairs(name)[name].parameters
+        metadata.save_pair_parameters(name, parameters, record.rolled_back)  # each later save needs them
+        if is_failover_ready(record):
+            fenced[name] = fence_record(record, parameters.peer_serial)
+    if fenced:
+        await metadata.save_pairs(fenced)
 
-        They miss the check for a power loss, so they must not win a tiebreak when they return.
-        """
-        stored, fenced = self._store.load_known_pairs(), {}
-        for name in pairs:
-            record, parameters = self._store.load_pair(name), stored[name].parameters
-            self._store.save_pair_parameters(name, parameters, record.rolled_back)  # each later save needs them
-            if is_failover_ready(record):
-                fenced[name] = fence_record(record, parameters.peer_serial)
-        if fenced:
-            await self._store.save_pairs(fenced)
 
-    def make_units(self) -> Iterable[LogicalUnit]:
-        """Yield a placeholder LU for each offline volume, with the WWID and geometry that hosts last saw."""
-        stored = self._store.load_known_pairs() if self.current.pairs else {}
-        pair_of = {volume: name for name, volume in self.current.pairs.items()}
-        for volume in self.current.volumes:
-            name = pair_of.get(volume.name)
-            yield self._make_unpaired_unit(volume) if name is None else self._make_unit(volume, name, stored[name])
+def make_placeholders(storage: Storage, offline: OfflineSet) -> Iterable[LogicalUnit]:
+    """Yield a placeholder LU for each offline volume, with the WWID and geometry that hosts last saw."""
+    pair_of = {volume: name for name, volume in offline.pairs.items()}
+    for volume in offline.volumes:
+        name = pair_of.get(volume.name)
+        yield _make_unpaired_unit(storage, volume) if name is None else _make_unit(storage.metadata, volume, name)
 
-    def _make_unit(self, volume: VolumeConfig, name: str, stored: StoredPair) -> LogicalUnit:
-        record, parameters = self._store.load_pair(name), stored.parameters
-        unit = LogicalUnit(
-            volume.lun,
-            _AbsentVolume(parameters.size_bytes, parameters.block_length),
-            UnitIdentity(record.committed.wwid_at(self._store.serial, parameters.volume)),
-            thin=parameters.provisioning == "thin",
-            physical_block_length=parameters.physical,
-        )
-        unit.set_offline(Offline(_CODE, _stored_status(name, volume, record, parameters, self._store.serial)))
-        return unit
 
-    def _make_unpaired_unit(self, volume: VolumeConfig) -> LogicalUnit:
-        served = self._served_files.find(volume)
-        size_bytes = (volume.size_bytes or 0) if served is None else served.size_bytes
-        unit = LogicalUnit(
-            volume.lun,
-            _AbsentVolume(max(size_bytes, volume.block_length), volume.block_length),
-            make_identity(volume, generate_volume_id() if served is None else self._store.wwid_for(served.volume_id)),
-            thin=volume.thin,
-            physical_block_length=volume.physical_block_length,
-        )
-        unit.set_offline(Offline(_CODE))
-        return unit
+def _make_unit(metadata: MetadataStore, volume: VolumeConfig, name: str) -> LogicalUnit:
+    record, parameters = metadata.load_pair(name), metadata.load_known_pairs(name)[name].parameters
+    unit = LogicalUnit(
+        volume.lun,
+        AbsentVolume(parameters.size_bytes, parameters.block_length),
+        UnitIdentity(record.committed.wwid_at(metadata.serial, parameters.volume)),
+        thin=parameters.provisioning == "thin",
+        physical_block_length=parameters.physical,
+    )
+    unit.set_offline(Offline(_CODE, _stored_status(name, volume, record, parameters, metadata.serial)))
+    return unit
+
+
+def _make_unpaired_unit(storage: Storage, volume: VolumeConfig) -> LogicalUnit:
+    served = storage.served_files.find(volume)
+    size_bytes = (volume.size_bytes or 0) if served is None else served.size_bytes
+    wwid = generate_volume_id() if served is None else storage.metadata.wwid_for(served.volume_id)
+    unit = LogicalUnit(
+        volume.lun,
+        AbsentVolume(max(size_bytes, volume.block_length), volume.block_length),
+        make_identity(volume, wwid),
+        thin=volume.thin,
+        physical_block_length=volume.physical_block_length,
+    )
+    unit.set_offline(Offline(_CODE))
+    return unit
 
 
 _CODE = AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED
@@ -257,7 +223,7 @@ def _stored_status(
 
 
 @dataclass(frozen=True, slots=True)
-class _AbsentVolume:
+class AbsentVolume:
     """The ``Volume`` of a placeholder LU, which has a geometry but no data."""
 
     size_bytes: int

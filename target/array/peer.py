@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 import uuid
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
@@ -28,10 +28,10 @@ from target.replication.failover.self_fencing import SelfFencing
 from target.replication.link.event_barrier import EventBarrier
 from target.replication.link.generation_exchange import GenerationExchange
 from target.replication.link.heartbeat import Heartbeat
-from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
+from target.replication.link.rpc import RpcConnection, RpcHandler
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
-from target.replication.witness.registers import KeyValueStore, NoWitness, WitnessRegisters
+from target.replication.witness.registers import KeyValueStore, WitnessRegisters
 from target.runtime.machine_identity import read_boot_id
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
@@ -80,8 +80,9 @@ class Peer:
         security: LinkSecurity,
         ports: TargetPortGroups,
         peer_ports: TargetPortGroups,
-        witness: KeyValueStore | None = None,
-        rpc_handler: RpcHandler = reject_call,
+        witness: KeyValueStore,
+        rpc_handler: RpcHandler,
+        on_hold_changed: Callable[[], None],
     ) -> None:
         self.rpc: RpcConnection | None = None
         """The channel for management commands; None while the link is down."""
@@ -99,7 +100,7 @@ class Peer:
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
         self.first_contact = FirstContact(
-            witness or NoWitness(), (serial, config.peer_serial), store.identity, asyncio.sleep
+            witness, (serial, config.peer_serial), store.identity, asyncio.sleep, on_hold_changed
         )
         self._has_crashed = False
         self._delayed_start: asyncio.Task[None] | None = None
@@ -112,7 +113,7 @@ class Peer:
         self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
         self._witness_timer = PollTimer()
         self._registers = WitnessRegisters(
-            witness or NoWitness(),
+            witness,
             store,
             (store.identity, self._peer_identity or ""),
             lambda: uuid.uuid4().hex,

@@ -25,21 +25,34 @@ from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import backing_size_bytes
+from target.array.served_volume import ServedVolume
+from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
-from target.configuration.credentials import load_access_rules, load_link_security, load_web_token, load_witness
+from target.configuration.credentials import (
+    LinkSecurity,
+    Secrets,
+    load_secrets,
+    load_witness,
+)
 from target.configuration.document import describe_changes
 from target.configuration.drop_ins import Document
 from target.configuration.lun_history import update_history
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import all_portal_groups
-from target.configuration.reload import PairChanges, check_new_size, pair_changes, volume_changes
-from target.configuration.secret_digests import changed_secrets, digest_secrets
+from target.configuration.reload import (
+    PairChanges,
+    access_state_changes,
+    changed_copy_rates,
+    check_new_size,
+    pair_changes,
+    volume_changes,
+)
+from target.configuration.secret_digests import changed_secrets
 from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
 from target.runtime.worker_threads import WorkerThreads
-from target.scsi.unit.logical_unit import LogicalUnit
 from target.state.drop_in_store import DropInChanges, DropInStore
 
 if TYPE_CHECKING:
@@ -49,8 +62,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("pairvol.array")
 
 MAX_LOGGED_CHANGES = 8
-
-_UnitsByVolume = Mapping[str, LogicalUnit]
 
 
 ConfigReader = Callable[[Mapping[str, Document]], ArrayConfig]
@@ -121,7 +132,7 @@ class Reloader:
         fails, they are restored. ``prepare`` receives the validated configuration before either. Raises UserError.
         """
         async with self._lock:
-            before, digests = self.config, self._array.secret_digests
+            before, digests = self.config, self._array.secrets.digests
             try:
                 await self._apply(changes, prepare)
             except (UserError, VolumeError, OSError) as error:
@@ -132,7 +143,7 @@ class Reloader:
                 failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
                 raise UserError(failure) from None
             reread = [
-                f"{key}: the contents have changed" for key in changed_secrets(digests, self._array.secret_digests)
+                f"{key}: the contents have changed" for key in changed_secrets(digests, self._array.secrets.digests)
             ]
             lines = await self._threads.run(partial(describe_changes, before, self.config)) + reread
             logged = lines if len(lines) <= MAX_LOGGED_CHANGES else [*lines[:MAX_LOGGED_CHANGES], "and more"]
@@ -183,83 +194,97 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
 
     Raises UserError if any other setting has changed, and UserError or VolumeError if a change cannot be applied.
     """
-    old = array.config
+    old, volumes = array.config, array.volumes
     config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
     config = keep_equivalent_paths(old, config)
     check_no_misplaced_files(config)
-    array.exports.check_luns_free(config.volumes)
-    access = load_access_rules(config.access, config.discovery, config.volumes)
-    offline = await array.probe_offline(config)
+    volumes.exports.check_luns_free(config.volumes)
+    secrets = load_secrets(config)
+    offline = await volumes.probe_offline(config)
     config = offline.remove_from(config)
-    volumes = volume_changes(old, config)
-    sizes = {volume.name: _new_size_bytes(array, volume, config.source) for volume in volumes.retained}
-    growing = [volume for volume in volumes.retained if sizes[volume.name] != array.volumes[volume.name].size_bytes]
+    changes = volume_changes(old, config)
+    sizes = {each.name: _new_size_bytes(volumes[each.name], each, config.source) for each in changes.retained}
     pairs = pair_changes(old, config)
-    async with changing_connections(array, config), array.stage_volumes(config, volumes.added, sizes) as staged:
-        units = {volume.config.name: volume.unit for volume in staged}
-        units |= {volume.name: array.units[volume.lun] for volume in old.volumes}
-        await _change_pairs(array, config, pairs, units, {volume: sizes[volume.name] for volume in growing})
-    for volume in volumes.removed:
-        await array.remove_volume(volume)
-    array.set_offline(offline)
-    await array.flush_after_crash({volume.name for volume in volumes.added})
-    for added in staged:
-        array.add_volume(added)
-    for volume in volumes.retained:
-        array.update_visibility(volume)
-    await array.apply_settings(old, *access, {volume.lun for volume in volumes.retained})
+    async with _changing_connections(array, config, secrets), volumes.staging(config, changes.added, sizes):
+        await _change_pairs(array, config, pairs, sizes)
+    for removed in changes.removed:
+        await volumes.remove(volumes[removed.name])
+    volumes.set_offline(offline, array.peer)
+    added = [volumes[each.name] for each in changes.added]
+    await volumes.flush_after_crash(added)
+    for volume in added:
+        volumes.add(volume)
+    for retained in changes.retained:
+        volumes.update_visibility(retained)
+    _apply_settings(array, old, {each.lun for each in changes.retained})
+    await volumes.record_files()
     array.restores.resume()
 
 
-def _new_size_bytes(array: Array, config: VolumeConfig, source: str) -> int:
+def _new_size_bytes(volume: ServedVolume, config: VolumeConfig, source: str) -> int:
     """Return the size that a volume has under its new ``config``. Raises UserError if it cannot change to that size."""
-    volume = array.volumes[config.name]
-    return check_new_size(config, volume.size_bytes, backing_size_bytes(volume, config), source)
+    return check_new_size(config, volume.size_bytes, backing_size_bytes(volume.store, config), source)
 
 
-async def _change_pairs(
-    array: Array, new: ArrayConfig, pairs: PairChanges, units: _UnitsByVolume, sizes: Mapping[VolumeConfig, int]
-) -> None:
-    """Apply the pair changes and the volume growth of a reload.
+def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> None:
+    """Apply the access rules, copy rates and portal group settings of the configuration in effect."""
+    config, portal = array.config, array.portal
+    array.history.site = config.site_name
+    portal.access.rules, portal.access.discovery = array.secrets.access_rules, array.secrets.discovery_rule
+    portal.recheck_access(retained_luns)
+    array.server.set_access_states(access_state_changes(old, config))
+    array.volumes.copy_throttle.bytes_per_second = config.copy_rate
+    rates = changed_copy_rates(old, config)
+    for pair in config.pairs:
+        if pair.name in rates:
+            array.volumes[pair.volume].set_copy_rate(rates[pair.name])
+    array.configure_portal_groups()
 
-    The steps are: detach the removed pairs, grow volumes to ``sizes``, make ``new`` the array's configuration, and
-    attach the added pairs. The logical units of these pairs accept no commands during these steps, so hosts retry.
-    Growth alone does not interrupt a pair. On failure, restores the old pairs and raises UserError or VolumeError.
+
+async def _change_pairs(array: Array, new: ArrayConfig, pairs: PairChanges, sizes: Mapping[str, int]) -> None:
+    """Apply the pair changes and the volume growth of a reload. ``sizes`` has the new sizes in bytes, by volume name.
+
+    The steps are: detach the removed pairs, grow the volumes, make ``new`` the array's configuration, and attach the
+    added pairs. The logical units of these pairs accept no commands during these steps, so hosts retry. Growth alone
+    does not interrupt a pair. On failure, restores the old pairs and raises UserError or VolumeError.
     """
-    old, peer = array.config, array.peer
-    changed = {pair.name: units[pair.volume] for pair in (*pairs.removed, *pairs.added)}
-    array.reloading_pairs = frozenset(changed)
+    old, volumes, peer = array.config, array.volumes, array.peer
+    changed_pairs = (*pairs.removed, *pairs.added)
+    changed = [volumes[name] for name in dict.fromkeys(pair.volume for pair in changed_pairs)]
     retired: list[PairControl] = []
     attached: Sequence[PairConfig] = ()
-    for unit in changed.values():
-        unit.tasks.close()
+    for volume in changed:
+        volume.is_reloading = True
+        volume.unit.tasks.close()
     try:
-        await gather_all(_drain(array, unit, new.source) for unit in changed.values())
-        _check_pairs_can_change(array, pairs, units, new.source)
-        if peer is not None:
-            retired = [peer.controls[pair.name] for pair in pairs.removed]
+        await gather_all(_drain(volume, new.source) for volume in changed)
+        _check_pairs_can_change(volumes, pairs, new.source)
+        retired = volumes.list_controls({pair.volume for pair in pairs.removed})
         await _retire(retired)
         for pair in pairs.removed:
-            array.detach_pair(units[pair.volume], pair)
+            volumes[pair.volume].detach_pair()
+            if array.events is not None:
+                array.events.remove_pair(pair.name)
         try:
-            for volume, size_bytes in sizes.items():
-                await array.grow_volume(volume, size_bytes)
-            array.set_config(new)
-            array.attach_pairs(pairs.added, units)
+            for name, size_bytes in sizes.items():
+                if size_bytes != volumes[name].size_bytes:
+                    await volumes[name].grow(size_bytes)
+            volumes.set_config(new)
+            volumes.attach_pairs(pairs.added, peer)
             attached = pairs.added
         except BaseException:
-            attached = _restore_pairs(array, old, pairs.removed, units)
+            attached = _restore_pairs(array, old, pairs.removed)
             raise
     finally:
-        await array.start_pairs(attached)
+        await volumes.start_pairs(attached, peer)
         for control in retired:
             if peer is not None and (successor := peer.controls.get(control.replica.identity.name)):
                 successor.inherit_from(control)
-        array.reloading_pairs = frozenset()
-        for unit in changed.values():
-            unit.tasks.open()
+        for volume in changed:
+            volume.is_reloading = False
+            volume.unit.tasks.open()
         if peer is not None and (retired or attached):
-            peer.advertise(changed.keys(), {pair.group for pair in (*pairs.removed, *pairs.added)})
+            peer.advertise(dict.fromkeys(pair.name for pair in changed_pairs), {pair.group for pair in changed_pairs})
 
 
 async def _retire(controls: Sequence[PairControl]) -> None:
@@ -270,24 +295,25 @@ async def _retire(controls: Sequence[PairControl]) -> None:
     await gather_all(control.retire() for control in controls)
 
 
-async def _drain(array: Array, unit: LogicalUnit, source: str) -> None:
-    """Wait for the commands in flight on ``unit``. Raises UserError on timeout."""
-    if not await array.try_drain(unit):
+async def _drain(volume: ServedVolume, source: str) -> None:
+    """Wait for the commands in flight on ``volume``. Raises UserError on timeout."""
+    if not await volume.try_drain():
         raise UserError(
-            f"{source}: LUN {unit.lun}: timed out waiting for commands in flight, so its pair cannot change",
+            f"{source}: LUN {volume.unit.lun}: timed out waiting for commands in flight, so its pair cannot change",
             fix="reload again later",
         )
 
 
-def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVolume, source: str) -> None:
+def _check_pairs_can_change(volumes: ServedVolumes, pairs: PairChanges, source: str) -> None:
     """Raise UserError unless the reload can safely detach and attach the affected pairs.
 
     A pair to detach must be SMPL, with no state change in progress or in doubt, and its disk must not be stalled. No
     affected volume may have reservations or registrations.
     """
     for pair in pairs.removed:
-        assert array.peer is not None
-        replica = array.peer.controls[pair.name].replica
+        control = volumes[pair.volume].control
+        assert control is not None
+        replica = control.replica
         if replica.role is not PairRole.SMPL:
             raise UserError(
                 f"{source}: pair {pair.name} is in state {replica.state.name}, so its settings and its group cannot"
@@ -300,26 +326,24 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
                 fix="reload again when it has completed and the peer is connected",
             )
     for pair in (*pairs.removed, *pairs.added):
-        if units[pair.volume].reservation.is_in_use:
+        if volumes[pair.volume].unit.reservation.is_in_use:
             raise UserError(
                 f"{source}: pair {pair.name} cannot change while hosts have reserved volume {pair.volume} or are"
                 " registered with it"
             )
-    if stalled := [pair.volume for pair in pairs.removed if array.filters.is_stalled(pair.volume)]:
+    if stalled := [pair.volume for pair in pairs.removed if volumes[pair.volume].is_stalled]:
         raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled", fix="reload again when it has recovered")
 
 
-def _restore_pairs(
-    array: Array, old: ArrayConfig, pairs: Sequence[PairConfig], units: _UnitsByVolume
-) -> Sequence[PairConfig]:
+def _restore_pairs(array: Array, old: ArrayConfig, pairs: Sequence[PairConfig]) -> Sequence[PairConfig]:
     """Undo a failed reload: restore the configuration ``old`` and attach its detached ``pairs`` again.
 
     Returns the pairs that were attached. If attaching fails, the pairs are dropped from the configuration in effect, so
     that the next reload adds them.
     """
     try:
-        array.set_config(old)
-        array.attach_pairs(pairs, units)
+        array.volumes.set_config(old)
+        array.volumes.attach_pairs(pairs, array.peer)
     except UserError as error:
         names = ", ".join(pair.name for pair in pairs)
         log.error(
@@ -328,33 +352,30 @@ def _restore_pairs(
             names,
             error,
         )
-        array.set_config(replace(old, pairs=tuple(pair for pair in old.pairs if pair not in pairs)))
+        array.volumes.set_config(replace(old, pairs=tuple(pair for pair in old.pairs if pair not in pairs)))
         return ()
     return pairs
 
 
 @asynccontextmanager
-async def changing_connections(array: Array, config: ArrayConfig) -> AsyncIterator[None]:
+async def _changing_connections(array: Array, config: ArrayConfig, secrets: Secrets) -> AsyncIterator[None]:
     """Prepare the connection settings of ``config``, and apply them if the body does not raise. Raises UserError.
 
     If ``config`` adds ``[remote_copy]``, ``array.peer`` exists in the body, but connects only afterwards.
 
     No established connection to a host or to the peer is closed. The new settings apply to the next one.
     """
-    digests = digest_secrets(config)
-    changed = changed_secrets(array.secret_digests, digests)
-    web_token = None if config.web is None else load_web_token(config.web)
+    changed = changed_secrets(array.secrets.digests, secrets.digests)
     witness = await _load_changed_witness(array.config, config, changed)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(_changing_portals(array, config))
-        await stack.enter_async_context(_changing_link(array, config, changed))
+        await stack.enter_async_context(_changing_link(array, config, secrets.link, changed))
         if array.events is not None and _has_section(changed, "events"):
             stack.enter_context(array.events.connection.reloading_credentials())
         yield
         if witness is not None:
-            array.set_witness(witness, config.witness)
-    array.secret_digests = digests
-    array.on_web_token(web_token)
+            array.remote.set_witness(witness, config.witness)
+    array.secrets = secrets
 
 
 def _has_section(keys: Collection[str], section: str) -> bool:
@@ -375,14 +396,14 @@ async def _load_changed_witness(old: ArrayConfig, new: ArrayConfig, changed: Col
 
 
 @asynccontextmanager
-async def _changing_link(array: Array, config: ArrayConfig, changed: Collection[str]) -> AsyncIterator[None]:
+async def _changing_link(
+    array: Array, config: ArrayConfig, security: LinkSecurity | None, changed: Collection[str]
+) -> AsyncIterator[None]:
     old, new = array.config.remote_copy, config.remote_copy
-    if new is None:
+    if new is None or security is None:
         yield
-        return
-    security = load_link_security(new)
-    if array.peer is None:
-        async with array.adding_peer(new, security):
+    elif array.peer is None:
+        async with array.remote.adding_peer(new, security):
             yield
     elif old != new or _has_section(changed, "remote_copy"):
         async with array.peer.reconfiguring(new, security):
@@ -393,7 +414,6 @@ async def _changing_link(array: Array, config: ArrayConfig, changed: Collection[
 
 @asynccontextmanager
 async def _changing_portals(array: Array, config: ArrayConfig) -> AsyncIterator[None]:
-    assert array.portal is not None
     old = _list_portals(array.config)
     try:
         await array.portal.set_listeners(_list_portals(config))

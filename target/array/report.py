@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from storage_model import __version__
@@ -12,6 +11,7 @@ from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport, FaultReport, SessionReport, UnitReport
 from target.configuration.config import ArrayConfig
+from target.configuration.volume_files import base_directory
 from target.faults.injector import FaultInjector
 from target.iscsi.portal import IscsiPortal
 from target.scsi.device_server import DeviceServer
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 def build_array_report(
     config: ArrayConfig,
-    base: Path,
     since: float,
     server: DeviceServer,
     portal: IscsiPortal,
@@ -35,7 +34,7 @@ def build_array_report(
 ) -> ArrayReport:
     """Build the status report for ``nexus``.
 
-    ``base`` is the base directory of relative volume paths, and ``since`` the array's start time as a Unix timestamp.
+    ``since`` is the array's start time as a Unix timestamp.
     If LUN masking restricts the nexus, the report has only its visible LUs, its own initiator's sessions, and no
     array-wide problems. A host gets neither the sessions of other initiators nor the locations of backing stores.
     ``get_health`` returns the health of the given LUNs, or of the whole array for None.
@@ -46,7 +45,7 @@ def build_array_report(
     sees_all_sessions = sees_all_luns and not is_host
     volumes = {volume.lun: volume for volume in config.volumes}
     locations: Mapping[int, str] = {
-        lun: volume.remote_url or "memory" if volume.file is None else str(base / volume.file)
+        lun: volume.remote_url or "memory" if volume.file is None else str(base_directory(config) / volume.file)
         for lun, volume in volumes.items()
     }
     health = get_health(None if sees_all_sessions else visible.keys())

@@ -1,52 +1,328 @@
-"""The logical unit and the snapshot filter of each volume that an array serves. [IO]"""
+"""One served volume: the only code that opens, replaces and closes its store, filter, logical unit and pair. [IO]
+
+Host I/O passes through these parts, from top to bottom::
+
+    unit      the SCSI logical unit (LU)
+    pair      the local replica, if the volume is paired; otherwise encryption and a test's write cache, if any
+    filter    copy-before-write for snapshots
+    backend   the backing store: memory, a file, a block device, NBD or RBD
+
+A volume comes into service in steps, so that a start or a reload can check all volumes before hosts see any:
+
+1. :func:`open_store` opens the backing store, and checks it against the metadata. ``--check`` ends here.
+2. :meth:`ServedVolume.create` builds the filter and the LU.
+3. :meth:`ServedVolume.attach_pair` routes the LU's I/O through a replica.
+4. :meth:`ServedVolume.prepare_for_hosts` restores the remaining state of the LU.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import tempfile
 import time
-from collections.abc import Coroutine
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from storage_model.snapshot import SnapshotKind, SnapshotState
-from storage_model.standards.scsi_sense import AscAscq
-from storage_model.volume import Volume, VolumeError
-from target.array.backends import BackingStore, has_atomic_writes, is_stalled, persistent_volume_id
+from storage_model.pair.record import with_rolled_back
+from storage_model.pair.states import PairRole
+from storage_model.volume import VolumeError
+from target.array.backends import Backend, BackingStore, has_atomic_writes, is_stalled
+from target.array.storage import Storage
 from target.configuration.config import ArrayConfig
+from target.configuration.pair_parameters import StoredPair, check_backing_store
+from target.configuration.pairs import PairConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.replication.control.first_contact import FirstContact, Hold
-from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
+from target.faults.write_cache import add_write_cache
+from target.replication.replica.throttle import Throttle
+from target.runtime.background_tasks import BackgroundTasks
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, check_has_no_side_files, directory_beside
-from target.snapshots.interfaces import SideFileStore, VolumeSnapshots
-from target.snapshots.memory_store import MemorySideFiles
+from target.snapshots.file_store import SideFileDirectory, check_has_no_side_files
 from target.snapshots.snapshot_volume import SnapshotVolume
-from target.state.closed_volumes import ClosedVolumes
-from target.state.metadata_store import MetadataStore, VolumeReservationStore
-from target.volumes.block_device import is_block_device
+from target.state.metadata_store import VolumeReservationStore
+from target.volumes.block_device import is_missing_device
 from target.volumes.file_volume import FileVolume
-from target.volumes.memory_volume import MemoryVolume
-from target.volumes.network_volume import NetworkVolume
+from target.volumes.volume_identity import read_volume_id
 
 if TYPE_CHECKING:
+    from target.array.peer import Peer
+    from target.array.served_pair import ServedPair
+    from target.replication.control.control import PairControl
     from target.replication.replica.replica import Replica
 
+log = logging.getLogger("pairvol.array")
 
-log = logging.getLogger("pairvol.snapshot")
+DRAIN_TIMEOUT_SECONDS = 5.0  # how long a change of a volume waits for the commands in flight on its LU
 
 
-class StagedVolume(NamedTuple):
-    """A volume that a reload has opened but that hosts cannot see yet."""
+@dataclass(frozen=True, slots=True)
+class VolumeContext:
+    """The parts of an array that all of its volumes share."""
 
-    config: VolumeConfig
-    unit: LogicalUnit
-    volume_id: str
+    storage: Storage
+    server: DeviceServer
+    snapshots: ArraySnapshots
+    copy_throttle: Throttle
+    """The limit for the pairs that have no copy rate of their own."""
+    tasks: BackgroundTasks
+    """The work on stores that may be dead, for which not even a shutdown waits."""
+    free_space: Callable[[int], None]
+    """Frees space on the full file system with this device ID. Blocks, in the thread of the failed write."""
+    on_pair_changed: Callable[[Replica], None]
+
+
+class ServedVolume:
+    """A volume whose backing store is open. Build it with :meth:`create`.
+
+    Writes must go through ``filter`` or a higher layer, never directly to ``store``.
+    """
+
+    def __init__(
+        self,
+        context: VolumeContext,
+        config: VolumeConfig,
+        backend: Backend,
+        snapshot_filter: SnapshotVolume,
+        side_files: SideFileDirectory | None,
+        *,
+        was_replica: bool,
+    ) -> None:
+        self._context = context
+        self.config = config
+        self.backend = backend
+        self.filter = snapshot_filter
+        self.side_files = side_files
+        """The directory of the snapshots' side files, or None if they are in memory."""
+        self.unit = self._make_unit()
+        self.pair: ServedPair | None = None
+        self.is_reloading = False
+        """True while a reload changes the volume's pair, which then reports busy, so that it cannot be created."""
+        self.predates_peer = False
+        """True if hosts could use the volume before the array had a peer."""
+        self._was_replica = was_replica
+
+    @classmethod
+    async def create(
+        cls,
+        context: VolumeContext,
+        config: VolumeConfig,
+        backend: Backend,
+        pair: PairConfig | None,
+        stored: StoredPair | None,
+    ) -> ServedVolume:
+        """Build an unpaired volume on the result of :func:`open_store`. Raises UserError or VolumeError.
+
+        ``stored`` is the metadata of its ``pair``, if that has been created. The volume owns ``backend`` once
+        this returns. Call ``ClosedVolumes.clear`` before its first write.
+        """
+        has_changed = context.storage.closed_volumes.has_changed(backend.volume_id, backend.file)
+        if has_changed and pair and stored and _save_rolled_back(context.storage, pair, stored):
+            log.error(
+                "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
+                " host I/O until you choose the resync source (see pairctl status)",
+                pair.name,
+                backend.file,
+            )
+        problem = "the volume file was modified or restored while the array did not serve it" if has_changed else ""
+        snapshot_filter, side_files = await _open_filter(context, config, backend, problem)
+        try:
+            return cls(context, config, backend, snapshot_filter, side_files, was_replica=stored is not None)
+        except BaseException:
+            await _close_filter(context, config, side_files)
+            raise
+
+    def _make_unit(self) -> LogicalUnit:
+        """Return the unpaired LU with its persistent reservations. It accepts APTPL only if they can persist."""
+        config, backend, snapshots, storage = self.config, self.backend, self._context.snapshots, self._context.storage
+        reservations = VolumeReservationStore(storage.metadata, backend.volume_id)
+        unit = LogicalUnit(
+            config.lun,
+            backend.decrypt(self.filter),
+            make_identity(config, storage.metadata.wwid_for(backend.volume_id)),
+            reservation_store=reservations if backend.persistent_id and storage.is_durable else None,
+            write_protected=config.write_protected,
+            removable=config.removable,
+            thin=config.thin,
+            physical_block_length=config.physical_block_length,
+            erase_snapshots=partial(snapshots.erase, config.name, "erased by SANITIZE"),
+        )
+        unit.reservation.apply(reservations.load())
+        unit.is_restoring = snapshots.find_unfinished_restore(config.name) is not None  # before its pair can resync
+        return unit
+
+    @property
+    def name(self) -> str:
+        return self.config.name
+
+    @property
+    def store(self) -> BackingStore:
+        return self.backend.store
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the backing store. Hosts see less until a pair has grown at both sites."""
+        return self.store.size_bytes
+
+    @property
+    def control(self) -> PairControl | None:
+        """The control of the volume's pair, or None if none is configured."""
+        return None if self.pair is None else self.pair.control
+
+    @property
+    def is_stalled(self) -> bool:
+        """True while I/O to the backing store is stalled, or to a side file, for which writes wait."""
+        return is_stalled(self.store) or (self.side_files is not None and self.side_files.is_stalled)
+
+    def attach_pair(self, config: PairConfig, array: ArrayConfig, peer: Peer) -> None:
+        """Route the LU's I/O and reservations through the pair's local replica. Raises UserError.
+
+        The caller starts the pair's control.
+        """
+        from target.array.served_pair import ServedPair, make_assembly  # see import_deferred_modules
+
+        context = self._context
+        self.pair = ServedPair(
+            config,
+            self.config,
+            array,
+            backend=self.backend,
+            volume=self.filter,
+            unit=self.unit,
+            storage=context.storage,
+            assembly=make_assembly(context.storage, context.server, context.snapshots, peer),
+            peer=peer,
+            throttle=self._select_throttle(config.copy_rate),
+            is_reloading=lambda: self.is_reloading,
+            on_changed=context.on_pair_changed,
+        )
+        self.apply_hold()
+
+    def detach_pair(self) -> None:
+        """Serve the plain volume again. The replica must no longer be in use."""
+        assert self.pair is not None
+        self.pair.detach()
+        self.unit.set_offline(None)
+        self.pair, self.unit.pair, self.unit.volume = None, None, self.filter
+        self._emulate_write_cache()
+
+    def apply_hold(self) -> None:
+        """Keep the LU of a pair without a record offline until the first contact with the peer, or release it."""
+        if self.pair is not None:
+            self.unit.set_offline(self.pair.find_hold(was_served=self.predates_peer))
+
+    def set_copy_rate(self, bytes_per_second: int | None) -> None:
+        """Limit the copies of the volume's pair. With None, it shares the array's limit."""
+        assert self.control is not None
+        self.control.replica.copy.set_throttle(self._select_throttle(bytes_per_second))
+
+    def _select_throttle(self, bytes_per_second: int | None) -> Throttle:
+        return self._context.copy_throttle if bytes_per_second is None else make_throttle(bytes_per_second)
+
+    def prepare_for_hosts(self) -> None:
+        """Restore the LU's unfinished SANITIZE or FORMAT UNIT, and connect it to its Ceph gateway, if it has one.
+
+        Call this once, after :meth:`attach_pair` if the volume is paired.
+        """
+        config, context = self.config, self._context
+        context.storage.sanitize.attach(self.unit, self.name, self.backend.volume_id, config.file or config.remote_url)
+        if self.backend.gateway is not None:
+            from target.ceph.gateway_unit import GatewayUnit  # see import_deferred_modules
+
+            GatewayUnit(self.backend.gateway, context.server, self.unit)
+        self._emulate_write_cache()
+
+    def _emulate_write_cache(self) -> None:
+        if self._context.server.faults.emulates_write_cache and self.unit.coordinator is None:
+            self.unit.volume = add_write_cache(self.unit.volume)
+
+    async def flush_inherited_writes(self) -> None:
+        """Flush the writes that a crashed process has left in the page cache. Raises VolumeError.
+
+        If the flush fails, the replica has lost writes, and both arrays must know that before a resync copies from it.
+        """
+        await (self.store if self.control is None else self.control.replica).flush()
+
+    @property
+    def has_inherited_writes(self) -> bool:
+        """True if :meth:`flush_inherited_writes` has work to do."""
+        return isinstance(self.store, FileVolume) and (self.store.needs_first_flush or self.store.has_lost_writes)
+
+    async def try_drain(self) -> bool:
+        """Wait for the commands in flight on the LU. Return False if that exceeds ``DRAIN_TIMEOUT_SECONDS``."""
+        try:
+            async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
+                await self._context.server.drain(self.unit)
+        except TimeoutError:
+            return False
+        return True
+
+    async def grow(self, size_bytes: int) -> None:
+        """Enlarge the volume. If it is paired, the pair follows once both volumes have grown. Raises UserError."""
+        if self.pair is not None:
+            await self.pair.grow(size_bytes)
+        else:
+            await self.store.grow(size_bytes)
+            self.unit.on_capacity_changed()
+        log.info("volume %s has grown to %d bytes", self.name, size_bytes)
+
+    async def replace_store(
+        self, config: VolumeConfig, array: ArrayConfig, guard: AbstractAsyncContextManager[None]
+    ) -> None:
+        """Continue the volume's pair on the store of ``config``, with the same LU. Raises UserError or VolumeError.
+
+        The switch happens inside ``guard``, which must keep the pair from changing, and invalidates the snapshots. I/O
+        that hangs on the old disk can be neither cancelled nor awaited, and it holds the replica's gates and locks. The
+        replica is therefore abandoned together with that I/O, and a new one takes its place in the group.
+        """
+        context, metadata, old_pair = self._context, self._context.storage.metadata, self.pair
+        assert old_pair is not None
+        old_store, old_filter, old_files = self.store, self.filter, self.side_files
+        backend = await open_store(context, config, array, metadata.load_known_pairs(), array.volumes)
+        try:
+            async with guard:
+                await context.storage.closed_volumes.clear({config.name: backend.volume_id})
+                self.filter, self.side_files = await _open_filter(
+                    context, config, backend, "the backing store of the volume was replaced"
+                )
+                numbers = [record.number for record in context.snapshots.list_records(volume=config.name)]
+                context.tasks.add(asyncio.create_task(_discard_filter(old_filter, old_files, numbers)))
+                old_pair.abandon()
+                self.config, self.backend = config, backend
+                self.unit.identity = UnitIdentity(metadata.wwid_for(backend.volume_id))
+                self.unit.aptpl.store = VolumeReservationStore(metadata, backend.volume_id)
+                self.attach_pair(old_pair.config, array, old_pair.peer)
+                self.prepare_for_hosts()
+                old_pair.peer.controls[old_pair.config.name].continue_from(old_pair.control)
+        finally:
+            unused = (old_store, old_pair.control) if self.backend is backend else (backend.store, None)
+            context.tasks.add(asyncio.create_task(_discard_store(*unused)))
+
+    async def close(self, *, has_crashed: bool = False) -> None:
+        """Close the snapshots and the backing store. The pair must have been stopped or detached. Raises VolumeError.
+
+        Unless ``has_crashed`` is set, records the file's mtime if a replica or a snapshot depends on it.
+        """
+        context, backend = self._context, self.backend
+        try:
+            await _close_filter(context, self.config, self.side_files)
+        finally:
+            await context.storage.close_backend(backend)
+        if has_crashed:
+            return
+        has_snapshots = bool(context.snapshots.list_records(volume=self.name))
+        # A start or reload that fails may not have attached the pair.
+        is_replica = self._was_replica if self.control is None else self.control.replica.role is not PairRole.SMPL
+        if not backend.is_persistent:
+            await context.snapshots.forget(self.name)
+        elif has_snapshots or (is_replica and backend.file is not None):
+            await context.storage.closed_volumes.record(self.name, backend.volume_id, backend.file)
 
 
 def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
@@ -54,190 +330,124 @@ def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
     return UnitIdentity(wwid, designators=(), **config.inquiry_fields)
 
 
-def make_unit(
-    config: VolumeConfig, volume: Volume, volume_id: str, store: MetadataStore, *, is_persistent: bool
-) -> LogicalUnit:
-    """Create an unpaired logical unit, and restore its persistent reservations.
+def make_throttle(bytes_per_second: int) -> Throttle:
+    return Throttle(bytes_per_second, time.monotonic, asyncio.sleep)
 
-    ``is_persistent`` is True if both the volume and ``store`` survive a restart. Otherwise the LU rejects APTPL.
+
+async def open_store(
+    context: VolumeContext,
+    config: VolumeConfig,
+    array: ArrayConfig,
+    stored: Mapping[str, StoredPair],
+    served: tuple[VolumeConfig, ...],
+) -> Backend:
+    """Open the backing store of a volume of ``array``, and check it against the ``stored`` pairs, by name.
+
+    ``served`` lists the volumes of the configuration in effect. Raises UserError, VolumeError or OSError.
     """
-    reservation_store = VolumeReservationStore(store, volume_id)
-    unit = LogicalUnit(
-        config.lun,
-        volume,
-        make_identity(config, store.wwid_for(volume_id)),
-        reservation_store=reservation_store if is_persistent else None,
-        write_protected=config.write_protected,
-        removable=config.removable,
-        thin=config.thin,
-        physical_block_length=config.physical_block_length,
-    )
-    unit.reservation.apply(reservation_store.load())
-    return unit
+    storage, pair = context.storage, array.find_pair(config)
+    path = None if config.file is None else base_directory(array) / config.file
+    if path is not None and pair is not None and pair.name in stored:
+        _check_replica_file(storage, path, pair, stored[pair.name], array)
+    storage.served_files.check(config, served)
+    if path is not None and not storage.is_durable and not config.write_protected:
+        check_has_no_side_files(config.name, path)
+    old_size_bytes = storage.served_files.size_before_growth(config)
+    changing_file: AbstractAsyncContextManager[None] = nullcontext()
+    if path is not None and (old_size_bytes is not None or not config.thin):
+        changing_file = storage.closed_volumes.allocating(config.name, path)
+    async with changing_file:
+        backend = await storage.open_backend(config, array, old_size_bytes, context.free_space)
+    try:
+        check_backing_store(array, config, backend.persistent_id, backend.store.size_bytes, stored)
+    except UserError:
+        await close_unused_store(storage, backend)
+        raise
+    return backend
 
 
-def find_hold(contact: FirstContact, replica: Replica, *, was_served: bool) -> Offline | None:
-    """Return the state of a replica's LU before the first contact with the peer, or None if it may serve hosts.
+async def close_unused_store(storage: Storage, backend: Backend) -> None:
+    """Close a result of :func:`open_store` that no volume owns."""
+    with suppress(VolumeError):  # the storage remembers lost writes for the next open
+        await storage.close_backend(backend)
 
-    ``was_served`` is True if hosts could use the volume before the array had a peer.
+
+def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: StoredPair, array: ArrayConfig) -> None:
+    """Raise UserError if a replica's file is missing or truncated, so that zeros are not served as its data.
+
+    A truncated replica is also marked as rolled back, because the lost part would read as zeros if an operator extended
+    the file again.
     """
-    if not replica.record.is_blank or replica.is_rolled_back or (was_served and contact.hold is Hold.STARTING):
-        return None
-    return {
-        Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
-        Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
-        Hold.REQUIRED: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
-    }.get(contact.hold)
-
-
-class VolumeFilters:
-    """The owner of an array's ``snapshots`` and their side files. Without ``state_dir``, they end with the process."""
-
-    def __init__(self, store: MetadataStore, state_dir: Path | None) -> None:
-        self._store = store
-        self._state_dir = state_dir
-        self.snapshots = ArraySnapshots(store, time.time, asyncio.sleep)
-        self._directories: dict[str, SideFileDirectory] = {}  # by volume name
-        self._closed = ClosedVolumes(store)
-        self._units: dict[str, LogicalUnit] = {}  # by volume name
-        self._tasks: set[asyncio.Task[None]] = set()
-        self.snapshots.is_sanitizing = self._is_sanitizing
-
-    def opening(self, config: VolumeConfig, array: ArrayConfig) -> AbstractAsyncContextManager[None]:
-        """Return the context in which a volume's backing store must be opened. Raises UserError."""
-        path = None if config.file is None else base_directory(array) / config.file
-        if path is not None and self._state_dir is None and not config.write_protected:
-            check_has_no_side_files(config.name, path)
-        return self._closed.opening(path)
-
-    async def attach(self, config: VolumeConfig, store: BackingStore, problem: str = "") -> None:
-        """Put the filter over an open store, before its first write. Raises UserError or VolumeError.
-
-        ``problem``, unless empty, invalidates the snapshots. If the volume has a filter already, its store is being
-        replaced, and the caller must switch to the new filter without awaiting.
-        """
-        name, volume_id = config.name, persistent_volume_id(store)
-        old_filter, old_files = self.snapshots.volumes.get(name), self._directories.get(name)
-        if isinstance(store, MemoryVolume):
-            await self.snapshots.forget(name)  # they were of the previous process's data
-        await self._follow_rename(name, volume_id)
-        if self._closed.has_changed(volume_id, _get_file(store)):
-            problem = problem or "the volume file was modified or restored while the array did not serve it"
-        files = await self.open_side_files(config, store)
-        await self.snapshots.attach(
-            name,
-            store,
-            files,
-            native=None if config.rbd is None else self._make_rbd_snapshots(store, files),
-            problem=problem,
-            has_atomic_writes=has_atomic_writes(store),
-            is_writing_now=lambda: isinstance(store, FileVolume) and store.is_writing,
+    rebuild = f"rebuild it from the peer: pairctl volume replace {pair.volume} --site {array.site or array.serial}"
+    if not path.exists() and not is_missing_device(path):
+        raise UserError(
+            f"volume file {path} is missing; it holds this site's replica of pair {pair.name}",
+            fix=f"restore it, or mount its file system. If it is lost, {rebuild}",
         )
-        if isinstance(files, SideFileDirectory):
-            self._directories[name] = files
-        if old_filter is None:
-            await self._closed.clear(name, volume_id)
-        if isinstance(store, FileVolume):
-            store.free_space = partial(self._drop_resync_images, asyncio.get_running_loop())
-        if old_filter is not None:
-            numbers = [record.number for record in self.snapshots.list_records(volume=name)]
-            self._spawn(_retire(old_filter, old_files, numbers))  # its disk may never respond
+    if not path.is_file():
+        return
+    size_bytes, parameters = path.stat().st_size, stored.parameters
+    if not 0 < size_bytes < parameters.size_bytes or read_volume_id(path) not in (None, parameters.volume):
+        return  # an empty file gets a new volume ID; another pair's file is rejected later
+    if not storage.closed_volumes.has_changed(parameters.volume, path):  # otherwise the record of its close covers it
+        _save_rolled_back(storage, pair, stored)
+    raise UserError(
+        f"volume file {path}: it has {size_bytes} bytes, but pair {pair.name} was created with {parameters.size_bytes}"
+        " bytes: the rest of its data is lost",
+        fix=f"restore the complete file. Alternatively, {rebuild}",
+    )
 
-    async def _follow_rename(self, name: str, volume_id: str) -> None:
-        old_name = self._closed.get_name(volume_id)
-        if (
-            old_name
-            and old_name not in (name, *self.snapshots.volumes)
-            and not self.snapshots.list_records(volume=name)
-        ):
-            await self.snapshots.rename(old_name, name)
 
-    def _make_rbd_snapshots(self, store: BackingStore, files: SideFileStore) -> VolumeSnapshots:
-        """Return Ceph's snapshots. Copy-before-write would miss the writes of other gateways."""
+def _save_rolled_back(storage: Storage, pair: PairConfig, stored: StoredPair) -> bool:
+    """Durably mark the local replica as rolled back. Return False if it was marked already."""
+    metadata = storage.metadata
+    record = metadata.load_pair(pair.name)
+    metadata.save_pair_parameters(pair.name, stored.parameters, with_rolled_back(record, metadata.serial).rolled_back)
+    return metadata.serial not in record.rolled_back
+
+
+async def _open_filter(
+    context: VolumeContext, config: VolumeConfig, backend: Backend, problem: str
+) -> tuple[SnapshotVolume, SideFileDirectory | None]:
+    """Open the snapshots of a store, and return its filter and its side files. Raises UserError or VolumeError.
+
+    ``problem``, unless empty, invalidates the snapshots. If the volume has a filter already, the caller must switch to
+    the new one without awaiting.
+    """
+    name, store, snapshots = config.name, backend.store, context.snapshots
+    if not backend.is_persistent:
+        await snapshots.forget(name)  # they were of the previous process's data
+    old_name = context.storage.closed_volumes.get_name(backend.volume_id)
+    if old_name and old_name not in (name, *snapshots.volumes) and not snapshots.list_records(volume=name):
+        await snapshots.rename(old_name, name)
+    files, native = await context.storage.open_side_files(config, backend), None
+    if config.rbd is not None:  # copy-before-write would miss the writes of other gateways
         from target.ceph.rbd_snapshots import RbdSnapshots  # see import_deferred_modules
         from target.ceph.rbd_volume import RbdVolume
 
         assert isinstance(store, RbdVolume)
-        return RbdSnapshots(store, files, has_durable_catalog=self._state_dir is not None)
-
-    async def open_side_files(self, config: VolumeConfig, store: BackingStore) -> SideFileStore:
-        """Return the storage for the side files of a volume. Raises UserError."""
-        if not isinstance(store, FileVolume | NetworkVolume):
-            return MemorySideFiles()
-        beside = None if (file := _get_file(store)) is None else directory_beside(file)
-        if self._state_dir is None:
-            return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
-        directory = beside or self._state_dir / "snapshots" / store.volume_id
-        files = SideFileDirectory(directory, f"{self._store.identity[:8]}-{store.volume_id}")
-        await asyncio.to_thread(files.scan, is_writable=not config.write_protected)
-        return files
-
-    def list_directories(self) -> list[Path]:
-        """Return the directories with the side files of the snapshots that are not lost."""
-        names = dict.fromkeys(record.volume for record in self.snapshots.list_records() if not record.problem)
-        return [self._directories[name].directory for name in names if name in self._directories]
-
-    def is_stalled(self, name: str) -> bool:
-        """Return True while I/O to a volume's backing store is stalled, or to a side file, for which writes wait."""
-        volume, files = self.snapshots.volumes.get(name), self._directories.get(name)
-        return (volume is not None and is_stalled(volume.backing)) or (files is not None and files.is_stalled)
-
-    def connect(self, name: str, unit: LogicalUnit) -> None:
-        """Make a SANITIZE of ``unit`` erase the snapshots of its volume."""
-        self._units[name] = unit
-        unit.erase_snapshots = partial(self.snapshots.erase, name, "erased by SANITIZE")
-
-    def _is_sanitizing(self, name: str) -> bool:
-        running = self._units[name].operation if name in self._units else None
-        return running is not None and running.operation.is_sanitize
-
-    async def close(self, name: str, store: BackingStore, *, has_crashed: bool = False) -> None:
-        """Close the snapshots of a volume, if it has a filter, and then its store. Raises VolumeError."""
-        was_attached = name in self.snapshots.volumes
-        self._units.pop(name, None)
-        try:
-            await self.snapshots.detach(name)
-        finally:
-            if (files := self._directories.pop(name, None)) is not None:
-                files.close()
-            await store.close()
-        if was_attached and not has_crashed and self.snapshots.list_records(volume=name):
-            if isinstance(store, MemoryVolume):
-                await self.snapshots.forget(name)
-            else:
-                await self._closed.record(name, persistent_volume_id(store), _get_file(store))
-
-    def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
-        """Free the space of the resync images on a full file system. Blocks, in the thread of the failed write.
-
-        A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog.
-        """
-        records = self.snapshots.list_records()
-        restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
-        restoring |= {name for name, volume in self.snapshots.volumes.copy().items() if volume.chain.is_pinned}
-        for image in records:
-            files = self._directories.get(image.volume)
-            is_image = image.kind is SnapshotKind.RESYNC and image.state is SnapshotState.VALID
-            if is_image and files is not None and files.device == device and image.volume not in restoring:
-                loop.call_soon_threadsafe(self._spawn, self._invalidate_image(image.volume, image.number))
-                with suppress(OSError):  # the write fails again
-                    files.delete_now(image.number)
-
-    async def _invalidate_image(self, name: str, number: int) -> None:
-        with suppress(UserError, VolumeError):  # the volume is closed, or the next write repeats this
-            reason = "no space for its side file: a write to a volume on that file system needed the space"
-            await self.snapshots.get_snapshots(name).invalidate(number, reason)
-
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        self._tasks.add(task := asyncio.create_task(work))
-        task.add_done_callback(self._tasks.discard)
+        native = RbdSnapshots(store, files, has_durable_catalog=context.storage.is_durable)
+    snapshot_filter = await snapshots.attach(
+        name,
+        store,
+        files,
+        native=native,
+        problem=problem,
+        has_atomic_writes=has_atomic_writes(store),
+        is_writing_now=lambda: isinstance(store, FileVolume) and store.is_writing,
+    )
+    return snapshot_filter, files if isinstance(files, SideFileDirectory) else None
 
 
-def _get_file(store: BackingStore) -> Path | None:
-    return store.path if isinstance(store, FileVolume) and not is_block_device(store.path) else None
+async def _close_filter(context: VolumeContext, config: VolumeConfig, files: SideFileDirectory | None) -> None:
+    try:
+        await context.snapshots.detach(config.name)
+    finally:
+        if files is not None:
+            files.close()
 
 
-async def _retire(volume: SnapshotVolume, files: SideFileDirectory | None, numbers: list[int]) -> None:
+async def _discard_filter(volume: SnapshotVolume, files: SideFileDirectory | None, numbers: list[int]) -> None:
     """Close the snapshots of a replaced store, and delete their side files if that is still possible."""
     await volume.chain.close()
     with suppress(VolumeError):
@@ -245,3 +455,10 @@ async def _retire(volume: SnapshotVolume, files: SideFileDirectory | None, numbe
             await volume.chain.remove(number)
     if files is not None:
         files.close()
+
+
+async def _discard_store(store: BackingStore, control: PairControl | None) -> None:
+    if control is not None:
+        await control.stop()
+    with suppress(VolumeError):  # the data is no longer needed
+        await store.close()

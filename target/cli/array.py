@@ -39,7 +39,6 @@ from target.configuration.config import (
     parse_document,
     parse_toml,
 )
-from target.configuration.credentials import load_access_rules, load_link_security, load_web_token, load_witness
 from target.configuration.document import volume_table
 from target.configuration.drop_ins import Document, merge_drop_ins, name_drop_in
 from target.configuration.login import override_login
@@ -63,7 +62,7 @@ DEFERRED_MODULES = (
     "target.ceph.rbd_snapshots",
     "target.management.join_service",
     "target.management.table",
-    "target.array.pair_factory",
+    "target.array.served_pair",
     "target.array.snapshots.pairs",
     "target.array.snapshots.pairs",
     "target.array.peer",
@@ -395,17 +394,6 @@ def _config_from_options(options: argparse.Namespace, state_dir: str | None) -> 
     return assign_default_files(ArrayConfig(state_dir=state_dir, portals=portals, volumes=volumes))
 
 
-def _check_config(config: ArrayConfig) -> None:
-    """Run ``--check``: validate the secrets and certificates. Raises UserError."""
-    load_access_rules(config.access, config.discovery, config.volumes)
-    if config.remote_copy is not None:
-        load_link_security(config.remote_copy)
-        if config.witness is not None:
-            load_witness(config.witness, config.remote_copy.peer.host)
-    if config.web is not None:
-        load_web_token(config.web)
-
-
 @dataclass
 class RunningArray:
     """An array that serves. ``control_url`` is the URL of ``--fault-control``, or empty."""
@@ -426,12 +414,13 @@ async def running_array(
     if options.config or config.state_dir:
         import_deferred_modules()
     log_accept_failures(log)
-    running = RunningArray(array := Array(config), testbed := Testbed(records=control_address is not None), "")
+    testbed = Testbed(records=control_address is not None)
+    running = RunningArray(array := Array.open(config, testbed.faults), testbed, "")
     testbed.attach(array)
     reloader = Reloader(array, partial(build_configuration, options))
     management = ManagementService(array, reloader)
     with log_site_names(lambda: array.config.site_names):
-        await array.start()
+        await array.start(management.handlers)
         tune_gc()
         management.start()
         reloading = asyncio.create_task(reloader.reload_on(hang_up))
@@ -522,10 +511,7 @@ async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIter
         raise UserError(
             f"the web UI ([http], --http) needs {error.name}: run pip install '.[web]' in the checkout"
         ) from None
-    server = WebServer(
-        context.array, load_web_token(config), config.peer_url, partial(context.query_peer, "array.read")
-    )
-    context.array.on_web_token = server.set_token
+    server = WebServer(context.array, config.peer_url, partial(context.query_peer, "array.read"))
     try:
         log.info("web UI: listening at %s", await server.start(config.address))
         yield
@@ -565,7 +551,6 @@ def _run(arguments: list[str] | None) -> int:
                 from target.cli.check import check_start  # imports the replication code
 
                 _parse_fault_control(options, config)
-                _check_config(config)
                 asyncio.run(check_start(config))
                 print(f"{config.source}: configuration is valid")
                 return 0

@@ -9,48 +9,46 @@ import os
 import shutil
 import socket
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import cast
 
 from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from target.array.backends import Backends, persistent_volume_id
-from target.array.pair_factory import PairFactory
+from target.array.backends import Backend, BackingStore, check_encryption
+from target.array.offline_volumes import AbsentVolume
+from target.array.storage import METADATA_FILE, Storage
+from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
-from target.configuration.pair_parameters import (
-    check_backing_store,
-    check_sizes,
-    check_state_directory,
-    find_conflicts,
-)
+from target.configuration.credentials import load_configured_witness, load_secrets
 from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory, check_no_misplaced_files
 from target.configuration.volumes import VolumeConfig
 from target.scsi.device_server import DeviceServer
-from target.snapshots.file_store import check_has_no_side_files
 from target.state.metadata_store import MetadataStore
-from target.state.served_files import ServedFiles
 from target.state.state_directory import probe_state_directory
-from target.volumes.encrypted_volume import KeyFile, check_has_no_key
+from target.volumes.encrypted_volume import KeyFile
 from target.volumes.file_opening import probe_file
 from target.volumes.system_modules import import_system_module
-from target.volumes.volume_identity import check_unique_volume_ids
 
 
 async def check_start(config: ArrayConfig) -> None:
     """Raise UserError if the array would not start with ``config``, or would not serve all of its volumes."""
+    load_secrets(config)
+    load_configured_witness(config)
     state_dir = None if config.state_dir is None else Path(config.state_dir)
     is_running = state_dir is not None and probe_state_directory(state_dir)
-    check_state_directory(config)
     if state_dir is not None:
         check_no_misplaced_files(config)
-    with _copy_metadata(state_dir, config.serial) as store:
-        await _check_volumes(replace(config, serial=store.serial), store, is_running)
+    with _copy_metadata(state_dir, config.serial) as metadata:
+        storage = _ProbingStorage(config, metadata, is_running)
+        identified = replace(config, serial=metadata.serial)
+        await ServedVolumes(identified, storage, DeviceServer({}), {}, lambda replica: None).check()
     _check_listeners(config, is_running)
     if config.web is not None and find_spec("prometheus_client") is None:
         raise UserError("the web UI ([http], --http) needs prometheus_client: run pip install '.[web]' in the checkout")
@@ -66,9 +64,9 @@ async def check_start(config: ArrayConfig) -> None:
 @contextmanager
 def _copy_metadata(state_dir: Path | None, serial: str) -> Iterator[MetadataStore]:
     """Yield a temporary copy of the array's metadata, because opening and checking a store writes to it."""
-    original = None if state_dir is None else state_dir / "metadata.sqlite"
+    original = None if state_dir is None else state_dir / METADATA_FILE
     with TemporaryDirectory(prefix="pairvol-check-") as directory:
-        copy = Path(directory, "metadata.sqlite")
+        copy = Path(directory, METADATA_FILE)
         try:
             if original is not None and original.with_suffix(".sqlite-wal").exists():
                 source = sqlite3.connect(f"{original.absolute().as_uri()}?mode=ro", uri=True)
@@ -85,60 +83,48 @@ def _copy_metadata(state_dir: Path | None, serial: str) -> Iterator[MetadataStor
             yield store
 
 
-async def _check_volumes(config: ArrayConfig, store: MetadataStore, is_running: bool) -> None:
-    """Check each backing store, and compare it and the configuration with the stored pairs."""
-    stored, base = store.load_known_pairs(), base_directory(config)
-    for conflict in find_conflicts(config, stored).values():
-        raise UserError(conflict)
-    factory = PairFactory(
-        store, None, DeviceServer({}), on_changed=lambda replica: None, is_reloading=lambda name: False
-    )
-    factory.set_history(stored, frozenset())
-    served, sizes, files = ServedFiles(store, base), {}, []
-    for volume in config.volumes:
-        for pair in (pair for pair in config.pairs if pair.volume == volume.name):
-            factory.check_file(config, volume, pair)
-        served.check(volume, config.volumes)
-        entry = served.find(volume)
-        is_served = is_running and entry is not None and entry.is_configured
-        on_disk = replace(volume, size_bytes=served.size_before_growth(volume) or volume.size_bytes)
-        volume_id, size_bytes = await _probe_volume(config, on_disk, is_served=is_served)
-        sizes[volume.name] = volume.size_bytes or size_bytes or 0
-        if size_bytes is not None:
-            check_backing_store(config, volume, volume_id, size_bytes, stored)
-        if volume_id and volume.file is not None:
-            files.append((base / volume.file, volume_id))
-    check_unique_volume_ids(files)
-    check_sizes(config, sizes)
+class _ProbingStorage(Storage):
+    """Storage whose backends have the ID and size of the real ones, but no data. It creates and changes no file."""
+
+    def __init__(self, config: ArrayConfig, metadata: MetadataStore, is_running: bool) -> None:
+        super().__init__(config, metadata)
+        self._is_running = is_running
+
+    async def open_backend(
+        self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None, free_space: Callable[[int], None]
+    ) -> Backend:
+        served = self.served_files.find(config)
+        is_served = self._is_running and served is not None and served.is_configured
+        if config.nbd is not None and not is_served:  # the server may accept only one client
+            return await super().open_backend(config, array, old_size_bytes, free_space)
+        if config.rbd is not None:  # not opened, because that would join the image's gateways
+            import_system_module("rbd", f"rbd:{config.rbd}", "python3-rbd and python3-rados")
+        path = None if config.file is None else base_directory(array) / config.file
+        if path is None:
+            volume_id, size_bytes = "", self._assume_size_bytes(config, array)
+        else:
+            volume_id, size_bytes = _probe_file(config, array, path, old_size_bytes or config.size_bytes, is_served)
+        store = AbsentVolume(max(size_bytes, config.size_bytes or 0), config.block_length)
+        return Backend(cast(BackingStore, store), volume_id, path=path)
+
+    def _assume_size_bytes(self, config: VolumeConfig, array: ArrayConfig) -> int:
+        """Return the size that a store has if it still fits its pair, for one that cannot be examined."""
+        pair = array.find_pair(config)
+        stored = None if pair is None else self.metadata.load_known_pairs(pair.name).get(pair.name)
+        return 0 if stored is None else stored.parameters.size_bytes
 
 
-async def _probe_volume(config: ArrayConfig, volume: VolumeConfig, *, is_served: bool) -> tuple[str, int | None]:
-    """Return the volume ID, or "" if it has none yet, and the size in bytes, or None if it cannot be determined."""
-    if volume.rbd is not None:  # not opened, because that would join the image's gateways
-        import_system_module("rbd", f"rbd:{volume.rbd}", "python3-rbd and python3-rados")
-        return "", None
-    if volume.nbd is not None:
-        if is_served:  # the server may accept only one client
-            return "", None
-        export = await Backends().open(volume, config)
-        await export.close()
-        return persistent_volume_id(export), export.size_bytes
-    if volume.file is None:
-        return "", volume.size_bytes
-    return _probe_file(config, volume, base_directory(config) / volume.file, is_served)
-
-
-def _probe_file(config: ArrayConfig, volume: VolumeConfig, path: Path, is_served: bool) -> tuple[str, int]:
-    if not path.parent.exists() and str(path.parent) == config.state_dir and volume.size_bytes is not None:
-        return "", volume.size_bytes  # a start creates the state directory
-    if config.state_dir is None and not volume.write_protected:
-        check_has_no_side_files(volume.name, path)
-    if not volume.encrypted:
-        check_has_no_key(path)
-    elif os.path.exists(path) and os.path.getsize(path):
+def _probe_file(
+    config: VolumeConfig, array: ArrayConfig, path: Path, size_bytes: int | None, is_served: bool
+) -> tuple[str, int]:
+    """Return the volume ID, or "" if the file has none yet, and its size in bytes. Raises UserError."""
+    if not path.parent.exists() and str(path.parent) == array.state_dir and size_bytes is not None:
+        return "", size_bytes  # a start creates the state directory
+    check_encryption(config, path)
+    if config.encrypted and os.path.exists(path) and os.path.getsize(path):
         KeyFile.open(path)
-    options = {"read_only": volume.write_protected, "thin": volume.thin, "is_served": is_served}
-    return probe_file(path, volume.size_bytes, volume.block_length, **options)
+    options = {"read_only": config.write_protected, "thin": config.thin, "is_served": is_served}
+    return probe_file(path, size_bytes, config.block_length, **options)
 
 
 def _check_listeners(config: ArrayConfig, is_running: bool) -> None:

@@ -118,7 +118,10 @@ class ArrayConfig(Struct, frozen=True, kw_only=True):
 
     def is_paired(self, volume: VolumeConfig) -> bool:
         """Return True if ``volume`` belongs to a configured pair."""
-        return any(pair.volume == volume.name for pair in self.pairs)
+        return self.find_pair(volume) is not None
+
+    def find_pair(self, volume: VolumeConfig) -> PairConfig | None:
+        return next((pair for pair in self.pairs if pair.volume == volume.name), None)
 
 
 def parse_background_rate(text: str, where: str) -> int:

@@ -15,7 +15,9 @@ from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
 from storage_model.process.secret_files import check_private_key, read_secret
 from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig
+from target.configuration.config import ArrayConfig
 from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
+from target.configuration.secret_digests import digest_secrets
 from target.configuration.volumes import VolumeConfig
 from target.configuration.web import WebConfig
 from target.configuration.witness import WitnessConfig
@@ -179,3 +181,33 @@ def load_web_token(config: WebConfig) -> Secret | None:
             fix="set a password with http.token_file or --http-token-file",
         )
     return None
+
+
+@dataclass(frozen=True, slots=True)
+class Secrets:
+    """The contents of the files that a configuration names, except those of the witness and the MQTT broker."""
+
+    digests: Mapping[str, bytes]
+    """The digests of all these files, including the exceptions. ``changed_secrets`` compares two values."""
+    access_rules: tuple[AccessRule, ...]
+    discovery_rule: AccessRule
+    link: LinkSecurity | None
+    """None unless the configuration has ``[remote_copy]``."""
+    web_token: Secret | None
+
+
+def load_secrets(config: ArrayConfig) -> Secrets:
+    """Read and validate the secrets and certificates of ``config``. Raises UserError."""
+    return Secrets(
+        digest_secrets(config),
+        *load_access_rules(config.access, config.discovery, config.volumes),
+        None if config.remote_copy is None else load_link_security(config.remote_copy),
+        None if config.web is None else load_web_token(config.web),
+    )
+
+
+def load_configured_witness(config: ArrayConfig) -> WitnessClient | None:
+    """Return the client for the witness of ``config``, or None if it has no witness or no peer. Raises UserError."""
+    if config.remote_copy is None or config.witness is None:
+        return None
+    return load_witness(config.witness, config.remote_copy.peer.host)

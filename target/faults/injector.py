@@ -129,6 +129,8 @@ class FaultInjector:
         self._environment = environment
         self.history = history
         """The record of received requests, or None if none is kept."""
+        self.emulates_write_cache = False
+        """True once every unshared LU needs a write cache, whose contents a power cut discards."""
         self.faults: list[SetFault] = []
         self.active: list[SetFault] = []
         self._removed_unfired: deque[SetFault] = deque(maxlen=MAX_FAULTS)

@@ -9,7 +9,7 @@ from target.configuration.document import config_document
 from target.configuration.drop_ins import Document
 from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
 from target.management.context import Arguments, Context
-from target.management.host_rules import get_portal, is_link_private
+from target.management.host_rules import is_link_private
 from target.management.portals import list_portals
 from target.scsi.unit.lun_mask import Privilege
 
@@ -47,7 +47,7 @@ async def read_account(context: Context, arguments: Arguments) -> JsonObject:
 
 def _describe_array(context: Context) -> JsonObject:
     config = context.array.config
-    for rule in get_portal(context).access.rules:
+    for rule in context.array.portal.access.rules:
         if (
             rule.matches_name(PAIRCTL_INITIATOR_NAME)
             and rule.chap

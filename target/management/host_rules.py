@@ -11,7 +11,6 @@ from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.drop_ins import Document
 from target.iscsi.access import AccessRule
-from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.management.context import Context
 
@@ -47,11 +46,6 @@ class Host:
         return None if values is None else cls(**values)
 
 
-def get_portal(context: Context) -> IscsiPortal:
-    assert context.array.portal is not None
-    return context.array.portal
-
-
 def is_link_private(context: Context) -> bool:
     """Return True if a secret may cross the replication link: its connection uses TLS, or stays on this machine."""
     config, peer = context.array.config.remote_copy, context.array.peer
@@ -69,7 +63,7 @@ def list_host_names(context: Context) -> list[str]:
 def read_host(context: Context, name: str) -> Host | None:
     """Return the host ``name`` with its secrets, or None if it has no drop-in."""
     config = next((each for each in context.reloader.config.access if each.initiator == name), None)
-    rule = next((each for each in get_portal(context).access.rules if each.initiator == name), None)
+    rule = next((each for each in context.array.portal.access.rules if each.initiator == name), None)
     if context.drop_ins.read(_PREFIX + name) is None or config is None or rule is None:
         return None
     secrets = ("" if each is None else each.secret.value.decode() for each in (rule.chap, rule.mutual))
@@ -79,7 +73,7 @@ def read_host(context: Context, name: str) -> Host | None:
 def list_sessions(context: Context) -> dict[str, list[PortalConnection]]:
     """Return the sessions of hosts and shims, by initiator name."""
     sessions: dict[str, list[PortalConnection]] = {}
-    for connection in get_portal(context).logged_in:
+    for connection in context.array.portal.logged_in:
         nexus = connection.nexus
         if nexus is not None and connection.local_user is None and nexus.initiator_name != PAIRCTL_INITIATOR_NAME:
             sessions.setdefault(nexus.initiator_name, []).append(connection)
@@ -106,7 +100,7 @@ def check_undisturbed(context: Context, host: Host) -> None:
 
 
 def _find_disturbance(context: Context, host: Host, connection: PortalConnection) -> str:
-    mask, rule = connection.mask, get_portal(context).access.find_rule(host.name, connection.host)
+    mask, rule = connection.mask, context.array.portal.access.find_rule(host.name, connection.host)
     if host.secret and (rule is None or rule.chap is None or rule.chap.user != host.name):
         return "without the new CHAP account, and would be disconnected; log it out, use --no-chap"
     if not AccessRule(addresses=tuple(map(ip_network, host.addresses))).matches_address(peer_address(connection.host)):

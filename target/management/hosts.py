@@ -63,7 +63,7 @@ async def _write_step(context: Context, arguments: Arguments) -> JsonObject:
 
 async def _list_step(context: Context, arguments: Arguments) -> JsonObject:
     """Return this site's access rules, each with the number of its sessions."""
-    config, portal = context.reloader.config, host_rules.get_portal(context)
+    config, portal = context.reloader.config, context.array.portal
     matched = (
         portal.access.find_rule(name, connection.host)
         for name, connections in host_rules.list_sessions(context).items()
@@ -307,7 +307,7 @@ async def remove_host(context: Context, arguments: Arguments) -> JsonObject:
                 if not force:
                     _check_unused(site, name, lost)
         await _write_sites(sites, name, remaining)
-    rules = () if volumes else host_rules.get_portal(context).access.rules
+    rules = () if volumes else context.array.portal.access.rules
     other = next((rule.initiator for rule in rules if rule.matches_name(name)), None)
     return {"name": name, "volumes": volumes, "sites": changed, "still_admitted_by": other}
 

@@ -119,9 +119,9 @@ class JoinService:
         except UserError as error:
             problem = str(error)
         array = self._context.array
-        if problem != array.join_problem:
+        if problem != array.remote.join_problem:
             log.warning("site %s: has not joined yet: %s", array.config.site, problem)
-        array.join_problem = problem
+        array.remote.join_problem = problem
 
     async def _join(self, token: JoinToken) -> None:
         context, site = self._context, self._context.array.config.site
@@ -137,7 +137,7 @@ class JoinService:
             await context.drop_ins.write_secret(PEER_CERTIFICATE, certificate)
             await context.apply({})
             self._record = await asyncio.to_thread(record_joined, self._directory, token)
-        context.array.join_problem = ""
+        context.array.remote.join_problem = ""
         log.info("site %s: joined %s", site, token.issuer)
 
     @property

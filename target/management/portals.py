@@ -12,7 +12,6 @@ def list_portals(array: Array) -> list[JsonObject]:
 
     A wildcard address is replaced with that of the replication link, or else with the machine's name.
     """
-    assert array.portal is not None
     link = array.config.remote_copy
     own_host = socket.gethostname() if link is None or is_wildcard_address(link.listen.host) else link.listen.host
     found: dict[str, int] = {}

@@ -24,7 +24,7 @@ from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIR_CONTROL_OUT
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import VolumeError
-from target.array.array import Array
+from target.array.array import Array, ManagementHandlers
 from target.array.reload import Reloader
 from target.events.command_log import describe_command
 from target.iscsi.session import SessionKey
@@ -74,7 +74,7 @@ class _PeerLock:
 
 
 class ManagementService:
-    """The server of ``storage_model.protocol.management``. Create it before the array starts; then call ``start``."""
+    """The server of ``storage_model.protocol.management``. Start the array with ``handlers``; then call ``start``."""
 
     def __init__(self, array: Array, reloader: Reloader) -> None:
         self._array = array
@@ -85,7 +85,7 @@ class ManagementService:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_started = asyncio.Event()
         self._is_stopping = False
-        array.set_management(self._execute_task, self._execute_call)
+        self.handlers = ManagementHandlers(self._execute_task, self._execute_call)
 
     def start(self) -> None:
         """Run the commands and steps that have arrived while the array was starting, and all later ones."""
@@ -115,7 +115,6 @@ class ManagementService:
 
     async def _execute_task(self, task: ScsiTask) -> TaskOutcome:
         """Execute a SCSI command that is addressed to the management LUN."""
-        assert self._array.portal is not None
         nexus, cdb = task.nexus, task.cdb.ljust(16, b"\0")
         connection = self._array.portal.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
         if connection is None or cdb[0] not in (PAIR_CONTROL_IN, PAIR_CONTROL_OUT) or cdb[1] != SERVICE_ACTION:
@@ -167,7 +166,6 @@ class ManagementService:
     def _find_admin_socket(self, connection: PortalConnection, ends: object) -> JsonObject:
         """Return the state directory. On the admin socket, first check that a session has these TCP ``ends``."""
         state_dir, portal = self._array.config.state_dir, self._array.portal
-        assert portal is not None
         if connection.local_user and not any(ends == [each.peer, each.local_address] for each in portal.logged_in):
             raise UserError("that connection does not lead to this array")
         if state_dir is None or not (connection.local_user or is_this_machine(connection.host)):

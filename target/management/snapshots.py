@@ -19,10 +19,9 @@ from storage_model.snapshot import SnapshotExport, SnapshotKind, SnapshotRecord,
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.snapshots.exports import make_export_identity
-from target.array.snapshots.lifecycle import create_snapshot, delete_snapshot
+from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot, find_volumes
 from target.array.snapshots.pairs import POLL_SECONDS, SETTLE_SECONDS, is_left_behind
 from target.array.snapshots.restore import Restore
-from target.array.snapshots.scope import find_controls, find_snapshot, find_unit, find_volumes
 from target.configuration.config import check_iqn
 from target.configuration.volumes import check_name
 from target.iscsi.access import ALLOW_ALL, AccessRule
@@ -48,7 +47,7 @@ MAX_NAMED_HOSTS = 8
 
 async def export_snapshot(context: Context, arguments: Arguments) -> JsonObject:
     """Export a snapshot to one host, and return the LUNs. Repeating the command only returns them."""
-    async with context.array.exports.lock:
+    async with context.array.volumes.exports.lock:
         return await _export(context, arguments)
 
 
@@ -64,13 +63,13 @@ async def _export(context: Context, arguments: Arguments) -> JsonObject:
     if is_writable and (rule.mask or NO_RULES).read_only:
         raise UserError(f"the access rule of {host} is read-only", fix="omit --writable, or choose another host")
     if (old := next((each.export for each in records if each.export), None)) is None:
-        luns = array.exports.choose_luns(len(records), [each.lun for each in context.reloader.lun_history])
+        luns = array.volumes.exports.choose_luns(len(records), [each.lun for each in context.reloader.lun_history])
         exports = [SnapshotExport(host, lun, generate_volume_id(), is_writable) for lun in luns]
         try:
             await array.snapshots.export(first.number, {a.volume: b for a, b in zip(records, exports, strict=True)})
         except VolumeError as error:
             raise UserError(f"snapshot {first.name} was not exported: {error}") from None
-    elif (old.host, old.is_writable) != (host, is_writable) or not all(map(array.exports.is_served, records)):
+    elif (old.host, old.is_writable) != (host, is_writable) or not all(map(array.volumes.exports.is_served, records)):
         access, fix = "writable" if old.is_writable else "read-only", f"unexport {first.scope} {first.name}"
         raise UserError(f"snapshot {first.name} has a {access} export to {old.host}; first run pairctl snapshot {fix}")
     result = _describe(context, array.snapshots.list_records(number=first.number))
@@ -79,7 +78,7 @@ async def _export(context: Context, arguments: Arguments) -> JsonObject:
 
 async def unexport_snapshot(context: Context, arguments: Arguments) -> JsonObject:
     """End the export of a snapshot, if it has one, and return the LUNs that it had."""
-    async with context.array.exports.lock:
+    async with context.array.volumes.exports.lock:
         records = _find_records(context, arguments)
         try:
             await context.array.snapshots.unexport(records[0].number)
@@ -100,7 +99,7 @@ def _find_host(context: Context, text: str) -> str:
         raise UserError(f"--host {name}: the name is reserved", fix="give the initiator name of the host")
     if name.startswith(("iqn.", "eui.", "naa.")):
         return check_iqn(name, "--host")
-    in_rules = (normalise_name(rule.initiator) for rule in host_rules.get_portal(context).access.rules)
+    in_rules = (normalise_name(rule.initiator) for rule in context.array.portal.access.rules)
     known = {each for each in in_rules if set(each).isdisjoint("*?[")} - reserved
     match sorted(each for each in known if each.partition(":")[2] == name):
         case [host]:
@@ -115,7 +114,7 @@ def _find_host(context: Context, text: str) -> str:
 
 def _find_rule(context: Context, host: str) -> AccessRule:
     """Return the first access rule for ``host``. Raises UserError if it cannot log in."""
-    for rule in host_rules.get_portal(context).access.rules or [ALLOW_ALL]:
+    for rule in context.array.portal.access.rules or [ALLOW_ALL]:
         if rule.matches_name(host):
             return rule
     raise UserError(f"no access rule lets {host} log in; first run pairctl host add {host}")
@@ -217,7 +216,7 @@ def _at_site(step: str, activity: str, **option_types: type) -> Handler:
 
 async def _create(context: Context, arguments: Arguments) -> JsonObject:
     result = describe_snapshot(context.array, await create_snapshot(context.array, *take_names(arguments)))
-    replicas = [control.replica for control in find_controls(context.array, result["volumes"])]
+    replicas = [control.replica for control in context.array.volumes.list_controls(result["volumes"])]
     note = "is suspended, so the snapshot lacks what hosts have written to its P-VOL since"
     return result | {"notes": [f"pair {each.identity.name} {note}" for each in replicas if is_left_behind(each)]}
 
@@ -279,7 +278,7 @@ async def restore_snapshot(context: Context, arguments: Arguments) -> JsonObject
         await report_while(context, restore.wait(), lambda: _describe_progress(restore))
     except UserError as error:
         has_moved = any(each.replica.role is PairRole.P_VOL for each in s_vols)
-        if has_moved and not array.restores.find_unfinished(volumes[0]):
+        if has_moved and not array.snapshots.find_unfinished_restore(volumes[0]):
             raise UserError("; ".join((str(error), *await _settle_pairs(context, controls, s_vols, armed)))) from None
         raise
     notes = await _settle_pairs(context, controls, s_vols, armed)
@@ -299,8 +298,7 @@ def _describe_progress(restore: Restore) -> str:
 def _list_hosts(context: Context, volumes: Sequence[str]) -> list[str]:
     """Return the initiators, other than pairctl, that are logged in and may see any of ``volumes``."""
     array = context.array
-    assert array.portal is not None
-    luns = [find_unit(array, volume).lun for volume in volumes]
+    luns = [array.volumes.require(volume).unit.lun for volume in volumes]
     nexuses = [each.nexus for each in array.portal.logged_in if each.nexus and each.origin != context.origin]
     hosts = {each.initiator_name for each in nexuses if any(lun in array.server.visible_units(each) for lun in luns)}
     hosts.update(host for lun in luns for host in array.list_initiators(lun))
@@ -314,7 +312,7 @@ async def _list_hosts_for_peer(context: Context, arguments: Arguments) -> JsonOb
 
 async def _check_no_hosts(context: Context, volumes: Sequence[str]) -> None:
     """Raise UserError if a host is logged in here, or at a connected peer. No host can write at a disconnected one."""
-    config, replicas = context.array.config, [each.replica for each in find_controls(context.array, volumes)]
+    config, replicas = context.array.config, [each.replica for each in context.array.volumes.list_controls(volumes)]
     hosts = [f"{host} at {config.site_name}" for host in _list_hosts(context, volumes)]
     if pairs := [each.identity.name for each in replicas if each.is_connected and each.role is not PairRole.SMPL]:
         try:

@@ -61,7 +61,7 @@ async def set_witness(context: Context, arguments: Arguments) -> JsonObject:
             raise
     protection = await _wait_for_protection(context, peer)
     return {
-        "endpoints": sorted(context.array.witness.endpoints),
+        "endpoints": sorted(context.array.remote.witness.endpoints),
         "protected": [name for name, each in protection.items() if each is Protection.PROTECTED],
         "unprotected": {name: each.text for name, each in protection.items() if each is not Protection.PROTECTED},
     }

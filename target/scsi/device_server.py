@@ -97,7 +97,8 @@ class DeviceServer:
     """The device server for all logical units and I_T nexuses of one array.
 
     ``logical_units`` maps LUN to LU and may change at run time. ``target_iqn`` names the target device in VPD page 83h.
-    ``port_groups`` lists the target ports; the default is one port.
+    ``port_groups`` lists the target ports; the default is one port. ``manage`` executes a command for the
+    management LUN, or returns None if there is no such LUN.
     """
 
     def __init__(
@@ -106,6 +107,10 @@ class DeviceServer:
         *,
         target_iqn: str = "iqn.2026-11.org.pairvol:array",
         port_groups: TargetPortGroups | None = None,
+        faults: FaultInjector | None = None,
+        manage: Callable[[ScsiTask], TaskResult | None] = lambda task: None,
+        build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport("", "", "", 0, 0, (), ()),
+        audit_pair_control: PairControlAudit = lambda nexus, lu, command: lambda error: None,
     ) -> None:
         self.logical_units = logical_units
         self.private_luns: dict[int, str] = {}
@@ -120,13 +125,11 @@ class DeviceServer:
         self._admission = Admission(self.port_groups, self._masks)
         self._nexuses: set[ITNexus] = set()
         self.lun_identities = LunIdentities()
-        self.faults = FaultInjector()
-        self.audit_pair_control: PairControlAudit = lambda nexus, lu, command: lambda error: None
-        self.manage: Callable[[ScsiTask], TaskResult] | None = None  # executes the commands for the management LUN
+        self.faults = faults or FaultInjector()
+        self.audit_pair_control = audit_pair_control
+        self._manage = manage
         self.get_site_names: Callable[[], SiteNames] = SiteNames
-        self.build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport(
-            target_iqn, "", "", 0, 0, (), ()
-        )
+        self.build_report = build_report
 
     @property
     def command_rows(self) -> Sequence[CommandRow]:
@@ -282,8 +285,8 @@ class DeviceServer:
             lu.tasks.remove_stalled(task)  # a retried command is in the task set already
         if task.is_aborted:
             return TaskOutcome(ScsiStatus.BUSY)  # never sent, so the command must not consume a unit attention
-        if task.lun == MANAGEMENT_LUN and self.manage is not None:
-            return self.manage(task)
+        if task.lun == MANAGEMENT_LUN and (result := self._manage(task)) is not None:
+            return result
         return execute_without_unit(task, self.visible_units(task.nexus), self.build_report)
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:

@@ -31,12 +31,21 @@ _STORED_STATES = (SnapshotState.CREATING, SnapshotState.VALID, SnapshotState.RES
 class ArraySnapshots:
     """The snapshots of one array. ``clock`` returns the Unix time.
 
+    ``on_changed`` is called after a record has changed, or a volume has been detached. ``is_sanitizing`` returns True
+    for the name of a volume whose SANITIZE is running or has failed.
+
     A snapshot of a group has one record per volume, and is identified by their common number. The operations raise
     ``UserError`` for an invalid request, and ``VolumeError`` if the storage fails.
     """
 
     def __init__(
-        self, catalog: SnapshotCatalog, clock: Callable[[], float], sleep: Callable[[float], Awaitable[None]]
+        self,
+        catalog: SnapshotCatalog,
+        clock: Callable[[], float],
+        sleep: Callable[[float], Awaitable[None]],
+        *,
+        on_changed: Callable[[], None] = lambda: None,
+        is_sanitizing: Callable[[str], bool] = lambda volume: False,
     ) -> None:
         self._catalog = catalog
         self._clock = clock
@@ -50,11 +59,10 @@ class ArraySnapshots:
         self._save_lock = Lock()
         self._in_doubt: dict[tuple[int, str], SnapshotRecord] = {}  # the catalog may differ from _records here
         self._deletions: dict[tuple[int, str], Task[None]] = {}
-        self.on_changed: Callable[[], None] = lambda: None
-        """Called after a record has changed, or a volume has been detached."""
+        self._on_changed = on_changed
+        self._is_sanitizing = is_sanitizing
         self.on_invalidated: dict[str, Callable[[], None]] = {}
         """The function to call after snapshots of a volume have become INVALID, by volume name."""
-        self.is_sanitizing: Callable[[str], bool] = lambda volume: False
 
     def list_records(self, *, volume: str | None = None, number: int | None = None) -> list[SnapshotRecord]:
         """Return the records of a volume, of a snapshot, or all, oldest first. This includes deleted snapshots."""
@@ -65,6 +73,11 @@ class ArraySnapshots:
         """Return the record of one volume's snapshot, unless that has been deleted."""
         record = self._records.get((number, volume))
         return None if record is None or record.state.is_deleted else record
+
+    def find_unfinished_restore(self, volume: str) -> SnapshotRecord | None:
+        """Return the snapshot to which ``volume`` is partly restored, if any. Hosts must not use the volume then."""
+        records = self.list_records(volume=volume)
+        return next((each for each in records if each.kind is SnapshotKind.USER and each.is_restore_unfinished), None)
 
     def get_used_bytes(self, record: SnapshotRecord) -> int:
         """Return the space that a snapshot occupies, with the writes to its export. Older snapshots share its data."""
@@ -115,7 +128,7 @@ class ArraySnapshots:
         await self._stop_deletions(name)
         if name in self.volumes:
             volume = self.volumes.pop(name)
-            self.on_changed()
+            self._on_changed()
             await volume.chain.close()
 
     async def forget(self, name: str) -> None:
@@ -199,7 +212,7 @@ class ArraySnapshots:
             )
 
     def _check_not_sanitizing(self, volumes: Iterable[str]) -> None:
-        for volume in filter(self.is_sanitizing, volumes):
+        for volume in filter(self._is_sanitizing, volumes):
             raise UserError(
                 f"volume {volume}: a SANITIZE is in progress or has failed", fix="wait until one has succeeded"
             )
@@ -415,7 +428,7 @@ class ArraySnapshots:
         self._records |= {(record.number, record.volume): record for record in changed}
         for record in removed:
             del self._records[record.number, record.volume]
-        self.on_changed()
+        self._on_changed()
 
 
 async def _flush_in_turn(volumes: Iterable[Volume]) -> None:

@@ -1,58 +1,115 @@
-"""The record of the closed volumes that have snapshots, which detects a change or a rename meanwhile. [IO]
+"""Detection of volumes that were changed or renamed while the array did not serve them. [IO]
 
-A write that bypasses the array is not copied, and so changes the snapshots too. As in ``offline_changes``, the file's
-size and mtime are stored when it is closed, and deleted before the first write. After a crash, there is no comparison.
+A file that was restored from a backup has the same volume ID but older data, so a replica in it is rolled back. Any
+write that bypasses the array also changes the volume's snapshots, because nothing copies the old data.
+
+The size and mtime of such a file are therefore recorded when it is closed, and compared when it is opened. The record
+is deleted before the array itself changes the file, so there is no comparison after a crash. The record of a changed
+file remains until the array has stored the consequences.
 """
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+import os
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 from storage_model.volume import VolumeError
 from target.state.metadata_store import ClosedVolume, MetadataStore
-from target.state.offline_changes import is_unchanged, sync_and_stat
 from target.volumes.volume_identity import read_volume_id
 
-log = logging.getLogger("pairvol.snapshot")
+log = logging.getLogger("pairvol.array")
+
+_NS_PER_SECOND = 10**9
 
 
 class ClosedVolumes:
-    """The closed volumes by volume ID. A ``path`` is None unless the volume is a file."""
+    """The records of closed volumes, by volume ID. A ``path`` is None unless the volume is a regular file."""
 
     def __init__(self, store: MetadataStore) -> None:
         self._store = store
         self._closed = store.load_closed_volumes()
 
     def get_name(self, volume_id: str) -> str | None:
-        """Return the name under which a volume was last served."""
+        """Return the name under which a volume was last served, or None if it has no record."""
         return self._closed[volume_id].name if volume_id in self._closed else None
 
     def has_changed(self, volume_id: str, path: Path | None) -> bool:
+        """Return True if the file's size or mtime differs from its record."""
         closed = self._closed.get(volume_id)
-        return bool(path and closed and closed.stat and is_unchanged(path, closed.stat) is False)
+        return bool(path and closed and closed.stat and _is_unchanged(path, closed.stat) is False)
 
     @asynccontextmanager
-    async def opening(self, path: Path | None) -> AsyncIterator[None]:
-        """Accept the change that opening a file in the body makes: preallocation and growth update its mtime."""
-        volume_id = (read_volume_id(path) if path is not None and self._closed else None) or ""
-        was_unchanged = volume_id in self._closed and not self.has_changed(volume_id, path)
-        yield
-        if was_unchanged and self.has_changed(volume_id, path):
-            await self.record(self._closed[volume_id].name, volume_id, path)
+    async def allocating(self, name: str, path: Path) -> AsyncIterator[None]:
+        """Accept the preallocation or growth of a file in the body, which changes its mtime. Raises MediumFailure."""
+        volume_id = read_volume_id(path) if self._closed else None
+        unchanged = {
+            key: closed
+            for key, closed in self._closed.items()
+            if (key == volume_id or closed.name == name) and closed.stat and _is_unchanged(path, closed.stat)
+        }
+        await self._save({key: ClosedVolume(closed.name, None) for key, closed in unchanged.items()})
+        try:
+            yield
+        except asyncio.CancelledError:
+            unchanged.clear()  # a thread may still be changing the file
+            raise
+        finally:
+            for key, closed in unchanged.items():
+                await self.record(closed.name, key, path)
 
-    async def clear(self, name: str, volume_id: str) -> None:
-        """Durably delete the entries with this name or ID, before the first write. Raises MediumFailure."""
-        for key in [key for key, closed in self._closed.items() if key == volume_id or closed.name == name]:
-            await self._store.save_closed_volume(key, None)
-            del self._closed[key]
+    async def clear(self, volume_ids: Mapping[str, str]) -> None:
+        """Durably delete the records with these names (the keys) or IDs. Raises MediumFailure.
+
+        Call this before the first write to the volumes.
+        """
+        ids = set(volume_ids.values())
+        await self._save({key: None for key, closed in self._closed.items() if key in ids or closed.name in volume_ids})
 
     async def record(self, name: str, volume_id: str, path: Path | None) -> None:
-        """Store the entry of a volume, after its last write."""
-        closed = ClosedVolume(name, None if path is None else await asyncio.to_thread(sync_and_stat, path))
+        """Store the record of a volume after its last write, unless it still has one from an earlier close."""
+        if (earlier := self._closed.get(volume_id)) is not None and earlier.stat is not None:
+            return
+        closed = ClosedVolume(name, None if path is None else await asyncio.to_thread(_sync_and_stat, path))
         self._closed[volume_id] = closed
         try:
-            await self._store.save_closed_volume(volume_id, closed)
+            await self._store.save_closed_volumes({volume_id: closed})
         except VolumeError as error:
-            log.warning("volume %s: %s; the next start cannot detect a change that damages its snapshots", name, error)
+            log.warning("volume %s: %s; the next start cannot detect a modified or restored file", name, error)
+
+    async def _save(self, changes: Mapping[str, ClosedVolume | None]) -> None:
+        await self._store.save_closed_volumes(changes)
+        for volume_id, closed in changes.items():
+            if closed is None:
+                del self._closed[volume_id]
+            else:
+                self._closed[volume_id] = closed
+
+
+def _is_unchanged(path: Path, recorded: tuple[int, int]) -> bool | None:
+    """Return whether the file has the recorded size and mtime, or None if stat fails."""
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    size, mtime_ns = recorded
+    # Some archives and file systems truncate the mtime to seconds; moving a file is not a change.
+    return status.st_size == size and status.st_mtime_ns in (mtime_ns, mtime_ns - mtime_ns % _NS_PER_SECOND)
+
+
+def _sync_and_stat(path: Path) -> tuple[int, int] | None:
+    """Sync a file and return (size, mtime in ns), or None on error.
+
+    Volumes flush with fdatasync, which does not persist the mtime, so a power loss could otherwise revert it.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        try:
+            os.fsync(descriptor)
+            status = os.fstat(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return None
+    return status.st_size, status.st_mtime_ns

@@ -91,16 +91,12 @@ CREATE TABLE IF NOT EXISTS volume_file (
 CREATE TABLE IF NOT EXISTS snapshot (
     volume TEXT NOT NULL, number INTEGER NOT NULL, record TEXT NOT NULL, PRIMARY KEY (volume, number)
 ) STRICT;
--- The closed volumes that have snapshots. The size and mtime are NULL unless the volume is a file.
+-- The closed volumes that are replicas or have snapshots. The size and mtime are NULL unless the volume is a file.
 CREATE TABLE IF NOT EXISTS closed_volume (
     volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
 ) STRICT;
 -- Data that is never read: it tests the disk, and reserves space.
 CREATE TABLE IF NOT EXISTS scratch (id INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
--- The size and mtime of a pair's file at a clean shutdown; detects changes made while the array was stopped.
-CREATE TABLE IF NOT EXISTS file_stat (
-    pair TEXT PRIMARY KEY, size_bytes INTEGER NOT NULL, mtime_ns INTEGER NOT NULL
-) STRICT;
 """
 
 RESERVED_BYTES = 1 << 20
@@ -162,7 +158,7 @@ class ServedFile(NamedTuple):
 
 
 class ClosedVolume(NamedTuple):
-    """A closed volume that has snapshots. ``stat`` is its file's size in bytes and mtime in ns, if it has a file."""
+    """A closed replica, or volume with snapshots. ``stat`` is the size in bytes and mtime in ns of its file, if any."""
 
     name: str
     stat: tuple[int, int] | None
@@ -426,10 +422,14 @@ class MetadataStore:
         except ValueError as error:
             raise self._unreadable_error(f"the metadata of pair {name}", error) from None
 
-    def load_known_pairs(self) -> dict[str, StoredPair]:
-        """Return all stored pairs that are not SMPL, by name, whether or not they are still configured."""
+    def load_known_pairs(self, only: str | None = None) -> dict[str, StoredPair]:
+        """Return all stored pairs that are not SMPL, by name, whether or not they are still configured.
+
+        ``only`` restricts the result to the pair with that name.
+        """
         known = {}
-        rows = self._fetch_all("SELECT name, record, parameters FROM pair WHERE parameters IS NOT NULL")
+        query = "SELECT name, record, parameters FROM pair WHERE parameters IS NOT NULL"
+        rows = self._fetch_all(query) if only is None else self._fetch_all(f"{query} AND name = ?", only)
         for name, record, parameters in rows:
             try:
                 pair, original = self._decode_record(name, record), PairParameters.decode(parameters)
@@ -523,20 +523,6 @@ class MetadataStore:
         """Durably delete the entry of a backing store. Raises MediumFailure."""
         await self._execute("the list of volume files", "DELETE FROM volume_file WHERE file = ?", (file,))
 
-    def load_file_stats(self) -> dict[str, tuple[int, int]]:
-        """Return (size in bytes, mtime in ns) of each pair's file at the last clean shutdown, by pair name."""
-        rows = self._fetch_all("SELECT pair, size_bytes, mtime_ns FROM file_stat")
-        return {str(pair): (int(size), int(written)) for pair, size, written in rows}
-
-    async def save_file_stats(self, file_stats: Mapping[str, tuple[int, int] | None]) -> None:
-        """Durably store (size, mtime) by pair name. None deletes the entry. Raises MediumFailure."""
-        statements: list[_Statement] = [("DELETE FROM file_stat WHERE pair = ?", (pair,)) for pair in file_stats]
-        statements += [
-            ("INSERT INTO file_stat VALUES (?, ?, ?)", (pair, *known)) for pair, known in file_stats.items() if known
-        ]
-        if statements:
-            await self._execute_all("the size and mtime of paired volume files", statements)
-
     def load_snapshots(self) -> list[SnapshotRecord]:
         """Return the records of all snapshots (``SnapshotCatalog``). Raises UserError."""
         try:
@@ -552,18 +538,20 @@ class MetadataStore:
         await self._execute_all("the list of snapshots", statements)
 
     def load_closed_volumes(self) -> dict[str, ClosedVolume]:
-        """Return the closed volumes that have snapshots, by volume ID."""
+        """Return the records of the closed volumes, by volume ID."""
         rows = self._fetch_all("SELECT volume_id, name, size_bytes, mtime_ns FROM closed_volume")
         return {key: ClosedVolume(name, None if size is None else (size, mtime)) for key, name, size, mtime in rows}
 
-    async def save_closed_volume(self, volume_id: str, closed: ClosedVolume | None) -> None:
-        """Durably store the entry of a closed volume, or delete it if None. Raises MediumFailure."""
-        what = "the mtime of a volume with snapshots"
-        if closed is None:
-            await self._execute(what, "DELETE FROM closed_volume WHERE volume_id = ?", (volume_id,))
-        else:
-            row = volume_id, closed.name, *(closed.stat or (None, None))
-            await self._execute(what, "REPLACE INTO closed_volume VALUES (?, ?, ?, ?)", row)
+    async def save_closed_volumes(self, changes: Mapping[str, ClosedVolume | None]) -> None:
+        """Durably store the records of closed volumes, by volume ID. None deletes one. Raises MediumFailure."""
+        statements: list[_Statement] = [
+            ("DELETE FROM closed_volume WHERE volume_id = ?", (key,))
+            if closed is None
+            else ("REPLACE INTO closed_volume VALUES (?, ?, ?, ?)", (key, closed.name, *(closed.stat or (None, None))))
+            for key, closed in changes.items()
+        ]
+        if statements:
+            await self._execute_all("the mtime of a closed volume", statements)
 
     def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""

@@ -57,7 +57,7 @@ class IscsiArray:
         """The URL of each volume at the first port, as ``iscsi://HOST:PORT/TARGET/LUN`` for libiscsi and QEMU."""
 
     async def _start(self, config: ArrayConfig) -> None:
-        self.array = Array(config)
+        self.array = Array.open(config, self._testbed.faults)
         """The underlying ``Array``. It is not thread-safe; use it only from :attr:`thread`."""
         self._testbed.attach(self.array)
         await self.array.start()

@@ -96,6 +96,7 @@ class FileVolume:
         thin: bool,
         volume_id: str,
         workers: WorkerThreads | None = None,
+        free_space: Callable[[int], None] | None = None,
     ) -> None:
         self._descriptor = descriptor
         self.path = path
@@ -127,7 +128,7 @@ class FileVolume:
         self._flushes = SharedFlushes(self, self._flush_disk, monotonic)
         self.needs_first_flush = False
         """True until a flush has shown whether the previous process's writes have reached the disk."""
-        self.free_space: Callable[[int], None] | None = None
+        self.free_space = free_space
         """Called with the device ID if the file system is full, before the write is repeated. Blocks, in any thread."""
 
     @classmethod
@@ -139,6 +140,7 @@ class FileVolume:
         create: bool = False,
         read_only: bool = False,
         thin: bool = True,
+        free_space: Callable[[int], None] | None = None,
     ) -> "FileVolume":
         """Open the file at ``path``, creating it if ``create`` is set, and lock it against other arrays.
 
@@ -163,7 +165,7 @@ class FileVolume:
         except BaseException:
             os.close(descriptor)
             raise
-        volume = cls(descriptor, path, size_bytes, block_length, read_only, thin, volume_id)
+        volume = cls(descriptor, path, size_bytes, block_length, read_only, thin, volume_id, free_space=free_space)
         if not read_only and (not new or is_block_device(path)):
             volume._track_inherited_writes()
         return volume

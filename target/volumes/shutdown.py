@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 
-from storage_model.volume import Volume, VolumeError
+from storage_model.volume import VolumeError
 
 log = logging.getLogger("pairvol.array")
 
@@ -14,18 +14,16 @@ _MAX_PARALLEL_CLOSES = 16
 _SLOW_CLOSE_SECONDS = 2.0
 
 
-async def close_volumes(
-    volumes: Mapping[str, Volume], close_one: Callable[[str], Coroutine[None, None, None]] | None = None
-) -> set[str]:
-    """Close all volumes in parallel, and return the names of those that closed without error.
+async def close_volumes(volumes: Mapping[str, Callable[[], Coroutine[None, None, None]]]) -> set[str]:
+    """Run the close function of each volume in parallel, and return the names of those that closed without error.
 
-    ``close_one``, if given, closes the volume with a name. If a disk hangs, log a warning and keep waiting for it.
+    If a disk hangs, log a warning and keep waiting for it.
     """
     slots, closed = asyncio.Semaphore(_MAX_PARALLEL_CLOSES), set[str]()
 
-    async def close(name: str, volume: Volume) -> None:
+    async def close(name: str) -> None:
         async with slots:  # a hung volume gives up its slot after the timeout
-            closing = asyncio.create_task(volume.close() if close_one is None else close_one(name))
+            closing = asyncio.create_task(volumes[name]())
             await asyncio.wait([closing], timeout=_SLOW_CLOSE_SECONDS)
         try:
             await closing
@@ -33,7 +31,7 @@ async def close_volumes(
         except VolumeError as error:
             log.error("volume %s: close failed at shutdown: %s", name, error)
 
-    tasks = [asyncio.create_task(close(name, volume)) for name, volume in volumes.items()]
+    tasks = [asyncio.create_task(close(name)) for name in volumes]
     if tasks and (await asyncio.wait(tasks, timeout=_SLOW_CLOSE_SECONDS))[1]:
         names = ", ".join(name for name in volumes if name not in closed)
         log.warning("shutdown: waiting for the disk of volume %s; send the signal again to exit without it", names)

@@ -8,14 +8,10 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from operator import attrgetter
 from random import Random
-from typing import Any, NoReturn
-from unittest.mock import patch
+from typing import Any, NoReturn, cast
 
 import initiator_shim.portal
-import target.array.array
-import target.array.pair_factory
 import target.array.peer
 import target.iscsi.transport
 import target.runtime.memory_tuning
@@ -25,16 +21,17 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.backends import Backends
+from target.array.backends import Backend, BackingStore
 from target.array.health import HealthMonitor
+from target.array.storage import Storage
 from target.configuration.config import ArrayConfig
+from target.configuration.credentials import load_secrets
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.events.history import EventHistory
-from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.replication.control.control import PairControl
 from target.replication.replica import active_extents, dirty_regions
@@ -93,20 +90,14 @@ def _boot_id() -> str:
 
 
 @contextmanager
-def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
+def substituted(random: Random) -> Iterator[None]:
     """Replace the product's non-injected dependencies with simulated ones, and reduce a random set of limits."""
     parts: list[tuple[Any, str, Any]] = [
-        (target.array.pair_factory, "BitmapFile", SimulatedBitmapFile),
-        (target.array.pair_factory, "persistent_volume_id", attrgetter("volume_id")),
-        (target.array.array, "persistent_volume_id", attrgetter("volume_id")),
-        (target.array.array, "get_volume_id", attrgetter("volume_id")),
-        (target.array.array, "load_witness", lambda config, other: etcd.seen_by(config.endpoints[0].host)),
         (target.array.peer, "read_boot_id", _boot_id),
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
         (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
         (EventHistory, "open", lambda self, state_dir, site: None),  # its files would be real
-        (IscsiPortal, "start_admin_socket", lambda self, path: asyncio.sleep(0)),
         (GroupCommit, "enqueue", _without_merging),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
         (secrets, "token_bytes", random.randbytes),
@@ -121,41 +112,26 @@ def substituted(random: Random, etcd: SimulatedEtcd) -> Iterator[None]:
         yield
 
 
-class _SimulatedBackends(Backends):
-    """The factory for backing stores, which opens volumes on a simulated disk."""
+class _SimulatedStorage(Storage):
+    """The volumes, side files and state directory of a simulated machine."""
 
-    def __init__(self, machine: "SimulatedArray") -> None:
-        super().__init__()
+    def __init__(self, config: ArrayConfig, machine: "SimulatedArray") -> None:
+        super().__init__(config, machine.state.open_metadata(config.serial))
         self._machine = machine
 
-    async def open(self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None = None) -> Any:
+    async def open_backend(self, config: VolumeConfig, *_: object) -> Backend:
         assert config.size_bytes is not None
         disk = self._machine.disk
         if config.name not in disk.volumes:
             volume_id = self._machine.new_volume_id()
             disk.volumes[config.name] = SimulatedVolume(disk, config.name, config.size_bytes, volume_id)
-        return disk.volumes[config.name]
+        return Backend(cast(BackingStore, disk.volumes[config.name]), disk.volumes[config.name].volume_id)
 
+    async def open_side_files(self, config: VolumeConfig, backend: Backend) -> SimulatedSideFiles:
+        return SimulatedSideFiles(self._machine.side_files, config.name)
 
-class _Composed(Array):
-    """The real ``Array``, with a simulated state directory and simulated volumes."""
-
-    def __init__(self, config: ArrayConfig, machine: "SimulatedArray") -> None:
-        super().__init__(config)
-        self._backends = _SimulatedBackends(machine)
-        self._simulated_state = machine.state
-        self._side_files = machine.side_files
-
-    def _open_state(self) -> None:
-        store = self._simulated_state.open_metadata(self._config.serial)
-        self._state_dir = None  # there is no directory to create and lock
-        with patch.object(target.array.array, "MetadataStore", lambda *_, **__: store):
-            super()._open_state()
-        self._state_dir = self._simulated_state.as_path()
-        vars(self.filters)["open_side_files"] = self._open_side_files
-
-    async def _open_side_files(self, config: VolumeConfig, store: object) -> SimulatedSideFiles:
-        return SimulatedSideFiles(self._side_files, config.name)
+    def open_bitmap(self, pair: str) -> Any:
+        return SimulatedBitmapFile(self._machine.state, f"{pair}.bitmap", self.metadata.watchdog)
 
 
 @dataclass(frozen=True)
@@ -170,7 +146,7 @@ class Image:
 class SimulatedArray:
     """A machine with volumes and a state directory, on which an array process can be started and killed."""
 
-    def __init__(self, name: str, network: Network, features: Features) -> None:
+    def __init__(self, name: str, network: Network, features: Features, etcd: SimulatedEtcd) -> None:
         self.name = name
         self.serial = SERIALS[name]
         self.peer = next(other for other in SERIALS if other != name)
@@ -183,9 +159,10 @@ class SimulatedArray:
         self.process: Process | None = None
         self.crashed: Callable[[], None] = lambda: None
         """Called after a crash or a power loss has changed the disks."""
-        self._array: _Composed | None = None
+        self._array: Array | None = None
         self._is_serving = False
         self._network = network
+        self._etcd = etcd
 
     @property
     def peer_connection(self) -> target.array.peer.Peer | None:
@@ -218,8 +195,10 @@ class SimulatedArray:
         """Start the array, retrying after errors as a supervisor would."""
         while True:
             await self.state.device.wait(0.001)
-            self._array = _Composed(self._config(), self)
+            config = self._config()
             try:
+                witness = self._etcd.seen_by(self.name) if config.witness else None
+                self._array = Array(config, _SimulatedStorage(config, self), load_secrets(config), witness)
                 await self._array.start()
             except (UserError, VolumeError) as error:
                 self._array = None
@@ -237,7 +216,7 @@ class SimulatedArray:
     async def stop(self) -> None:
         """Stop the array as SIGTERM does, and kill it if that takes too long."""
         array, process, self._is_serving = self._array, self.process, False
-        if array is not None and array.portal is not None and process is not None:
+        if array is not None and array.portal.groups and process is not None:
             stopping = process.start(array.stop(gracefully=True))
             if (await asyncio.wait([stopping], timeout=_STOP_TIMEOUT_SECONDS))[0]:
                 stopping.result()

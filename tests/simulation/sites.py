@@ -26,7 +26,7 @@ class Sites:
         self.order = WriteOrder(self.loop.now)
         self.wall_offset = 1.7e9
         self.etcd = SimulatedEtcd(self.network, random, self.journal)
-        a, b = (SimulatedArray(name, self.network, features) for name in SERIALS)
+        a, b = (SimulatedArray(name, self.network, features, self.etcd) for name in SERIALS)
         self.arrays = a, b
         self.images = Images(self.journal, self.arrays, self.order, Random(f"power losses of {seed}"))
         self.link = self.network.path(a.name, b.name), self.network.path(b.name, a.name)

@@ -11,9 +11,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from random import Random
-from typing import Any, cast
+from typing import Any
 from unittest.mock import patch
 
 import target.state.metadata_store
@@ -159,13 +158,6 @@ class SimulatedStateDirectory:
         for database in (self._database, *self._backups):
             sqlite3.Connection.close(database)
 
-    def as_path(self) -> Path:
-        """Return a stand-in for the directory's path, which the array uses only to name its bitmap files."""
-        return cast(Path, self)
-
-    def __truediv__(self, name: str) -> tuple["SimulatedStateDirectory", str]:
-        return self, name
-
 
 @dataclass(frozen=True)
 class _Save:
@@ -239,8 +231,8 @@ class _MetadataThread:
 class SimulatedBitmapFile:
     """A simulated ``target.volumes.bitmap_file.BitmapFile``."""
 
-    def __init__(self, path: tuple[SimulatedStateDirectory, str], watchdog: StateWatchdog) -> None:
-        self._directory, self._name = path
+    def __init__(self, directory: SimulatedStateDirectory, name: str, watchdog: StateWatchdog) -> None:
+        self._directory, self._name = directory, name
         self._watchdog = watchdog
         self._writer = _Writer(self._directory, 0.001)
 

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-import target.array.pair_factory
+import target.array.peer
 from scripts.harness.processes import ROOT
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch, PairRecord
@@ -351,7 +351,7 @@ def test_seed_gives_same_digest_regardless_of_earlier_runs() -> None:
 
 def surroundings() -> tuple[object, ...]:
     descriptors = len(os.listdir("/proc/self/fd"))
-    return time.time, time.monotonic, vars(target.array.pair_factory)["BitmapFile"], descriptors
+    return time.time, time.monotonic, vars(target.array.peer)["read_boot_id"], descriptors
 
 
 def test_run_restores_patched_globals_and_leaks_no_descriptors() -> None:

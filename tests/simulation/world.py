@@ -43,7 +43,7 @@ def run_seed(
         await (script(cluster) if script and isinstance(cluster, StretchedCluster) else cluster.inject_faults())
         await cluster.finish()
 
-    with substituted(sites.random, sites.etcd), checking_promises(sites), surroundings(sites, seed, verbose=verbose):
+    with substituted(sites.random), checking_promises(sites), surroundings(sites, seed, verbose=verbose):
         run_until_violation(sites, scenario())
     return Result(
         seed,

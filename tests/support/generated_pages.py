@@ -83,7 +83,7 @@ def _metrics() -> str:
     """Return a table of the metrics that a running array with pairs exports."""
     with TemporaryDirectory() as directory, closing(ArrayPair(Path(directory))) as pair:
         array = pair.a.array
-        array.witness.endpoint_errors["http://192.0.2.9:2379"] = ""  # a family shows its labels only in a sample
+        array.remote.witness.endpoint_errors["http://192.0.2.9:2379"] = ""  # a family shows its labels only in a sample
         status = pair.a.thread.call(lambda: build_status(array))
         status["health"]["sites"][0] |= {
             "file_systems": [{"path": "/", "total_bytes": 1, "free_bytes": 1}],

@@ -25,7 +25,7 @@ def make_config(directory: Path, sections: str = FILE, *, state: str | None = "s
 
 @asynccontextmanager
 async def running(directory: Path, sections: str = FILE, *, state: str | None = "state") -> AsyncIterator[Array]:
-    array = Array(make_config(directory, sections, state=state))
+    array = Array.open(make_config(directory, sections, state=state))
     await array.start()
     try:
         yield array

@@ -26,7 +26,11 @@ class Bench:
         )
 
     async def start(self) -> None:
-        self.snapshots = ArraySnapshots(self.catalog, lambda: 0.0, lambda _: asyncio.sleep(0))
+        self.changed = asyncio.Event()
+        """Set after a record has changed."""
+        self.snapshots = ArraySnapshots(
+            self.catalog, lambda: 0.0, lambda _: asyncio.sleep(0), on_changed=self.changed.set
+        )
         self.volume = await self.snapshots.attach("v", self.disk, self.store)
 
     async def create(self, name: str) -> int:

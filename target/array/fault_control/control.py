@@ -21,11 +21,9 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import SETTABLE_STATES, AccessState
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.snapshots.scope import check_no_operation
 from target.faults.history import RequestHistory
 from target.faults.injector import FaultInjector, Timer
 from target.faults.write_cache import WriteCache, add_write_cache
-from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.scsi.unit.logical_unit import LogicalUnit
 
@@ -52,8 +50,8 @@ class Testbed:
         self._power_return: asyncio.Task[None] | None = None
 
     def attach(self, array: Array) -> None:
-        """Control ``array``, which has not started yet."""
-        self.array, array.server.faults = array, self.faults
+        """Control ``array``, which was constructed with :attr:`faults` and has not started yet."""
+        self.array = array
 
     def start(self) -> None:
         """Prepare the array, which has just started."""
@@ -72,11 +70,6 @@ class Testbed:
         if self.faults.history is None:
             raise UserError("the array does not record its requests", fix="omit record=False")
         return self.faults.history
-
-    @property
-    def _portal(self) -> IscsiPortal:
-        assert self.array.portal is not None, "the array has started"
-        return self.array.portal
 
     # The FaultEnvironment protocol documents the following methods.
 
@@ -97,12 +90,12 @@ class Testbed:
         return asyncio.get_running_loop().call_later(seconds, callback)
 
     def uses_digest(self, nexus: ITNexus, digest: str) -> bool:
-        if (session := self._portal.find_session(nexus)) is None:
+        if (session := self.array.portal.find_session(nexus)) is None:
             return False
         return session.parameters.header_digest if digest == "header" else session.parameters.data_digest
 
     def reset_connection(self, nexus: ITNexus) -> None:
-        if (session := self._portal.find_session(nexus)) is not None:
+        if (session := self.array.portal.find_session(nexus)) is not None:
             session.reset()
 
     def cut_power(self, seconds: float | None, seed: int | None) -> None:
@@ -174,7 +167,7 @@ class Testbed:
         config = next((volume for volume in self.array.config.volumes if volume.lun == lun), None)
         if config is None:
             raise UserError(f"LUN {lun} is offline; the array's log has the reason")
-        await self.array.grow_volume(config, size_bytes)
+        await self.array.volumes[config.name].grow(size_bytes)
 
     def check_port(self, port: int) -> None:
         if port not in self.array.server.port_groups:
@@ -184,7 +177,7 @@ class Testbed:
     def get_address(self, port: int) -> str:
         """Return the ``host:port`` of a target port's first portal."""
         self.check_port(port)
-        return self._portal.groups[port].addresses[0]
+        return self.array.portal.groups[port].addresses[0]
 
     def get_alua(self, port: int) -> str:
         self.check_port(port)
@@ -200,12 +193,12 @@ class Testbed:
     def redirect(self, port: int, address: str) -> None:
         """Redirect the logins at a port to ``host:port``, and ask its sessions to log out. "" ends the redirection."""
         self.check_port(port)
-        self._portal.redirect(port, address and parse_portal(address))
+        self.array.portal.redirect(port, address and parse_portal(address))
 
     def accept_target_name(self, name: str) -> None:
         """Accept logins for another target's name, which initiators keep when they are redirected here."""
-        target = self._portal.target
-        self._portal.target = replace(target, other_names=target.other_names | {name})
+        target = self.array.portal.target
+        self.array.portal.target = replace(target, other_names=target.other_names | {name})
 
     def set_port_down(self, port: int, is_down: bool) -> None:
         """Reset the connections of a port and every new one, or accept connections again."""
@@ -213,14 +206,14 @@ class Testbed:
         (self._down_ports.add if is_down else self._down_ports.discard)(port)
         log.info("port %d: %s", port, "down" if is_down else "up")
         self._update_portal()
-        self._portal.reset_connections(self._down_ports, "injected fault: the port is down")
+        self.array.portal.reset_connections(self._down_ports, "injected fault: the port is down")
 
     async def ping(self, seconds: float, host: str | None = None) -> bool:
         """Send a NOP-In to the sessions of ``host``, or to all, and close those that do not reply within ``seconds``.
 
         Return True if all have replied.
         """
-        nexuses = {session: session.nexus for session in self._portal.logged_in if session.nexus is not None}
+        nexuses = {session: session.nexus for session in self.array.portal.logged_in if session.nexus is not None}
         sessions = [each for each, nexus in nexuses.items() if host is None or matches_host(host, nexus.initiator_name)]
         if not sessions:
             raise UserError(f"ping: {_describe_no_host(host)}")
@@ -228,7 +221,9 @@ class Testbed:
 
     async def drop_sessions(self) -> None:
         """Reset all connections, and wait until their sessions have ended."""
-        await _wait_closed(self._portal.reset_connections(self._portal.groups, "injected fault (drop_sessions)"))
+        await _wait_closed(
+            self.array.portal.reset_connections(self.array.portal.groups, "injected fault (drop_sessions)")
+        )
 
     async def power_off(self, seed: int | None = None) -> None:
         """Cut the power until :meth:`restart`, and wait until the volatile state is gone."""
@@ -276,7 +271,7 @@ class Testbed:
             raise UserError(f"no snapshot {number}: it was deleted, or never taken")
         if problem := next((each.problem for each in records if each.problem), ""):
             raise UserError(f"snapshot {number} is invalid: {problem}")
-        check_no_operation(self.array, [each.volume for each in records])
+        self.array.volumes.check_no_operation(each.volume for each in records)
 
     def _check_standalone(self, operation: str) -> None:
         for unit in self.array.units.values():
@@ -285,7 +280,7 @@ class Testbed:
 
     def _add_write_caches(self) -> None:
         """Give each unshared LU a write cache, now and when a reload changes the LUs."""
-        self.array.on_unit_changed = self._add_write_caches
+        self.faults.emulates_write_cache = True
         for unit in self.array.units.values():
             if unit.coordinator is None and not isinstance(unit.volume, WriteCache):
                 unit.volume = add_write_cache(unit.volume)
@@ -296,7 +291,7 @@ class Testbed:
         if self._is_powered:
             self._is_powered = False
             self._update_portal()
-            connections = self._portal.reset_connections(self._portal.groups, reason)
+            connections = self.array.portal.reset_connections(self.array.portal.groups, reason)
             self._power_loss = asyncio.create_task(self._lose_state(connections, reason, loses_cache, seed))
 
     async def _lose_state(
@@ -333,7 +328,7 @@ class Testbed:
         log.info("simulated power on: accepting connections")
 
     def _update_portal(self) -> None:
-        self._portal.down_groups = set(self._down_ports if self._is_powered else self._portal.groups)
+        self.array.portal.down_groups = set(self._down_ports if self._is_powered else self.array.portal.groups)
 
 
 async def _ping_session(session: PortalConnection, seconds: float) -> bool:

@@ -6,18 +6,20 @@ so an export ends as soon as its snapshot is invalid or its volume is closed.
 
 import logging
 from asyncio import Lock
-from collections.abc import Collection, Iterator, Sequence
-from typing import NamedTuple, Protocol
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotExport, SnapshotRecord
 from storage_model.volume import Buffer, Extent, MediumFailure, Volume
-from target.configuration.config import ArrayConfig
 from target.configuration.volumes import VolumeConfig
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import ExportOverlay, SnapshotLost, VolumeSnapshots
+
+if TYPE_CHECKING:
+    from target.array.served_volume import ServedVolume
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -99,27 +101,6 @@ class ExportedVolume:
         self.end()
 
 
-class Decrypt(Protocol):
-    """A function that decrypts ``volume`` with the key of the volume ``name``, if that is ``encrypted``."""
-
-    def __call__(self, name: str, volume: Volume, *, encrypted: bool) -> Volume: ...
-
-
-class ExportingArray(Protocol):
-    """The parts of an array that its exports depend on. ``units`` has the LUs of its volumes."""
-
-    units: dict[int, LogicalUnit]
-
-    @property
-    def config(self) -> ArrayConfig: ...
-
-    @property
-    def server(self) -> DeviceServer: ...
-
-    @property
-    def snapshots(self) -> ArraySnapshots: ...
-
-
 class _Source(NamedTuple):
     """Everything that the LU of an export depends on."""
 
@@ -128,16 +109,27 @@ class _Source(NamedTuple):
 
 
 class SnapshotExports:
-    """The exports of ``array``. This class adds them to ``units``, the LUs of the array's device server."""
+    """The exports of the ``snapshots`` of ``volumes``. Call :meth:`update` after a snapshot record has changed.
 
-    def __init__(self, array: ExportingArray, units: dict[int, LogicalUnit], decrypt: Decrypt) -> None:
-        self._array, self._snapshots, self._server = array, array.snapshots, array.server
+    ``volume_units`` has the LUs of the array's volumes. This class adds its own to ``units``, the LUs of ``server``.
+    """
+
+    def __init__(
+        self,
+        volumes: Mapping[str, "ServedVolume"],
+        volume_units: Mapping[int, LogicalUnit],
+        snapshots: ArraySnapshots,
+        server: DeviceServer,
+        units: dict[int, LogicalUnit],
+    ) -> None:
+        self._volumes = volumes
+        self._volume_units = volume_units
+        self._snapshots = snapshots
+        self._server = server
         self._units = units
-        self._decrypt = decrypt
         self._served: dict[_Source, ExportedVolume] = {}
         self.lock = Lock()
         """Held by the commands that export and unexport, so that they do not choose the same LUNs."""
-        self._snapshots.on_changed = self.update
 
     def list_luns(self) -> dict[int, SnapshotRecord]:
         """Return the exported snapshots by LUN, including those that are not served at the moment."""
@@ -148,7 +140,7 @@ class SnapshotExports:
 
     def choose_luns(self, count: int, avoided: Collection[int]) -> list[int]:
         """Return ``count`` ascending LUNs that are free and not ``avoided``. Raises UserError."""
-        used = {*avoided, *self.list_luns(), *self._array.units}
+        used = {*avoided, *self.list_luns(), *self._volume_units}
         free = [lun for lun in range(1, HIGHEST_EXPORT_LUN + 1) if lun not in used]
         if len(free) < count:
             raise UserError(
@@ -169,46 +161,42 @@ class SnapshotExports:
 
     def update(self) -> None:
         """Add and remove LUs, so that every export that can be served is."""
-        wanted = {source: (record, config) for source, record, config in self._list_servable()}
+        wanted = dict(self._list_servable())
         for source in [each for each in self._served if each not in wanted]:
             self._served.pop(source).end()
             del self._units[source.export.lun]
             self._server.on_inventory_changed(source.export.lun)
             del self._server.private_luns[source.export.lun]
             log.info("LUN %d: no longer exported to %s", source.export.lun, source.export.host)
-        for source, (record, config) in wanted.items():
+        for source, record in wanted.items():
             if source not in self._served:
-                self._serve(source, record, config)
+                self._serve(source, record)
 
-    def _list_servable(self) -> Iterator[tuple[_Source, SnapshotRecord, VolumeConfig]]:
-        if not (exported := self.list_luns()):
-            return
-        configs = {volume.name: volume for volume in self._array.config.volumes}
-        for lun, record in exported.items():
-            volume, export = self._snapshots.volumes.get(record.volume), record.export
-            if volume is None or export is None or record.volume not in configs:
+    def _list_servable(self) -> Iterator[tuple[_Source, SnapshotRecord]]:
+        for lun, record in self.list_luns().items():
+            volume, export = self._volumes.get(record.volume), record.export
+            if volume is None or export is None or self._volume_units.get(volume.config.lun) is not volume.unit:
                 continue
-            if lun in self._array.units:  # the configuration was edited while the array was stopped
+            if lun in self._volume_units:  # the configuration was edited while the array was stopped
                 continue
-            if not export.is_writable or volume.chain.overlays.get(record.number) is not None:
-                yield _Source(export, volume.chain), record, configs[record.volume]
+            if not export.is_writable or volume.filter.chain.overlays.get(record.number) is not None:
+                yield _Source(export, volume.filter.chain), record
 
-    def _serve(self, source: _Source, record: SnapshotRecord, config: VolumeConfig) -> None:
-        export, snapshots = source
-        block_length = self._snapshots.volumes[record.volume].block_length
-        volume = ExportedVolume(record, block_length, snapshots, snapshots.overlays.get(record.number))
+    def _serve(self, source: _Source, record: SnapshotRecord) -> None:
+        (export, snapshots), origin = source, self._volumes[record.volume]
+        volume = ExportedVolume(record, origin.filter.block_length, snapshots, snapshots.overlays.get(record.number))
         self._served[source] = volume
         self._server.private_luns[export.lun] = export.host
         unit = self._units[export.lun] = LogicalUnit(
             export.lun,
-            BasicVolume(self._decrypt(config.name, volume, encrypted=config.encrypted)),
+            BasicVolume(origin.backend.decrypt(volume)),
             make_export_identity(export),
             write_protected=not export.is_writable,
-            physical_block_length=config.physical_block_length,
+            physical_block_length=origin.config.physical_block_length,
         )
         unit.is_snapshot = True
         self._server.on_inventory_changed(export.lun)
-        log.info("snapshot %s of volume %s: exported to %s as LUN %d", record.name, config.name, export.host, unit.lun)
+        log.info("snapshot %s of volume %s: exported to %s as LUN %d", record.name, origin.name, export.host, unit.lun)
 
 
 def make_export_identity(export: SnapshotExport) -> UnitIdentity:

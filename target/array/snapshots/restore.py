@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
-from target.array.snapshots.scope import ServedVolumes, check_no_operation, find_controls, find_unit
+from target.array.volumes import ServedVolumes
 
 if TYPE_CHECKING:
     from target.array.snapshots.pairs import RestoredPairs
@@ -54,16 +54,12 @@ class Restore:
 class Restores:
     """The restores of one array. Each runs as a task, and starts the resync of its pairs when it has ended."""
 
-    def __init__(self, array: ServedVolumes) -> None:
-        self._array = array
+    def __init__(self, volumes: ServedVolumes) -> None:
+        self._volumes = volumes
+        self._snapshots = volumes.snapshots
         self.running: dict[int, Restore] = {}
         """The running restores, by snapshot number."""
         self._resyncs: dict[frozenset[object], asyncio.Task[None]] = {}  # by pairs; they may wait for the peer
-
-    def find_unfinished(self, volume: str) -> SnapshotRecord | None:
-        """Return the snapshot to which ``volume`` is partly restored, if any. Hosts must not use the volume then."""
-        records = self._array.snapshots.list_records(volume=volume)
-        return next((each for each in records if each.kind is SnapshotKind.USER and each.is_restore_unfinished), None)
 
     def start(
         self, records: Sequence[SnapshotRecord], check_hosts: Callable[[], Awaitable[None]] = _allow_hosts
@@ -83,20 +79,20 @@ class Restores:
 
     def resume(self) -> None:
         """Continue the restores that a crash or an error has interrupted. The pairs must have been started."""
-        for record in filter(None, map(self.find_unfinished, self._array.snapshots.volumes)):
+        for record in filter(None, map(self._snapshots.find_unfinished_restore, self._snapshots.volumes)):
             try:
-                self.start(self._array.snapshots.list_records(number=record.number))
+                self.start(self._snapshots.list_records(number=record.number))
             except UserError as error:
                 log.error("volume %s: not ready, because its restore is unfinished: %s", record.volume, error)
 
     async def abandon(self, records: Sequence[SnapshotRecord]) -> None:
         """Delete a snapshot that became invalid during its restore, and release its half-restored volumes."""
         volumes = [record.volume for record in records]
-        units = [find_unit(self._array, volume) for volume in volumes]
+        units = [self._volumes.require(volume).unit for volume in volumes]
         if records[0].number in self.running:
             raise UserError(f"snapshot {records[0].name} is being restored", fix="wait until that has ended")
         await self.find_pairs(volumes).mark_damaged()
-        await self._array.snapshots.delete(records[0].number, wait=False)
+        await self._snapshots.delete(records[0].number, wait=False)
         for unit in units:
             unit.is_restoring = False
         log.warning("volume %s: restore abandoned; the data is a mix of two points in time", ", ".join(volumes))
@@ -113,14 +109,13 @@ class Restores:
         """Return the pairs that a restore of ``volumes`` affects. Raises UserError."""
         from target.array.snapshots.pairs import RestoredPairs  # see import_deferred_modules
 
-        restored, peer = find_controls(self._array, volumes), self._array.peer
+        restored = self._volumes.list_controls(volumes)
         if len({id(each.group) for each in restored}) > 1:
             raise UserError(
                 "the volumes of the snapshot are now in different groups", fix="export it, and copy its data"
             )
-        group = (
-            [each for each in peer.controls.values() if each.group is restored[0].group] if peer and restored else []
-        )
+        controls = self._volumes.list_controls(self._volumes.keys())
+        group = [each for each in controls if restored and each.group is restored[0].group]
         return RestoredPairs(restored, group)
 
     def _check_snapshot(self, records: Sequence[SnapshotRecord]) -> None:
@@ -135,21 +130,21 @@ class Restores:
                     fix=f"to {fix}, run pairctl snapshot delete {names}",
                 )
             others = [each.records[0] for each in self.running.values() if record.volume in each.volumes]
-            other = others[0] if others else self.find_unfinished(record.volume)
+            other = others[0] if others else self._snapshots.find_unfinished_restore(record.volume)
             if other is not None and other.number != record.number:
                 raise UserError(
                     f"volume {record.volume} is being restored to snapshot {other.name}",
                     fix=f"first complete that with pairctl snapshot restore {other.scope} {other.name}",
                 )
-        check_no_operation(self._array, volumes)
-        for config in self._array.config.volumes:
-            if config.name in volumes and config.write_protected:
-                raise UserError(f"volume {config.name} is write-protected", fix="export the snapshot instead")
+        self._volumes.check_no_operation(volumes)
+        for name in volumes:
+            if self._volumes[name].config.write_protected:
+                raise UserError(f"volume {name} is write-protected", fix="export the snapshot instead")
 
     async def _run(self, restore: Restore, check_hosts: Callable[[], Awaitable[None]]) -> None:
         """Run a restore. If this is cancelled, the LUs stay not ready, because the state may be being saved."""
         first, pairs = restore.records[0], self.find_pairs(restore.volumes)
-        units = [find_unit(self._array, volume) for volume in restore.volumes]
+        units = [self._volumes.require(volume).unit for volume in restore.volumes]
         try:
             if first.state is SnapshotState.RESTORING:
                 log.info("%s: resuming its restore", restore.label)
@@ -174,27 +169,29 @@ class Restores:
     async def _is_unchanged(self, restore: Restore) -> bool:
         """Return True if a failed restore has changed no volume, and a restart would not continue it."""
         try:
-            await self._array.snapshots.undo_failed_saves()
+            await self._snapshots.undo_failed_saves()
         except VolumeError:
             return False
-        return not any(map(self.find_unfinished, restore.volumes))
+        return not any(map(self._snapshots.find_unfinished_restore, restore.volumes))
 
     async def _begin(self, restore: Restore, pairs: RestoredPairs, check_hosts: Callable[[], Awaitable[None]]) -> None:
-        array, number = self._array, restore.records[0].number
+        snapshots, number = self._snapshots, restore.records[0].number
         await check_hosts()
         await pairs.suspend(asyncio.sleep)
         async with pairs.locked():
-            units = [find_unit(array, volume) for volume in restore.volumes]
-            for unit in units:
-                unit.is_restoring = True
-        for volume, unit in zip(restore.volumes, units, strict=True):
-            if not await array.try_drain(unit):
-                raise UserError(f"volume {volume}: timed out waiting for commands in flight", fix="repeat the command")
-            await unit.volume.flush()  # an emulated write cache must not undo older writes later
+            volumes = [self._volumes.require(name) for name in restore.volumes]
+            for volume in volumes:
+                volume.unit.is_restoring = True
+        for volume in volumes:
+            if not await volume.try_drain():
+                raise UserError(
+                    f"volume {volume.name}: timed out waiting for commands in flight", fix="repeat the command"
+                )
+            await volume.unit.volume.flush()  # an emulated write cache must not undo older writes later
         await check_hosts()
-        check_no_operation(array, restore.volumes)
-        await array.snapshots.begin_restore(
-            number, lambda: pairs.mark_changes(lambda name: array.snapshots.get_snapshots(name).list_changes(number))
+        self._volumes.check_no_operation(restore.volumes)
+        await snapshots.begin_restore(
+            number, lambda: pairs.mark_changes(lambda name: snapshots.get_snapshots(name).list_changes(number))
         )
         log.warning("%s: valid -> restoring; the volumes are not ready until the restore has ended", restore.label)
 
@@ -202,7 +199,7 @@ class Restores:
         def on_progress(length_bytes: int) -> None:
             restore.done_bytes += length_bytes
 
-        snapshots, number = self._array.snapshots, restore.records[0].number
+        snapshots, number = self._snapshots, restore.records[0].number
         changes = [await snapshots.get_snapshots(volume).list_changes(number) for volume in restore.volumes]
         restore.total_bytes = sum(length for ranges in changes for _, length in ranges)
         await snapshots.restore(number, on_progress)

@@ -156,7 +156,7 @@ def _require_volume(context: Context, name: str) -> VolumeConfig:
 
 async def _measure(context: Context, volume: VolumeConfig) -> SizeFacts:
     array = context.array
-    store, control = array.volumes[volume.name], find_control(array, volume.name)
+    store, control = array.volumes[volume.name].store, find_control(array, volume.name)
     backing_bytes, is_extendable = await asyncio.to_thread(_inspect_store, store)
     return SizeFacts(
         array.config.site_name,
@@ -202,7 +202,7 @@ async def check_size(context: Context, arguments: Arguments) -> JsonObject:
     check_sizes(
         array.config, {name: each.size_bytes for name, each in array.volumes.items()} | {facts.name: size_bytes}
     )
-    store = array.volumes[volume.name]
+    store = array.volumes[volume.name].store
     if isinstance(store, FileVolume) and facts.is_extendable and not volume.thin:
         free, needed = (await asyncio.to_thread(shutil.disk_usage, store.path)).free, size_bytes - facts.backing_bytes
         if free < needed:

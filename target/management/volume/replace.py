@@ -2,9 +2,6 @@
 
 The replica is durably marked as rolled back before its store changes, so it serves no host and is no resync source
 after a crash at any point. The drop-in is written next, and the resync starts last.
-
-I/O that hangs on the old disk can be neither cancelled nor awaited, and it holds the replica's gates and locks. The
-replica is therefore abandoned together with that I/O, and a new one takes its place in the group.
 """
 
 import asyncio
@@ -18,17 +15,14 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from msgspec.structs import replace
-
 from storage_model.errors import UserError
 from storage_model.pair.record import PairRefused, with_rolled_back
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.management import JsonObject
-from storage_model.volume import Volume, VolumeError
+from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
-from target.array.snapshots.scope import find_unit
 from target.configuration.config import ArrayConfig
 from target.configuration.drop_ins import Document
 from target.configuration.pairs import PairConfig
@@ -58,9 +52,6 @@ NEW_DISK_TIMEOUT_SECONDS = 30.0
 MAX_GENERATED_NAMES = 1000
 
 T = TypeVar("T")
-
-_closing: set[asyncio.Task[None]] = set()
-"""The tasks that close replaced stores. No other task awaits them, because a dead disk may never respond."""
 
 log = logging.getLogger("pairvol.management")
 
@@ -184,18 +175,16 @@ async def _run(work: Callable[[], T], seconds: float = OLD_DISK_TIMEOUT_SECONDS)
 @asynccontextmanager
 async def hosts_held(array: Array, volume: VolumeConfig) -> AsyncIterator[None]:
     """Make the hosts of a served volume retry during the block. Raises UserError if their commands do not end."""
-    unit = array.units[volume.lun]
-    if volume.name not in array.volumes:
+    if (served := array.volumes.get(volume.name)) is None:
         yield
         return
-    unit.tasks.close()
+    served.unit.tasks.close()
     try:
-        is_stalled = array.filters.is_stalled
-        if not (is_stalled(volume.name) or await array.try_drain(unit) or is_stalled(volume.name)):
+        if not (served.is_stalled or await served.try_drain() or served.is_stalled):
             raise UserError(f"volume {volume.name}: timed out waiting for commands in flight", fix="repeat the command")
         yield
     finally:
-        unit.tasks.open()
+        served.unit.tasks.open()
 
 
 async def swap_store(array: Array, control: PairControl, volume: VolumeConfig, *, force: bool) -> None:
@@ -203,24 +192,16 @@ async def swap_store(array: Array, control: PairControl, volume: VolumeConfig, *
 
     The caller holds off the hosts and reloads.
     """
-    assert array.peer is not None
-    name, old = control.replica.identity.name, array.volumes[volume.name]
-    config = _with_volume(array.config, volume)
-    store = await array.open_volume(volume, config)
-    try:
+
+    @asynccontextmanager
+    async def guard() -> AsyncIterator[None]:
         await hand_over_p_vol(control)
         async with locked_for_store_change(control, force=force):
-            await _renew_wwid(array, name)
-            await array.filters.attach(volume, store, "the backing store of the volume was replaced")
-            control.abandon()
-            array.set_config(config)
-            array.set_store(volume, store)
-            array.peer.controls[name].continue_from(control)
-    finally:
-        is_swapped = array.volumes[volume.name] is store
-        closing = asyncio.create_task(_close(old, control) if is_swapped else _close(store))
-        _closing.add(closing)
-        closing.add_done_callback(_closing.discard)
+            await _renew_wwid(array, control.replica.identity.name)
+            yield
+
+    assert array.peer is not None
+    await array.volumes.replace_store(volume, guard())
     array.peer.link.advertise_pairs(())
     control.group.send_status()
 
@@ -235,17 +216,6 @@ async def _renew_wwid(array: Array, name: str) -> None:
     """Give the pair's old store a WWID of its own, in case an operator serves it again to recover data."""
     volume_id = array.metadata.load_known_pairs()[name].parameters.volume
     await array.metadata.save_wwid(volume_id, generate_volume_id())
-
-
-def _with_volume(config: ArrayConfig, volume: VolumeConfig) -> ArrayConfig:
-    return replace(config, volumes=tuple(volume if each.name == volume.name else each for each in config.volumes))
-
-
-async def _close(store: Volume, control: PairControl | None = None) -> None:
-    if control is not None:
-        await control.stop()
-    with suppress(VolumeError):  # the data is no longer needed
-        await store.close()
 
 
 async def replace_volume(context: Context, arguments: Arguments) -> JsonObject:
@@ -278,7 +248,7 @@ async def replace_for_peer(context: Context, arguments: Arguments) -> JsonObject
 async def check_source(context: Context, arguments: Arguments) -> JsonObject:
     """Raise UserError unless this site's replica of ``pair`` can be the source of a rebuild of the other."""
     control = _require_control(context, arguments.take("pair", str, required=True))
-    if find_unit(context.array, control.replica.identity.volume_name).is_restoring:
+    if context.array.volumes.require(control.replica.identity.volume_name).unit.is_restoring:
         raise UserError("the only other replica is being restored; nothing was changed. See pairctl snapshot list")
     if problem := find_source_problem(control.replica, accepts_stale=arguments.take("force", bool, False)):
         raise UserError(f"the only other replica {problem}; nothing was changed. See pairctl health")
@@ -376,7 +346,7 @@ async def _is_replaced(
     if current is None or wanted not in (None, current):
         return False
     has_failed = replica.has_lost_writes or replica.identity.serial in replica.record.disk_failed
-    if (has_failed and not replica.is_rolled_back) or not await is_store_intact(context.array.volumes[name]):
+    if (has_failed and not replica.is_rolled_back) or not await is_store_intact(context.array.volumes[name].store):
         return False
     if not replica.is_rolled_back:
         is_mirroring = replica.state in (PairState.COPY, PairState.PAIR)

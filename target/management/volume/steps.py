@@ -201,7 +201,7 @@ async def inspect(context: Context, arguments: Arguments) -> JsonObject:
             {each.name: each.lun for each in config.volumes},
             [each.lun for each in history]
             + [each.lun for each in config.volumes]
-            + [*context.array.exports.list_luns()],
+            + [*context.array.volumes.exports.list_luns()],
             [each.ldev for each in history] + [each.ldev for each in config.volumes],
         )
     )
@@ -210,7 +210,7 @@ async def inspect(context: Context, arguments: Arguments) -> JsonObject:
 async def probe(context: Context, arguments: Arguments) -> JsonObject:
     """Return whether the volume ``name`` has data, by the same test as ``pairctl create``."""
     volume = _require_volume(context, take_name(arguments))
-    return {"has_data": await has_data(context.array.volumes[volume.name])}
+    return {"has_data": await has_data(context.array.volumes[volume.name].store)}
 
 
 async def configure(context: Context, arguments: Arguments) -> JsonObject:
@@ -349,7 +349,7 @@ async def drop(context: Context, arguments: Arguments) -> JsonObject:
         await asyncio.to_thread(_delete_file, base_directory(config) / f"{control.replica.identity.name}.bitmap")
     if erase:
         await asyncio.to_thread(_delete_file, path)
-        await context.array.served_files.forget(volume)
+        await context.array.storage.served_files.forget(volume)
     return {}
 
 

@@ -47,20 +47,17 @@ def _parse_host(header: str) -> str:
 
 
 class WebServer:
-    """The web UI of an array. A ``token`` of None disables authentication. ``peer_url`` is the peer's web UI, or "".
+    """The web UI of an array. Without a token, it has no authentication. ``peer_url`` is the peer's web UI, or "".
 
     ``query_peer`` returns the peer's volumes and sessions through the replication link, or raises UserError.
     """
 
-    def __init__(
-        self, array: Array, token: Secret | None, peer_url: str, query_peer: Callable[[], Awaitable[Any]]
-    ) -> None:
+    def __init__(self, array: Array, peer_url: str, query_peer: Callable[[], Awaitable[Any]]) -> None:
         self._array = array
         self._query_peer = query_peer
         self._peer_lock = asyncio.Lock()
         self._peer_status: Any = None
         self._peer_status_expiry = 0.0
-        self._token = token
         self._peer_url = peer_url.rstrip("/")
         self._client: aiohttp.ClientSession | None = None
         self._runner: web.AppRunner | None = None
@@ -87,9 +84,9 @@ class WebServer:
         self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
         return f"http://{Address(host, port)}/"
 
-    def set_token(self, token: Secret | None) -> None:
-        """Replace the password."""
-        self._token = token
+    @property
+    def _token(self) -> Secret | None:
+        return self._array.secrets.web_token
 
     async def stop(self) -> None:
         if self._runner is not None:

@@ -33,7 +33,9 @@ def build_status(array: Array) -> dict[str, Any]:
         "link": link,
         "witness": {
             "usable": array.peer is not None and array.peer.is_witness_responding,
-            "endpoints": {url: not error for url, error in array.witness.endpoint_errors.items() if error is not None},
+            "endpoints": {
+                url: not error for url, error in array.remote.witness.endpoint_errors.items() if error is not None
+            },
         },
         "pairs": pairs,
         "now": time.time(),

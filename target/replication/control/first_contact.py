@@ -36,7 +36,12 @@ class FirstContact:
     """
 
     def __init__(
-        self, witness: KeyValueStore, serials: tuple[str, str], identity: str, sleep: Callable[[float], Awaitable[None]]
+        self,
+        witness: KeyValueStore,
+        serials: tuple[str, str],
+        identity: str,
+        sleep: Callable[[float], Awaitable[None]],
+        on_change: Callable[[], None],
     ) -> None:
         self._witness = witness
         self._peer_serial = serials[1]
@@ -49,7 +54,7 @@ class FirstContact:
         self.hold = Hold.NONE
         self.started = Event()
         """Set when the hold STARTING has ended."""
-        self.on_change: Callable[[], None] = lambda: None
+        self._on_change = on_change
 
     @property
     def problem(self) -> str:
@@ -116,6 +121,6 @@ class FirstContact:
     def _set(self, hold: Hold) -> None:
         if hold is not self.hold:
             self.hold = hold
-            self.on_change()
+            self._on_change()
         if hold is not Hold.STARTING:
             self.started.set()

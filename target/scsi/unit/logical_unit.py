@@ -301,6 +301,7 @@ class LogicalUnit:
         thin: bool = True,
         physical_block_length: int | None = None,
         reservation_store: ReservationStore | None = None,
+        erase_snapshots: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.lun = lun
         self.direct_volume: DirectVolume | None
@@ -352,7 +353,7 @@ class LogicalUnit:
         """False while the LU is offline, stopped, ejected, being restored, or blocked by SANITIZE or FORMAT UNIT."""
         self.operation_store: OperationStore = NullOperationStore()
         self.throttle: ThrottleFunction = no_throttle
-        self.erase_snapshots: Callable[[], Awaitable[None]] | None = None
+        self.erase_snapshots = erase_snapshots
         self._is_read_only = write_protected
         self.block_length = volume.block_length
         self.physical_block_length = physical_block_length or volume.block_length

@@ -18,7 +18,8 @@ from storage_model.pair.states import PairState
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
-from target.array import array as array_module
+from target.array import served_volume
+from target.array import volumes as volumes_module
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
 from target.scsi.unit.task import ScsiTask
@@ -55,7 +56,7 @@ def config(directory: Path, *sections: str) -> ArrayConfig:
 async def test_without_a_state_directory_files_are_beside_the_configuration(tmp_path: Path) -> None:
     """The working directory may differ at the next start, and the array would then serve new, empty volumes."""
     text = '[array]\nportals = ["127.0.0.1:0"]\n' + VOLUME.format(0)
-    array = Array(parse_config(text, str(tmp_path / "array.toml")))
+    array = Array.open(parse_config(text, str(tmp_path / "array.toml")))
     await array.start()
     await array.stop()
     assert (tmp_path / "v0.img").exists()
@@ -65,7 +66,7 @@ async def test_unnamed_arrays_derive_their_iqn_from_the_portals_of_any_group(tmp
     names = set()
     for _ in range(2):
         text = f'[array]\nportals = []\n[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:{free_port()}"]\n'
-        array = Array(parse_config(text + VOLUME.format(0), str(tmp_path / "array.toml")))
+        array = Array.open(parse_config(text + VOLUME.format(0), str(tmp_path / "array.toml")))
         await array.start()
         names.add(array.config.iqn)
         await array.stop()
@@ -75,19 +76,19 @@ async def test_unnamed_arrays_derive_their_iqn_from_the_portals_of_any_group(tmp
 async def test_encrypted_volume_is_rejected_without_the_encrypted_option(tmp_path: Path) -> None:
     """Hosts would read ciphertext, treat the disk as blank and overwrite it."""
     encrypted = config(tmp_path, VOLUME.format(0), "encrypted = true\n")
-    array = Array(encrypted)
+    array = Array.open(encrypted)
     await array.start()
     await array.stop()
     with pytest.raises(UserError, match=r"v0\.img: its key .*v0\.img\.key exists, .* the option encrypted"):
-        await Array(config(tmp_path, VOLUME.format(0))).start()
-    array = Array(config(tmp_path, VOLUME.format(1)))
+        await Array.open(config(tmp_path, VOLUME.format(0))).start()
+    array = Array.open(config(tmp_path, VOLUME.format(1)))
     await array.start()
     try:
         with pytest.raises(UserError, match=r"v0\.img\.key exists"):
             await reload_array(array, config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
     finally:
         await array.stop()
-    array = Array(encrypted)
+    array = Array.open(encrypted)
     await array.start()
     await array.stop()
 
@@ -97,20 +98,20 @@ async def test_lost_writes_are_remembered_when_a_reload_removes_and_adds_a_volum
 ) -> None:
     monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     both = config(tmp_path, VOLUME.format(0), VOLUME.format(1))
-    array = Array(both)
+    array = Array.open(both)
     await array.start()
     try:
-        await array.volumes["v1"].write(4096, bytes(4096))
+        await array.volumes["v1"].store.write(4096, bytes(4096))
         with monkeypatch.context() as patch:
             patch.setattr(os, "fdatasync", _raise_eio)
             with pytest.raises(MediumFailure):
-                await array.volumes["v1"].flush()
+                await array.volumes["v1"].store.flush()
         await reload_array(array, config(tmp_path, VOLUME.format(0)))
         await reload_array(array, both)
         with pytest.raises(MediumFailure):
-            await array.volumes["v1"].flush()
-        await array.volumes["v1"].write(4096, bytes(4096))
-        await array.volumes["v1"].flush()
+            await array.volumes["v1"].store.flush()
+        await array.volumes["v1"].store.write(4096, bytes(4096))
+        await array.volumes["v1"].store.flush()
     finally:
         await array.stop()
 
@@ -119,14 +120,13 @@ async def after_a_crash_in_pair(directory: Path, monkeypatch: pytest.MonkeyPatch
     """Return an array, not yet started, whose P-VOL is in PAIR and has dirty pages in the page cache."""
     monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     pair = config(directory, VOLUME.format(0), PAIR)
-    array = Array(pair)
+    array = Array.open(pair)
     await array.start()
     epoch = PairEpoch(1, "30095", PairState.PAIR)
-    assert array._store is not None
-    await array._store.save_pairs({"p": PairRecord(epoch, PairState.PAIR, was_in_sync=True)})
+    await array.metadata.save_pairs({"p": PairRecord(epoch, PairState.PAIR, was_in_sync=True)})
     await array.stop()
     monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: False)
-    return Array(pair)
+    return Array.open(pair)
 
 
 async def test_writes_lost_in_a_crash_mark_the_disk_failed_at_startup(
@@ -144,10 +144,9 @@ async def test_writes_lost_in_a_crash_mark_the_disk_failed_at_startup(
         patch.setattr(os, "fdatasync", flush)
         await array.start()
     try:
-        assert array._store is not None
-        assert array._store.load_pair("p").disk_failed == ("30095",)
+        assert array.metadata.load_pair("p").disk_failed == ("30095",)
         with pytest.raises(MediumFailure):
-            await array.volumes["v0"].flush()
+            await array.volumes["v0"].store.flush()
     finally:
         await array.stop()
 
@@ -164,11 +163,11 @@ async def test_replica_is_busy_until_the_first_flush_after_a_crash_completes(
             release_flush.wait()
         flush_file(descriptor)
 
-    monkeypatch.setattr(array_module, "START_FLUSH_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(volumes_module, "START_FLUSH_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(os, "fdatasync", flush)
     await array.start()
     try:
-        (replica,) = array._replicas()
+        (replica,) = [each.replica for each in array.volumes.list_controls(array.volumes)]
         assert replica.hooks.is_busy()
         release_flush.set()
         await wait_until(lambda: not replica.hooks.is_busy(), what="the end of the first flush")
@@ -186,7 +185,7 @@ async def sanitize(array: Array, lun: int) -> None:
     """Start a SANITIZE overwrite, which takes a minute at the configured background rate."""
     data = Overwrite(b"\xaa").encode()
     cdb = bytes((0x48, 0x81, 0, 0, 0, 0, 0, 0, len(data), 0))
-    outcome = await array._server.execute(ScsiTask(NEXUS, lun, 1, cdb.ljust(16, b"\0"), data))
+    outcome = await array.server.execute(ScsiTask(NEXUS, lun, 1, cdb.ljust(16, b"\0"), data))
     assert outcome.status is ScsiStatus.GOOD
 
 
@@ -203,7 +202,7 @@ async def test_stop_during_volume_removal_closes_every_file(
         return opened[-1]
 
     monkeypatch.setattr(FileVolume, "open", remember)
-    array = Array(config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
+    array = Array.open(config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
     await array.start()
     await sanitize(array, 0)
     operation = array.units[0].operation
@@ -216,9 +215,9 @@ async def test_stop_during_volume_removal_closes_every_file(
 
     with monkeypatch.context() as patch:
         if stopped_in == "abort_all":
-            patch.setattr(array_module, "DRAIN_TIMEOUT_SECONDS", 0.0)
-            patch.setattr(array._server, "drain", hang)
-        patch.setattr(array._sanitize_store if stopped_in == "detach" else array._server, stopped_in, hang)
+            patch.setattr(served_volume, "DRAIN_TIMEOUT_SECONDS", 0.0)
+            patch.setattr(array.server, "drain", hang)
+        patch.setattr(array.storage.sanitize if stopped_in == "detach" else array.server, stopped_in, hang)
         reloading = asyncio.create_task(reload_array(array, config(tmp_path, VOLUME.format(1), VOLUME.format(2))))
         waiting = asyncio.create_task(reached.wait())
         await asyncio.wait({reloading, waiting}, timeout=10, return_when=asyncio.FIRST_COMPLETED)
@@ -235,10 +234,10 @@ async def test_stop_during_volume_removal_closes_every_file(
 
 
 async def test_replica_is_busy_during_a_running_or_failed_sanitize(tmp_path: Path) -> None:
-    array = Array(config(tmp_path, VOLUME.format(0), PAIR))
+    array = Array.open(config(tmp_path, VOLUME.format(0), PAIR))
     await array.start()
     try:
-        (replica,) = array._replicas()
+        (replica,) = [each.replica for each in array.volumes.list_controls(array.volumes)]
         assert not replica.hooks.is_busy()
         await sanitize(array, 0)
         assert replica.hooks.is_busy()
@@ -259,11 +258,11 @@ async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> N
     data = bytes(8) + bytes(7) + b"\x0a" + bytes(4) + b"\x01\0\0\0"
 
     async def registrations(volume: str, *, make: bool = False) -> int:
-        array = Array(config(tmp_path, volume))
+        array = Array.open(config(tmp_path, volume))
         await array.start()
         try:
             if make:
-                outcome = await array._server.execute(ScsiTask(NEXUS, 0, 1, register, data))
+                outcome = await array.server.execute(ScsiTask(NEXUS, 0, 1, register, data))
                 assert outcome.status is ScsiStatus.GOOD
             return len(array.units[0].reservation.persistent.registrations)
         finally:
@@ -277,7 +276,8 @@ async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    "failing_step", ["target.array.array.check_sizes", "target.replication.failover.monitor.fence_unless_clean"]
+    "failing_step",
+    ["target.array.volumes.ServedVolumes.record_files", "target.replication.failover.monitor.fence_unless_clean"],
 )
 async def test_power_loss_is_remembered_after_a_failed_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_step: str
@@ -289,10 +289,10 @@ async def test_power_loss_is_remembered_after_a_failed_start(
     with monkeypatch.context() as patch:
         patch.setattr(failing_step, Mock(side_effect=UserError("a failed start")))
         with pytest.raises(UserError, match="a failed start"):
-            await Array(stretched).start()
+            await Array.open(stretched).start()
     monkeypatch.setattr("target.replication.failover.monitor.fence_unless_clean", fence := AsyncMock())
     for _ in range(2):
-        array = Array(stretched)
+        array = Array.open(stretched)
         await array.start()
         await array.stop()
         assert fence.await_count == 1

@@ -154,7 +154,6 @@ async def test_discovery_is_matched_separately_from_login(iscsi_array: IscsiArra
 @pytest.mark.slow
 def test_slow_login_outlasts_the_login_timeout_of_the_array(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory(chap=CHAP)
-    assert array.array.portal is not None
     array.array.portal.limits = replace(array.array.portal.limits, login_timeout=1.0)
     array.delay(1.1, on="login")
     begun = time.monotonic()
@@ -201,7 +200,6 @@ async def test_repeated_login_request_does_not_evade_the_fault(iscsi_array: Iscs
 
 @pytest.mark.slow
 async def test_slow_logout_outlasts_the_logout_timeout_of_the_array(iscsi_array: IscsiArray) -> None:
-    assert iscsi_array.array.portal is not None
     iscsi_array.array.portal.limits = replace(iscsi_array.array.portal.limits, login_timeout=1.0)
     iscsi_array.delay(1.1, on="logout")
     async with RawInitiator.connection(split_address(iscsi_array.address)) as raw:

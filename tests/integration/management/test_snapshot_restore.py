@@ -16,10 +16,9 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.snapshot import SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
-from target.array.snapshots.lifecycle import create_snapshot, delete_snapshot
+from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.array.snapshots.scope import find_snapshot
 from target.management.context import Arguments
 from target.management.volume.replace import check_source
 from target.snapshots import write_back
@@ -333,8 +332,8 @@ async def test_half_restored_volume_is_busy_before_a_reload_starts_its_pair(tmp_
         await array.snapshots.begin_restore(await snapshot_and_overwrite(array))
     async with running(tmp_path, OTHER) as array:
         config = make_config(tmp_path, FILE + OTHER)
-        async with array.stage_volumes(config, config.volumes[:1], {}) as (staged,):
-            assert staged.unit.is_restoring
+        async with array.volumes.staging(config, config.volumes[:1], {}):
+            assert array.volumes["v"].unit.is_restoring
 
 
 async def test_encrypted_volume_is_restored_with_its_holes(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ class Site:
 
     async def restart(self) -> None:
         await self.stop()
-        self.array = Array(self._read_config(DropInStore(self.state).read_all()))
+        self.array = Array.open(self._read_config(DropInStore(self.state).read_all()))
         reloader = Reloader(self.array, self._read_config)
         self._context = ManagementService(self.array, reloader).new_context("a test", is_local=True)
         await self.array.start()
@@ -75,13 +75,13 @@ async def test_unusable_file_is_refused_before_a_drop_in_is_written(
 async def test_reservation_that_arrives_during_the_removal_prevents_it(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    update_visibility = site.array.update_visibility
+    update_visibility = site.array.volumes.update_visibility
 
     def reserve_first(volume: Any) -> None:
         site.array.units[1].reservation.holder = ITNexus("iqn.2026-11.org.example:late", bytes(6))
         update_visibility(volume)
 
-    monkeypatch.setattr(site.array, "update_visibility", reserve_first)
+    monkeypatch.setattr(site.array.volumes, "update_visibility", reserve_first)
     with pytest.raises(UserError, match=r"reserved or registered by iqn.*:late"):
         await site.run("volume remove", name="db", erase=True)
     assert [each["pending"] for each in (await site.run("volume list"))["volumes"]] == ["", ""]
@@ -117,13 +117,13 @@ async def test_volume_that_grew_in_a_failed_reload_keeps_its_size(site: Site, mo
     original, edited = drop_ins.read_all()["volume-log"], drop_ins.read_all()["volume-log"]
     edited["volumes"][0]["size"] = "2MiB"
     drop_ins.write({"volume-log": edited})  # an edit that the next reload applies after the growth of db
-    monkeypatch.setattr(site.array.volumes["log"], "grow", fail)
+    monkeypatch.setattr(site.array.volumes["log"].store, "grow", fail)
     with pytest.raises(UserError, match="no space"):
         await site.run("volume grow", name="db", size="2M")
     drop_ins.write({"volume-log": original})
     await site.run("reload")
     await site.restart()
-    assert isinstance(db := site.array.volumes["db"], FileVolume) and db.size_bytes == 2 * MIB
+    assert isinstance(db := site.array.volumes["db"].store, FileVolume) and db.size_bytes == 2 * MIB
 
 
 async def test_volume_is_removed_only_after_its_snapshots_are_deleted(site: Site) -> None:

@@ -13,7 +13,7 @@ from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
-from target.array import array as array_module
+from target.array import served_volume
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
 from target.scsi.unit.task import ScsiTask
@@ -49,7 +49,7 @@ async def register(array: Array, key: int = 5) -> int:
     """Send REGISTER AND IGNORE EXISTING KEY, retrying unit attentions, and return the status. Key 0 unregisters."""
     keys = bytes(8) + key.to_bytes(8, "big") + bytes(8)
     while True:
-        outcome = await array._server.execute(ScsiTask(NEXUS, 0, 1, REGISTER, keys, 0))
+        outcome = await array.server.execute(ScsiTask(NEXUS, 0, 1, REGISTER, keys, 0))
         if outcome.status != ScsiStatus.CHECK_CONDITION or outcome.sense[2] & 0xF != 6:
             return outcome.status
 
@@ -57,9 +57,9 @@ async def register(array: Array, key: int = 5) -> int:
 @pytest.fixture
 async def array(tmp_path: Path) -> AsyncIterator[Array]:
     """An array that serves one unpaired volume."""
-    array = Array(config(tmp_path, 2))
+    array = Array.open(config(tmp_path, 2))
     await array.start()
-    array._server.nexus_established(NEXUS)
+    array.server.nexus_established(NEXUS)
     yield array
     await array.stop()
 
@@ -100,11 +100,11 @@ async def test_pair_is_added_only_after_in_flight_writes_complete(
 
     monkeypatch.setattr(FileVolume, "write", slowly)
     monkeypatch.setattr(FileVolume, "can_write_now", lambda *_: False)
-    monkeypatch.setattr(array_module, "DRAIN_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(served_volume, "DRAIN_TIMEOUT_SECONDS", 0.05)
     await register(array)  # clears the unit attention
     await register(array, key=0)
     unit = array.units[0]
-    writing = asyncio.create_task(array._server.execute(ScsiTask(NEXUS, 0, 2, WRITE, bytes(512), 0)))
+    writing = asyncio.create_task(array.server.execute(ScsiTask(NEXUS, 0, 2, WRITE, bytes(512), 0)))
     await wait_until(lambda: bool(unit.tasks.all()), what="the write in flight")
     try:
         with pytest.raises(UserError, match="LUN 0: timed out waiting for commands in flight"):
@@ -124,17 +124,17 @@ async def test_pair_that_fails_to_reopen_is_restored_by_the_next_reload(array: A
     bitmap.mkdir()
     with pytest.raises(UserError, match=r"p\.bitmap: Is a directory"):
         await reload_array(array, config(tmp_path, 4, PAIR, 'fence = "data"\n'))
-    assert not array._replicas()
+    assert not [each.replica for each in array.volumes.list_controls(array.volumes)]
     bitmap.rmdir()
     await reload_array(array, config(tmp_path, 4, PAIR))
-    (replica,) = array._replicas()
+    (replica,) = [each.replica for each in array.volumes.list_controls(array.volumes)]
     assert replica.volume.size_bytes == 4 << 20
 
 
 async def test_removed_pair_is_cleared_from_the_broker(tmp_path: Path) -> None:
     broker, port = await start_broker(tmp_path, 60)
     events = f'[events]\nbroker = "mqtt://127.0.0.1:{port}"\n'
-    array = Array(config(tmp_path, 2, PAIR, events))
+    array = Array.open(config(tmp_path, 2, PAIR, events))
     try:
         async with asyncio.timeout(20), aiomqtt.Client("127.0.0.1", port) as client:
             await client.subscribe("pairvol/30095/pair/#")
@@ -157,7 +157,7 @@ async def next_payload(client: aiomqtt.Client) -> bytes:
 
 async def test_adding_a_pair_changes_neither_the_commands_nor_the_limits(array: Array, tmp_path: Path) -> None:
     """Linux reads the atomic write limits only once, so its atomic writes would fail if they were withdrawn."""
-    server, unit = array._server, array.units[0]
+    server, unit = array.server, array.units[0]
     unit.unit_attentions.take(NEXUS)
     pages = [f"1201{page}100000" for page in ("00", "80", "83", "86", "8f", "b0", "b1", "b2")]
 

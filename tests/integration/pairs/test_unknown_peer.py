@@ -294,9 +294,9 @@ async def test_peer_identity_is_persisted_before_pair_status_is_sent(
 
     monkeypatch.setattr(MetadataStore, "save_peer_identity", slowly)
     port = free_port()
-    array = Array(parse_config(IN_PROCESS.format(tmp_path, port), "array.toml"))
+    array = Array.open(parse_config(IN_PROCESS.format(tmp_path, port), "array.toml"))
     await array.start()
-    (replica,) = array._replicas()
+    (replica,) = [each.replica for each in array.volumes.list_controls(array.volumes)]
     status = Frame(FrameType.PAIR_STATUS, 1, payload=encode_parts(PairEpoch().encode().encode(), b"", b""))
     try:
         async with LinkClient.connection(port) as peer:

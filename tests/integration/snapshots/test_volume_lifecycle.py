@@ -172,7 +172,7 @@ async def test_array_without_a_state_directory_leaves_no_side_files(tmp_path: Pa
 
 async def test_array_without_the_state_directory_does_not_write_to_the_file(tmp_path: Path, number: int) -> None:
     for attempt in (
-        Array(make_config(tmp_path, state=None)).start(),
+        Array.open(make_config(tmp_path, state=None)).start(),
         check_start(make_config(tmp_path, state=None)),
     ):
         with pytest.raises(UserError, match=r"volume v: it has snapshots, .* rm -r .*v\.img\.snapshots$"):
@@ -300,9 +300,9 @@ async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
         monkeypatch.setattr(FileVolume, "_write_all", hang)
         write = asyncio.create_task(volume.write(0, data))
         try:
-            await wait_until(lambda: array.filters.is_stalled("v"), what="the stall")
-            assert not is_stalled(array.volumes["v"])
+            await wait_until(lambda: array.volumes["v"].is_stalled, what="the stall")
+            assert not is_stalled(array.volumes["v"].store)
         finally:
             resumed.set()
         await write
-        assert not array.filters.is_stalled("v")
+        assert not array.volumes["v"].is_stalled

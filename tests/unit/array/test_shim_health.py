@@ -8,7 +8,7 @@ from target.cli.array import load_configuration
 
 
 async def test_stale_lun_mapping_is_a_finding_for_a_host_but_not_for_a_shim() -> None:
-    array = Array(load_configuration(["--portal=127.0.0.1:0", "--volume=1MiB"])[0])
+    array = Array.open(load_configuration(["--portal=127.0.0.1:0", "--volume=1MiB"])[0])
     await array.start()
     try:
         for name, kinds in ((SHIM_INITIATOR_NAME.format("a"), []), ("iqn.2026-11.org.a:a", [Kind.STALE_LUN_MAPPING])):

@@ -188,10 +188,9 @@ async def test_write_after_the_close_does_not_invalidate_snapshots(bench: Bench)
 async def test_snapshot_cannot_be_deleted_while_it_waits_for_writes_in_flight(bench: Bench) -> None:
     is_writing = True
     bench.volume = await bench.snapshots.attach("v", bench.disk, bench.store, is_writing_now=lambda: is_writing)
-    is_listed = asyncio.Event()
-    bench.snapshots.on_changed = is_listed.set
+    bench.changed.clear()
     creation = asyncio.create_task(bench.create("3"))
-    await is_listed.wait()
+    await bench.changed.wait()
     with pytest.raises(UserError, match="snapshot 3 is being created"):
         await bench.snapshots.delete(3)
     is_writing = False

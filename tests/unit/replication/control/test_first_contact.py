@@ -27,7 +27,9 @@ class Keys(NoWitness):
 
 async def test_hold_expires_unless_the_witness_knows_a_predecessor() -> None:
     witness = Keys()
-    first, rebuilt = (FirstContact(witness, ("30095", "30096"), identity, sleep) for identity in ("old", "new"))
+    first, rebuilt = (
+        FirstContact(witness, ("30095", "30096"), identity, sleep, lambda: None) for identity in ("old", "new")
+    )
     first.start(knows_peer=False, uses_witness=True)
     holds = [first.hold]
     await wait_until(lambda: first.hold is Hold.NONE, what="the end of the hold")
@@ -43,7 +45,7 @@ async def test_hold_expires_unless_the_witness_knows_a_predecessor() -> None:
 
 
 async def test_required_contact_holds_without_a_witness() -> None:
-    contact = FirstContact(NoWitness(), ("30095", "30096"), "new", sleep)
+    contact = FirstContact(NoWitness(), ("30095", "30096"), "new", sleep, lambda: None)
     contact.start(knows_peer=False, uses_witness=False, must_wait=True)
     await wait_until(lambda: contact.hold is not Hold.STARTING, what="the end of the start")
     assert "reject host I/O until array 30096 is reachable" in contact.problem

@@ -12,6 +12,8 @@ from storage_model.volume import MediumFailure
 from target.array.peer import Peer
 from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
+from target.replication.link.rpc import reject_call
+from target.replication.witness.registers import NoWitness
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
 
@@ -40,7 +42,17 @@ async def store() -> AsyncIterator[HeldStore]:
 async def peer(store: HeldStore) -> AsyncIterator[Peer]:
     """An array at its first contact with the peer. The test delivers the link's events."""
     config = RemoteCopyConfig(listen=Address("127.0.0.1", 0), peer=Address("127.0.0.1", 1), peer_serial="30095")
-    peer = Peer("30096", config, store, LinkSecurity(), TargetPortGroups([2]), TargetPortGroups([1]))
+    peer = Peer(
+        "30096",
+        config,
+        store,
+        LinkSecurity(),
+        TargetPortGroups([2]),
+        TargetPortGroups([1]),
+        NoWitness(),
+        reject_call,
+        lambda: None,
+    )
     peer.link.on_connected(NEW_PEER)
     yield peer
     await peer.stop()

@@ -25,4 +25,4 @@ def test_other_modules_change_a_replica_through_methods() -> None:
         for attribute in assigned_attributes(path)
         if "replica." in attribute or "replicas[" in attribute or attribute.startswith("self[")
     }
-    assert found == {("reservations.py", "reservation_seq"), ("wwid_store.py", "identity")}
+    assert found == {("reservations.py", "reservation_seq"), ("served_pair.py", "identity")}

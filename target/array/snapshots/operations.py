@@ -1,36 +1,13 @@
-"""The lookup of the volumes and the snapshot that an operator has named. [IO]"""
-
-from __future__ import annotations
-
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+"""The lookup, creation and deletion of the snapshots that an operator names. [IO]"""
 
 from storage_model.errors import UserError, did_you_mean
-from storage_model.snapshot import SnapshotRecord
+from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord
+from target.array.array import Array
 from target.configuration.config import ArrayConfig
-
-if TYPE_CHECKING:
-    from target.array.peer import Peer
-    from target.replication.control.control import PairControl
-    from target.scsi.unit.logical_unit import LogicalUnit
-    from target.snapshots.array_snapshots import ArraySnapshots
+from target.configuration.volumes import check_name
 
 
-class ServedVolumes(Protocol):
-    """The members of ``target.array.array.Array`` that snapshot operations use."""
-
-    @property
-    def config(self) -> ArrayConfig: ...
-    @property
-    def snapshots(self) -> ArraySnapshots: ...
-    @property
-    def units(self) -> Mapping[int, LogicalUnit]: ...
-    @property
-    def peer(self) -> Peer | None: ...
-    async def try_drain(self, unit: LogicalUnit) -> bool: ...
-
-
-def find_volumes(array: ServedVolumes, name: str) -> list[str]:
+def find_volumes(array: Array, name: str) -> list[str]:
     """Return the volumes of the consistency group, volume or pair ``name``. Raises UserError.
 
     A group that is named after one of its own volumes or pairs is selected as a whole. A name that is offline or no
@@ -52,9 +29,7 @@ def _list_names(config: ArrayConfig) -> set[str]:
     return names | {volume.name for volume in config.volumes}
 
 
-def find_snapshot(
-    array: ServedVolumes, name: str, snapshot: str, *, may_be_deleted: bool = False
-) -> list[SnapshotRecord]:
+def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: bool = False) -> list[SnapshotRecord]:
     """Return the records, one per volume, of the snapshot ``snapshot`` of ``name``. Raises UserError.
 
     With ``may_be_deleted``, a deleted snapshot whose space is not free yet is found too.
@@ -77,24 +52,41 @@ def find_snapshot(
     return records
 
 
-def find_unit(array: ServedVolumes, volume: str) -> LogicalUnit:
-    """Return the logical unit of a volume. Raises UserError unless the volume is online."""
-    config = next((each for each in array.config.volumes if each.name == volume), None)
-    if config is None:
-        raise UserError(f"volume {volume} is offline or was removed", fix="see pairctl health")
-    if config.pending is not None:
-        raise UserError(f"volume {volume} is incomplete", fix="see pairctl volume list for the command to repeat")
-    return array.units[config.lun]
+async def create_snapshot(array: Array, name: str, snapshot: str) -> list[SnapshotRecord]:
+    """Take a snapshot of the volume, pair or group ``name``, and return its records.
+
+    Raises UserError or VolumeError.
+    """
+    if check_name(snapshot, "snapshot name") == RESYNC_IMAGE_NAME:
+        raise UserError(f"snapshot name: {snapshot} is reserved", fix="choose another name")
+    volumes = find_volumes(array, name)
+
+    def check() -> None:
+        array.volumes.check_no_operation(volumes)
+        for volume in volumes:
+            if array.volumes[volume].unit.is_restoring:
+                raise UserError(f"volume {volume} is being restored; complete that first (see pairctl snapshot list)")
+        if controls := array.volumes.list_controls(volumes):
+            from target.array.snapshots.pairs import check_snapshot_point  # see import_deferred_modules
+
+            check_snapshot_point([control.replica for control in controls])
+
+    check()
+    return array.snapshots.list_records(number=await array.snapshots.create(volumes, name, snapshot, check=check))
 
 
-def find_controls(array: ServedVolumes, volumes: Sequence[str]) -> list[PairControl]:
-    """Return the controls of the pairs that are configured for any of ``volumes``."""
-    controls = () if array.peer is None else array.peer.controls.values()
-    return [control for control in controls if control.replica.identity.volume_name in volumes]
+async def delete_snapshot(array: Array, name: str, snapshot: str) -> list[SnapshotRecord]:
+    """Delete a snapshot of ``name``, wait until its space is free, and return its former records.
 
-
-def check_no_operation(array: ServedVolumes, volumes: Sequence[str]) -> None:
-    """Raise UserError if a volume is offline, or if a SANITIZE or FORMAT UNIT of it is running or has failed."""
-    for volume in volumes:
-        if find_unit(array, volume).operation is not None:
-            raise UserError(f"volume {volume} is being sanitized or formatted", fix="wait until that has completed")
+    Raises UserError or VolumeError.
+    """
+    records = find_snapshot(array, name, snapshot, may_be_deleted=True)
+    if records[0].kind is SnapshotKind.RESYNC:
+        raise UserError(
+            f"{snapshot} is this site's only consistent copy of {name}; the array deletes it when the resync reaches"
+            f" PAIR or space runs out. To free it now, delete the pair"
+        )
+    if any(each.is_restore_failed and each.is_restore_unfinished for each in records):
+        await array.restores.abandon(records)
+    await array.snapshots.delete(records[0].number)
+    return records

@@ -1,0 +1,90 @@
+"""An array's connections to the two other sites: its peer and the witness. [IO]"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from target.array.volumes import ServedVolumes
+from target.configuration.credentials import LinkSecurity
+from target.configuration.remote_copy import RemoteCopyConfig
+from target.configuration.witness import WitnessConfig
+from target.replication.link.rpc import RpcHandler
+from target.replication.link.tls import list_expiry_dates
+from target.replication.witness.registers import NoWitness, ReplaceableWitness, WitnessClient
+from target.scsi.device_server import DeviceServer
+from target.state.metadata_store import MetadataStore
+
+if TYPE_CHECKING:
+    from target.array.peer import Peer
+
+
+class RemoteSites:
+    """The peer and the witness of the array that serves ``volumes``. A reload can add either one.
+
+    ``execute_call`` executes the management calls of the peer.
+    """
+
+    def __init__(
+        self, volumes: ServedVolumes, metadata: MetadataStore, server: DeviceServer, execute_call: RpcHandler
+    ) -> None:
+        self._volumes = volumes
+        self._metadata = metadata
+        self._server = server
+        self._execute_call = execute_call
+        self.peer: Peer | None = None
+        """None unless the configuration has a ``[remote_copy]`` section."""
+        self.witness = ReplaceableWitness()
+        self.join_problem = ""
+        """The reason why a pending join has not completed."""
+
+    def create_peer(self, config: RemoteCopyConfig, security: LinkSecurity) -> Peer:
+        """Set ``peer``, which the caller prepares and starts."""
+        from target.array.peer import Peer  # see import_deferred_modules
+
+        ports = self._server.port_groups, self._server.peer_port_groups
+        serial, metadata = self._metadata.serial, self._metadata
+        self.peer = Peer(
+            serial, config, metadata, security, *ports, self.witness, self._execute_call, self._apply_holds
+        )
+        return self.peer
+
+    def _apply_holds(self) -> None:
+        for volume in self._volumes.values():
+            volume.apply_hold()
+
+    @asynccontextmanager
+    async def adding_peer(self, config: RemoteCopyConfig, security: LinkSecurity) -> AsyncIterator[None]:
+        """Give a running array a peer, and start the link after the body unless that raises. Raises UserError."""
+        for volume in self._volumes.values():
+            volume.predates_peer = True
+        peer = self.create_peer(config, security)
+        peer.offline_pairs = self._volumes.offline.pairs.keys()
+        try:
+            await peer.prepare()
+            yield
+        except BaseException:
+            self.peer = None
+            await peer.stop()
+            raise
+        await peer.start()
+
+    def set_witness(self, client: WitnessClient, config: WitnessConfig | None) -> None:
+        """Send all further witness requests to ``client``, which was loaded from ``config``."""
+        assert self.peer is not None
+        before, endpoints = self.witness.endpoints, frozenset(() if config is None else config.urls)
+        self.witness.replace(client, endpoints)
+        if endpoints != before:
+            self.peer.set_witness_endpoints(endpoints)
+
+    def list_certificates(self) -> list[tuple[str, datetime]]:
+        """Return the label and the expiry date (UTC) of each certificate that the link or the witness depends on."""
+        return list_expiry_dates({**(self.peer.certificates if self.peer else {}), **self.witness.certificates})
+
+    async def crash(self) -> None:
+        """Vanish for the peer and the witness in one step, for tests."""
+        self.witness.replace(NoWitness(), frozenset())
+        if self.peer is not None:
+            await self.peer.crash()

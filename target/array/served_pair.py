@@ -1,0 +1,253 @@
+"""The pair of a served volume, built from its persisted state: replica, dirty bitmap and marker. [IO]"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeVar, cast
+
+from storage_model.pair.change_log import describe_lost_record
+from storage_model.pair.dirty_bitmap import DirtyBitmap
+from storage_model.pair.record import PairEpoch, PairRecord, with_rolled_back
+from storage_model.pair.replica_state import PairIdentity
+from storage_model.pair.states import PairRole, PairState
+from storage_model.standards.scsi_sense import AscAscq
+from storage_model.volume import Volume
+from target.array.backends import (
+    Backend,
+    has_atomic_writes,
+    set_paired,
+)
+from target.array.peer import Peer
+from target.array.storage import Storage
+from target.configuration.config import ArrayConfig
+from target.configuration.pair_parameters import (
+    configured_parameters,
+)
+from target.configuration.pairs import PairConfig
+from target.configuration.volumes import VolumeConfig
+from target.replication.control.assembly import PairAssembly
+from target.replication.control.first_contact import Hold
+from target.replication.replica.dirty_regions import DirtyRegions
+from target.replication.replica.replica import Replica
+from target.replication.replica.throttle import Throttle
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.logical_unit import LogicalUnit, Offline
+from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.snapshot_volume import SnapshotVolume
+from target.state.metadata_store import MetadataStore
+from target.volumes.file_volume import FileVolume
+from target.volumes.volume_identity import PairMarker
+
+log = logging.getLogger("pairvol.array")
+
+T = TypeVar("T")
+
+
+async def _wait_shielded(task: "asyncio.Task[T]", seconds: float) -> T:
+    """Return the task's result, or raise TimeoutError after ``seconds`` without cancelling the task.
+
+    ``asyncio.wait_for`` is unsuitable: since Python 3.12 it needs a current task, and a command starts without one.
+    """
+    shielded = asyncio.shield(task)
+    try:
+        if not shielded.done():
+            await asyncio.wait([shielded], timeout=seconds)
+        if not shielded.done():
+            raise TimeoutError
+        return shielded.result()
+    finally:
+        shielded.cancel()
+
+
+def _may_have_lost_writes(replica: Replica) -> bool:
+    """Return True if the replica is in PSUE and its first flush after a crash has not yet completed.
+
+    Until that flush, acknowledged writes may turn out to be lost locally and to exist only on the peer.
+    """
+    volume = cast(SnapshotVolume, replica.volume).backing
+    return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
+
+
+def _make_identity(
+    array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str, volume: Volume
+) -> PairIdentity:
+    assert array.remote_copy is not None
+    return PairIdentity(
+        pair.name,
+        pair.group,
+        config.name,
+        array.serial,
+        array.remote_copy.peer_serial,
+        config.ldev,
+        config.quorum,
+        pair.fence,
+        wwid,
+        pair.is_stretched,
+        pair.uses_read_lease,
+        config.thin,
+        config.physical_block_length or 0,
+        has_atomic_writes(volume),
+    )
+
+
+def make_assembly(storage: Storage, server: DeviceServer, snapshots: ArraySnapshots, peer: Peer) -> PairAssembly:
+    return PairAssembly(
+        store=storage.metadata,
+        server=server,
+        link=peer.link,
+        snapshots=snapshots,
+        now=lambda: int(time.time()),
+        sleep=asyncio.sleep,
+        wait_for=_wait_shielded,
+        run_in_thread=asyncio.to_thread,
+    )
+
+
+class ServedPair:
+    """The local replica of the pair ``config`` on ``volume``, the snapshot filter over ``backend``.
+
+    The constructor routes the I/O and reservations of ``unit`` through the replica, and registers the pair with
+    ``peer``. It raises UserError if the bitmap or the metadata cannot be used. The pair reports busy while
+    ``is_reloading`` returns True, and calls ``on_changed`` after its state has changed.
+    """
+
+    def __init__(
+        self,
+        config: PairConfig,
+        volume_config: VolumeConfig,
+        array: ArrayConfig,
+        *,
+        backend: Backend,
+        volume: SnapshotVolume,
+        unit: LogicalUnit,
+        storage: Storage,
+        assembly: PairAssembly,
+        peer: Peer,
+        throttle: Throttle,
+        is_reloading: Callable[[], bool],
+        on_changed: Callable[[Replica], None],
+    ) -> None:
+        self.config = config
+        self.peer = peer
+        self._store = backend.store
+        self._on_changed = on_changed
+        self._marker = None if backend.path is None else PairMarker(backend.path)
+        identity = _make_identity(array, volume_config, config, unit.identity.serial, volume)
+        record = self._load_record(storage.metadata, identity, backend, volume_config)
+        parameters = configured_parameters(
+            array, config, volume_config, backend.persistent_id, backend.store.size_bytes
+        )
+        self._bitmap_file = storage.open_bitmap(config.name)
+        try:
+            bitmap = self._load_bitmap(record, volume.size_bytes)
+            storage.metadata.save_pair_parameters(config.name, parameters, record.rolled_back)
+            self.control = assembly.create_pair(
+                identity,
+                volume,
+                record,
+                DirtyRegions(bitmap, self._bitmap_file),
+                unit=unit,
+                group=peer.find_group(config.group) or assembly.create_group(config.group),
+                throttle=throttle,
+                is_busy=lambda replica: _may_have_lost_writes(replica) or is_reloading(),
+                on_changed=self._on_replica_changed,
+            )
+        except BaseException:
+            self.close()
+            raise
+        set_paired(self._store, True)
+        peer.add(self.control)
+
+    def _load_record(
+        self, metadata: MetadataStore, identity: PairIdentity, backend: Backend, volume: VolumeConfig
+    ) -> PairRecord:
+        """Return the pair's record. It marks the replica as rolled back if store and record do not belong together."""
+        name, serial = identity.name, identity.serial
+        record = _reset_if_other_volume(metadata.load_pair(name), serial, identity.volume_id)
+        stored = metadata.load_known_pairs(name).get(name)
+        is_replaced = stored is not None and stored.parameters.volume not in ("", backend.persistent_id)
+        if is_replaced and serial not in record.rolled_back:
+            record = with_rolled_back(record, serial)
+            log.error(
+                "pair %s: %s is a copy or a different file, not the one that the pair was created with; the replica"
+                " rejects host I/O until you choose the resync source (see pairctl status)",
+                name,
+                volume.remote_url or backend.path,
+            )
+        if self._marker is not None and self._marker.is_set and record.is_blank:
+            evidence = f"{backend.path} is marked as a replica"
+            log.error("pair %s: %s", name, describe_lost_record(evidence, identity.peer_serial))
+            record = with_rolled_back(record, serial)
+        self._update_marker(record)
+        return record
+
+    def _load_bitmap(self, record: PairRecord, size_bytes: int) -> DirtyBitmap:
+        bitmap, paired = DirtyBitmap(record.required_bytes or size_bytes), record.state is not PairState.SMPL
+        if not self._bitmap_file.load(bitmap, paired=paired) and paired:
+            log.warning("pair %s: dirty bitmap is missing; the next resync copies the whole volume", self.config.name)
+        self._bitmap_file.reserve(size_bytes)
+        return bitmap
+
+    def _update_marker(self, record: PairRecord) -> None:
+        if self._marker is not None:
+            self._marker.update(record.state is not PairState.SMPL or bool(record.rolled_back))
+
+    def _on_replica_changed(self, replica: Replica) -> None:
+        self._update_marker(replica.record)
+        if replica.role is PairRole.SMPL and replica.wwid != replica.identity.volume_id:
+            # The pair was deleted, and the WWID that hosts now see becomes the volume's own.
+            replica.identity = replace(replica.identity, volume_id=replica.wwid)
+        self._on_changed(replica)
+
+    def find_hold(self, *, was_served: bool) -> Offline | None:
+        """Return the state of the LU before the first contact with the peer, or None if it may serve hosts.
+
+        ``was_served`` is True if hosts could use the volume before the array had a peer.
+        """
+        contact, replica = self.peer.first_contact, self.control.replica
+        if not replica.record.is_blank or replica.is_rolled_back or (was_served and contact.hold is Hold.STARTING):
+            return None
+        return {
+            Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
+            Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
+            Hold.REQUIRED: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
+        }.get(contact.hold)
+
+    async def grow(self, size_bytes: int) -> None:
+        """Extend the bitmap file, and then the local store, to ``size_bytes``. Raises UserError."""
+        await self._bitmap_file.reserve_in_thread(size_bytes)
+        await self.control.growth.grow_volume(lambda: self._store.grow(size_bytes))
+        self.peer.advertise((), ())
+
+    def detach(self) -> None:
+        """Unregister the pair, whose control has been retired or never started, and close its bitmap."""
+        self.peer.remove(self.config.name)
+        set_paired(self._store, False)
+        self.close()
+
+    def abandon(self) -> None:
+        """Give up the replica and its I/O in flight. A successor on another store must take its place at once."""
+        self.control.abandon()
+        self.close()
+
+    def close(self) -> None:
+        """Close the bitmap file, and stop updating the marker."""
+        self._bitmap_file.close()
+        self._marker = None
+
+
+def _reset_if_other_volume(record: PairRecord, serial: str, wwid: str) -> PairRecord:
+    """Return an empty pair record if ``record`` is left over from a different volume; otherwise return ``record``.
+
+    The record of a deleted (SMPL) pair still holds the WWID of its volume at the local array ``serial``. If that is not
+    ``wwid``, the WWID of the volume now configured, the volume has been replaced. The new volume must not inherit the
+    old WWID, because the old volume may still be served.
+
+    The empty record has the next epoch number, so that the peer adopts it too. A record with a change in doubt is kept.
+    """
+    committed = record.committed
+    if record.state is not PairState.SMPL or record.prepared is not None or committed.wwid_at(serial, wwid) == wwid:
+        return record
+    return PairRecord(PairEpoch(committed.epoch + 1))

@@ -1,0 +1,395 @@
+"""The volumes of an array, and the logical units that hosts see for them. [IO]"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from storage_model.errors import UserError
+from storage_model.snapshot import SnapshotKind, SnapshotState
+from storage_model.volume import VolumeError
+from target.array.backends import Backend
+from target.array.offline_volumes import (
+    OfflineSet,
+    check_none_added,
+    fence_offline_pairs,
+    find_offline,
+    make_placeholders,
+)
+from target.array.served_volume import (
+    ServedVolume,
+    VolumeContext,
+    close_unused_store,
+    make_throttle,
+    open_store,
+)
+from target.array.snapshots.exports import SnapshotExports
+from target.array.storage import Storage
+from target.configuration.config import ArrayConfig
+from target.configuration.pair_parameters import check_sizes, check_state_directory, find_conflicts
+from target.configuration.pairs import PairConfig
+from target.configuration.volumes import VolumeConfig
+from target.runtime.background_tasks import BackgroundTasks
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.logical_unit import LogicalUnit
+from target.snapshots.array_snapshots import ArraySnapshots
+from target.state.metadata_store import ServedFile
+from target.volumes.shutdown import close_volumes, flush_all
+from target.volumes.volume_identity import check_unique_volume_ids
+
+if TYPE_CHECKING:
+    from target.array.peer import Peer
+    from target.replication.control.control import PairControl
+    from target.replication.replica.replica import Replica
+
+log = logging.getLogger("pairvol.array")
+
+START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after a crash, before it continues in parallel
+
+
+class ServedVolumes(Mapping[str, ServedVolume]):
+    """The volumes whose stores are open, by name. This includes those that a reload is adding or removing.
+
+    The object fills ``visible_units``, the LUs of ``server`` by LUN. Each pair calls ``on_pair_changed`` after its
+    state has changed.
+    """
+
+    def __init__(
+        self,
+        config: ArrayConfig,
+        storage: Storage,
+        server: DeviceServer,
+        visible_units: dict[int, LogicalUnit],
+        on_pair_changed: Callable[[Replica], None],
+    ) -> None:
+        self.config = config
+        """The configuration in effect. After :meth:`start`, it lacks the offline volumes and their pairs."""
+        self.offline = OfflineSet()
+        self.units: dict[int, LogicalUnit] = {}
+        """The LU of each volume, by LUN. This includes pending volumes and the placeholders of offline ones."""
+        self._served: dict[str, ServedVolume] = {}
+        self._visible_units = visible_units
+        self.snapshots = ArraySnapshots(
+            storage.metadata,
+            time.time,
+            asyncio.sleep,
+            on_changed=lambda: self.exports.update(),
+            is_sanitizing=self._is_sanitizing,
+        )
+        self.exports: SnapshotExports = SnapshotExports(self._served, self.units, self.snapshots, server, visible_units)
+        self.copy_throttle = make_throttle(config.copy_rate)
+        free_space = partial(self._drop_resync_images, asyncio.get_running_loop())
+        self._context = VolumeContext(
+            storage, server, self.snapshots, self.copy_throttle, BackgroundTasks("volumes"), free_space, on_pair_changed
+        )
+
+    def __getitem__(self, name: str) -> ServedVolume:
+        return self._served[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._served)
+
+    def __len__(self) -> int:
+        return len(self._served)
+
+    def require(self, name: str) -> ServedVolume:
+        """Return the volume ``name``. Raises UserError unless hosts can use it."""
+        volume = self.get(name)
+        if volume is None or self.units.get(volume.config.lun) is not volume.unit:
+            raise UserError(f"volume {name} is offline or was removed", fix="see pairctl health")
+        if volume.config.pending is not None:
+            raise UserError(f"volume {name} is incomplete", fix="see pairctl volume list for the command to repeat")
+        return volume
+
+    def check_no_operation(self, names: Iterable[str]) -> None:
+        """Raise UserError if a volume is offline, or if a SANITIZE or FORMAT UNIT of it is running or has failed."""
+        for name in names:
+            if self.require(name).unit.operation is not None:
+                raise UserError(f"volume {name} is being sanitized or formatted", fix="wait until that has completed")
+
+    def list_controls(self, names: Collection[str]) -> list[PairControl]:
+        """Return the controls of the pairs that are configured for any of the volumes ``names``."""
+        return [volume.control for volume in self.values() if volume.control is not None and volume.name in names]
+
+    def set_config(self, config: ArrayConfig) -> None:
+        """Replace the configuration in effect. The caller applies the changes."""
+        self.config = config
+        for volume in config.volumes:
+            self[volume.name].config = volume
+
+    # Start and reload
+
+    async def start(self, peer: Peer | None) -> None:
+        """Open all volumes that can be served, and start their pairs. Raises UserError, VolumeError or OSError."""
+        async with self._opening(self.config, self.config.volumes) as (offline, backends):
+            if offline.volumes and not (backends or offline.pairs):  # nothing to serve, and no pair to report
+                raise next(iter(offline.volumes.values())).error
+            self.config = config = offline.remove_from(self.config)
+            self._check_together(config, backends, {})
+            await self._create(config, backends)
+        for pair in config.pairs:
+            if self[pair.volume].unit.reservation.persistent.registrations:
+                log.warning(
+                    "volume %s: the persistent reservations from before the volume was paired are not enforced while"
+                    " it belongs to a pair",
+                    pair.volume,
+                )
+        self.attach_pairs(config.pairs, peer)
+        for volume in self.values():
+            self._publish(volume)
+        await fence_offline_pairs(self._context.storage.metadata, offline.pairs)
+        self.set_offline(offline, peer)
+        await self.record_files()
+        await self.start_pairs(config.pairs, peer)
+        await self.flush_after_crash(self.values())
+
+    async def check(self) -> None:
+        """Open and close the stores, and raise UserError unless :meth:`start` would serve all volumes and pairs."""
+        async with self._opening(self.config, self.config.volumes) as (offline, backends):
+            check_none_added(OfflineSet(), offline)
+            self._check_together(self.config, backends, {})
+
+    async def probe_offline(self, config: ArrayConfig) -> OfflineSet:
+        """Try the offline volumes again for a reload, and return the part of ``config`` that stays offline.
+
+        Raises UserError if ``config`` contradicts a pair that is online.
+        """
+        names = self.offline.volume_names
+        async with self._opening(config, [volume for volume in config.volumes if volume.name in names]) as (offline, _):
+            check_none_added(self.offline, offline)
+        return offline
+
+    @asynccontextmanager
+    async def staging(
+        self, config: ArrayConfig, added: Sequence[VolumeConfig], retained_sizes: Mapping[str, int]
+    ) -> AsyncIterator[None]:
+        """Create the ``added`` volumes of ``config``, unseen by hosts, and close them again if the body raises.
+
+        ``retained_sizes`` gives the new size in bytes of every other volume, by name. Raises UserError.
+        """
+        context, backends = self._context, dict[VolumeConfig, Backend]()
+        stored = context.storage.metadata.load_known_pairs()
+        try:
+            for volume in added:
+                backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
+            sizes = self._check_together(config, backends, retained_sizes)
+            attached = {volume.pair.config.name for volume in self.values() if volume.pair is not None}
+            for pair in config.pairs:
+                if pair.name not in attached and pair.name not in stored:
+                    await context.storage.create_bitmap(pair.name, sizes[pair.volume])
+            await self._create(config, backends)
+            yield
+        except Exception:  # after a cancellation, the array's shutdown closes the volumes
+            for volume in added:
+                if volume.name in self:
+                    await self._close(self[volume.name])
+            raise
+        finally:
+            await self._close_unused(backends)
+
+    @asynccontextmanager
+    async def _opening(
+        self, config: ArrayConfig, volumes: Sequence[VolumeConfig]
+    ) -> AsyncIterator[tuple[OfflineSet, dict[VolumeConfig, Backend]]]:
+        """Yield the offline part of ``config``, and the stores of those ``volumes`` that can be served.
+
+        Closes the stores that the body leaves in the dictionary. Raises the error of a volume that the array has never
+        served, because that is a mistake in the configuration.
+        """
+        check_state_directory(config)
+        context, backends = self._context, dict[VolumeConfig, Backend]()
+        stored = context.storage.metadata.load_known_pairs()
+        volume_of = {name: pair.parameters.volume_name for name, pair in stored.items()}
+        volume_of |= {pair.name: pair.volume for pair in config.pairs if pair.name in stored}
+        conflicts = find_conflicts(config, stored)
+        contradicted, failures = {volume_of[name] for name in conflicts}, dict[str, UserError]()
+        try:
+            for volume in (volume for volume in volumes if volume.name not in contradicted):
+                try:
+                    backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
+                except (UserError, VolumeError, OSError) as error:
+                    if volume.name not in volume_of.values() and context.storage.served_files.find(volume) is None:
+                        raise
+                    failures[volume.name] = UserError.of(error)
+            offline = find_offline(config, stored, volume_of, conflicts, failures)
+            await self._close_unused({each: backends.pop(each) for each in offline.volumes if each in backends})
+            yield offline, backends
+        finally:
+            await self._close_unused(backends)
+
+    async def _close_unused(self, backends: Mapping[VolumeConfig, Backend]) -> None:
+        for backend in backends.values():
+            await close_unused_store(self._context.storage, backend)
+
+    def _check_together(
+        self, config: ArrayConfig, backends: Mapping[VolumeConfig, Backend], retained_sizes: Mapping[str, int]
+    ) -> dict[str, int]:
+        """Raise UserError if two files would show the same WWID, or a group is too large. Return all sizes by name."""
+        wwid_for = self._context.storage.metadata.wwid_for
+        every = [*(volume.backend for volume in self.values()), *backends.values()]
+        # If one file has kept the WWID of a deleted pair, the error names the other file as the duplicate.
+        every.sort(key=lambda each: wwid_for(each.volume_id) == each.volume_id)
+        check_unique_volume_ids((each.path, wwid_for(each.volume_id)) for each in every if each.path and each.volume_id)
+        sizes = {**retained_sizes, **{volume.name: each.store.size_bytes for volume, each in backends.items()}}
+        check_sizes(config, sizes)
+        return sizes
+
+    async def _create(self, config: ArrayConfig, backends: dict[VolumeConfig, Backend]) -> None:
+        """Move each of ``backends`` into a new volume, and allow writes to it."""
+        storage = self._context.storage
+        stored, volume_ids = storage.metadata.load_known_pairs(), {}
+        for volume, backend in list(backends.items()):
+            pair = config.find_pair(volume)
+            known = None if pair is None else stored.get(pair.name)
+            self._served[volume.name] = await ServedVolume.create(self._context, volume, backend, pair, known)
+            volume_ids[volume.name] = backends.pop(volume).volume_id
+        await storage.closed_volumes.clear(volume_ids)
+
+    def attach_pairs(self, pairs: Sequence[PairConfig], peer: Peer | None) -> None:
+        """Attach all of ``pairs`` to their volumes, or none. Raises UserError."""
+        for count, pair in enumerate(pairs):
+            assert peer is not None, "pairs require [remote_copy]"
+            try:
+                self[pair.volume].attach_pair(pair, self.config, peer)
+            except BaseException:
+                for attached in pairs[:count]:
+                    self[attached.volume].detach_pair()
+                raise
+
+    async def start_pairs(self, pairs: Iterable[PairConfig], peer: Peer | None) -> None:
+        """Start pairs that have just been attached."""
+        if peer is not None:
+            await peer.enable_failover()
+            for control in [peer.controls[pair.name] for pair in pairs]:
+                await control.start()
+                self._context.on_pair_changed(control.replica)
+
+    async def flush_after_crash(self, volumes: Iterable[ServedVolume]) -> None:
+        """Flush the writes that a crashed process has left in the page cache, but wait only briefly for that."""
+        flushes = [volume.flush_inherited_writes for volume in volumes if volume.has_inherited_writes]
+        await flush_all(flushes, START_FLUSH_TIMEOUT_SECONDS)
+
+    def add(self, volume: ServedVolume) -> None:
+        """Start serving a staged volume, and notify hosts of the new LUN."""
+        self._publish(volume)
+        self._context.storage.sanitize.resume(volume.unit)
+        log.info("volume %s: added as LUN %d", volume.name, volume.config.lun)
+
+    def _publish(self, volume: ServedVolume) -> None:
+        self.units[volume.config.lun] = volume.unit
+        volume.prepare_for_hosts()
+        self.update_visibility(volume.config)
+
+    def set_offline(self, offline: OfflineSet, peer: Peer | None) -> None:
+        """Replace the placeholder LUs with those of ``offline``. Call before volumes that have returned are added."""
+        before, self.offline = self.offline, offline
+        if peer is not None:
+            peer.offline_pairs = offline.pairs.keys()
+        for problem in offline.list_problems():
+            log.error("%s", problem)
+        for volume in before.volumes.keys() - offline.volumes.keys():
+            del self.units[volume.lun]
+            self.update_visibility(volume)
+        for unit in make_placeholders(self._context.storage, offline):
+            self.units.setdefault(unit.lun, unit)
+        for volume in offline.volumes:
+            self.update_visibility(volume)
+
+    def update_visibility(self, volume: VolumeConfig) -> None:
+        """Show the volume's LU to hosts, or hide it if the volume is pending or has no LU any more."""
+        server, unit = self._context.server, None if volume.pending else self.units.get(volume.lun)
+        self.exports.update()
+        if self._visible_units.get(volume.lun) is not unit and volume.lun not in server.private_luns:
+            self._visible_units.pop(volume.lun, None)
+            self._visible_units |= {} if unit is None else {volume.lun: unit}
+            server.on_inventory_changed(volume.lun)
+
+    async def record_files(self) -> None:
+        """Record the backing stores in use, so that a later start does not recreate a missing one."""
+        opened = {name: ServedFile(True, each.backend.persistent_id, each.size_bytes) for name, each in self.items()}
+        await self._context.storage.served_files.record((*self.config.volumes, *self.offline.volumes), opened)
+
+    async def replace_store(self, config: VolumeConfig, guard: AbstractAsyncContextManager[None]) -> None:
+        """Run :meth:`ServedVolume.replace_store`, and keep the configuration in effect in step with it."""
+        volume, volumes = self[config.name], self.config.volumes
+        array = replace(self.config, volumes=tuple(config if each.name == config.name else each for each in volumes))
+        try:
+            await volume.replace_store(config, array, guard)
+        finally:
+            if volume.config is config:
+                self.config = array
+
+    # Removal and shutdown
+
+    async def remove(self, volume: ServedVolume) -> None:
+        """Stop serving an unpaired volume and close it. Commands that do not end in time are aborted."""
+        server, lun = self._context.server, volume.config.lun
+        del self.units[lun]
+        self.update_visibility(volume.config)
+        server.faults.remove(server.faults.list_for_lun(lun))  # or they would hit the next volume
+        if not await volume.try_drain():
+            await server.abort_all(volume.unit)
+        await self._context.storage.sanitize.detach(volume.unit)
+        await self._close(volume)
+        log.info("volume %s: removed from LUN %d", volume.name, lun)
+
+    async def _close(self, volume: ServedVolume) -> None:
+        del self._served[volume.name]
+        try:
+            await volume.close()
+        except VolumeError as error:
+            log.error("volume %s: close failed during removal: %s", volume.name, error)
+
+    async def close(self, *, has_crashed: bool) -> bool:
+        """Close all volumes at shutdown, after their pairs have stopped. Return True if no close has failed."""
+        closed = await close_volumes(
+            {name: partial(each.close, has_crashed=has_crashed) for name, each in self.items()}
+        )
+        for volume in self.values():  # only now, because a stalled disk may have kept the pairs from stopping
+            if volume.pair is not None:
+                volume.pair.close()
+        return closed == self.keys()
+
+    # Services for the snapshots
+
+    def list_side_file_directories(self) -> list[Path]:
+        """Return the directories with the side files of the snapshots that are not lost."""
+        names = {record.volume for record in self.snapshots.list_records() if not record.problem}
+        return [each.side_files.directory for each in self.values() if each.side_files and each.name in names]
+
+    def _is_sanitizing(self, name: str) -> bool:
+        running = self[name].unit.operation if name in self else None
+        return running is not None and running.operation.is_sanitize
+
+    def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
+        """Free the space of the resync images on a full file system. Blocks, in the thread of the failed write.
+
+        A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog.
+        """
+        records = self.snapshots.list_records()
+        restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
+        for image in records:
+            volume = self.get(image.volume)
+            if volume is None or volume.side_files is None or volume.side_files.device != device:
+                continue
+            is_image = image.kind is SnapshotKind.RESYNC and image.state is SnapshotState.VALID
+            if is_image and volume.name not in restoring and not volume.filter.chain.is_pinned:
+                loop.call_soon_threadsafe(self._start_invalidation, volume.name, image.number)
+                with suppress(OSError):  # the write fails again
+                    volume.side_files.delete_now(image.number)
+
+    def _start_invalidation(self, name: str, number: int) -> None:
+        async def invalidate() -> None:
+            with suppress(UserError, VolumeError):  # the volume is closed, or the next write repeats this
+                reason = "no space for its side file: a write to a volume on that file system needed the space"
+                await self.snapshots.get_snapshots(name).invalidate(number, reason)
+
+        self._context.tasks.add(asyncio.create_task(invalidate()))

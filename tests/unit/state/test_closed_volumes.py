@@ -1,0 +1,94 @@
+"""Detection of backing files that changed while the array did not serve them."""
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from storage_model.errors import UserError
+from target.state.closed_volumes import ClosedVolumes
+from target.state.metadata_store import MetadataStore
+
+SECOND = 10**9
+WRITTEN = 1_800_000_000 * SECOND + 123_456_789
+ID = "a" * 32
+
+
+@pytest.fixture
+def store() -> Iterator[MetadataStore]:
+    with MetadataStore(None, "30095") as store:
+        yield store
+
+
+@pytest.fixture
+async def file(tmp_path: Path, store: MetadataStore) -> Path:
+    """A file whose close has been recorded."""
+    path = tmp_path / "data.vol"
+    path.write_bytes(bytes(4096))
+    os.utime(path, ns=(0, WRITTEN))
+    await ClosedVolumes(store).record("data", ID, path)
+    return path
+
+
+@pytest.mark.parametrize(
+    ("written", "changed"),
+    [
+        (WRITTEN, False),
+        (WRITTEN - WRITTEN % SECOND, False),  # restored from an archive that stores whole seconds
+        (WRITTEN - 1, True),
+        (WRITTEN + 1, True),
+        (WRITTEN - WRITTEN % SECOND - SECOND, True),
+    ],
+)
+def test_change_is_detected_by_the_modification_time(
+    store: MetadataStore, file: Path, written: int, changed: bool
+) -> None:
+    os.utime(file, ns=(0, written))
+    assert ClosedVolumes(store).has_changed(ID, file) is changed
+
+
+async def test_change_is_found_at_each_start_until_it_is_cleared(store: MetadataStore, file: Path) -> None:
+    """A start may open and close the file, or crash, before the change is saved in the pair record."""
+    os.truncate(file, 8192)
+    os.utime(file, ns=(0, WRITTEN))
+    closed = ClosedVolumes(store)
+    async with closed.allocating("data", file):
+        os.utime(file)
+    await closed.record("data", ID, file)
+    assert ClosedVolumes(store).has_changed(ID, file)
+    await closed.clear({"data": ID})
+    assert not ClosedVolumes(store).has_changed(ID, file)
+
+
+async def test_file_missing_at_one_start_is_checked_at_the_next(store: MetadataStore, file: Path) -> None:
+    away = file.rename(file.with_name("away"))
+    async with (closed := ClosedVolumes(store)).allocating("data", file):
+        assert not closed.has_changed(ID, file)
+    away.rename(file).write_bytes(b"x" * 4096)
+    assert ClosedVolumes(store).has_changed(ID, file)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_allocation_is_no_change_and_later_changes_are_found(
+    store: MetadataStore, file: Path, fails: bool
+) -> None:
+    with suppress(UserError):
+        async with ClosedVolumes(store).allocating("data", file):
+            os.truncate(file, 8192)
+            assert not ClosedVolumes(store).has_changed(ID, file), "after a crash during the allocation"
+            if fails:
+                raise UserError("no space")
+    assert not ClosedVolumes(store).has_changed(ID, file)
+    os.utime(file, ns=(0, WRITTEN))
+    assert ClosedVolumes(store).has_changed(ID, file)
+
+
+async def test_allocation_that_outlives_its_cancellation_is_no_change(store: MetadataStore, file: Path) -> None:
+    with suppress(asyncio.CancelledError):
+        async with ClosedVolumes(store).allocating("data", file):
+            raise asyncio.CancelledError
+    os.truncate(file, 8192)
+    assert not ClosedVolumes(store).has_changed(ID, file)
