@@ -11,7 +11,7 @@ from tests.chaos.pairs.bad_array import VARIANTS
 from tests.chaos.pairs.faults import FAULTS
 from tests.support.script_run import run_script
 
-run_torture = partial(run_script, "tests.chaos.pairs", seconds=240.0)
+run_campaign = partial(run_script, "tests.chaos.pairs", seconds=240.0)
 
 
 def processes_of(directory: Path) -> list[str]:
@@ -30,7 +30,7 @@ def processes_of(directory: Path) -> list[str]:
 @pytest.mark.slow
 async def test_run_with_every_fault_finds_no_violation(tmp_path: Path) -> None:
     cycles = len(FAULTS)  # seed 12 includes a double fault and a fault longer than the peer timeout
-    status, output = await run_torture("--cycles", str(cycles), "--seed", "12", "--directory", str(tmp_path / "drill"))
+    status, output = await run_campaign("--cycles", str(cycles), "--seed", "12", "--directory", str(tmp_path / "drill"))
     assert status == 0, output
     assert len(re.findall(r"^cycle ", output, re.MULTILINE)) == cycles
     for kind in FAULTS:
@@ -55,7 +55,7 @@ TAKES_LONGER = {"good-before-vote"}
 async def test_mutant_array_is_detected(tmp_path: Path, variant: str) -> None:
     directory = tmp_path / "drill"
     options = ("--variant", variant, "--fault", "link cut", "--fault", "array paused", "--directory", str(directory))
-    status, output = await run_torture("--cycles", "100", *options)  # usually stops within a few cycles
+    status, output = await run_campaign("--cycles", "100", *options)  # usually stops within a few cycles
     assert status == 1, output
     assert re.search(rf"^(VIOLATION|FAILED): .*({CAUGHT[variant]})", output, re.MULTILINE), output
     assert f"--variant {variant}" in output and str(directory) in output
@@ -70,7 +70,7 @@ def test_every_mutant_is_tested_or_listed_as_manual() -> None:
 @pytest.mark.parametrize("moment", ["seed", "cycle  1/50"])
 async def test_interrupted_run_prints_summary_and_leaves_no_process(tmp_path: Path, moment: str) -> None:
     directory = tmp_path / "drill"
-    status, output = await run_torture("--cycles", "50", "--directory", str(directory), interrupt_after=moment)
+    status, output = await run_campaign("--cycles", "50", "--directory", str(directory), interrupt_after=moment)
     assert status == 130, output
     assert moment == "seed" or re.search(r"^violations +none$", output, re.MULTILINE)
     assert processes_of(directory) == []
@@ -88,5 +88,5 @@ async def test_interrupted_run_prints_summary_and_leaves_no_process(tmp_path: Pa
 )
 @pytest.mark.slow
 async def test_invalid_argument_is_a_usage_error(arguments: tuple[str, ...], message: str) -> None:
-    status, output = await run_torture(*arguments)
+    status, output = await run_campaign(*arguments)
     assert status == 2 and message in output and "Traceback" not in output

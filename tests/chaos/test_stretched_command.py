@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.script_run import run_script
 
-run_drill = partial(run_script, "tests.chaos.stretched", seconds=120.0)
+run_campaign = partial(run_script, "tests.chaos.stretched", seconds=120.0)
 FAULTS = ("array A killed", "array B frozen", "machine B paused", "link cut", "witness lost, then the link")
 
 
@@ -17,7 +17,9 @@ FAULTS = ("array A killed", "array B frozen", "machine B paused", "link cut", "w
 async def test_io_is_linearizable_and_survives_faults(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     require_tool("etcd")
     faults = [word for fault in FAULTS for word in ("--fault", fault)]
-    status, output = await run_drill("--seed", "1", "--seconds", "4", "--directory", str(tmp_path / "drill"), *faults)
+    status, output = await run_campaign(
+        "--seed", "1", "--seconds", "4", "--directory", str(tmp_path / "drill"), *faults
+    )
     assert status == 0, output
     for fault in FAULTS:
         silence = re.search(rf"^{fault}: ([0-9.]+) s without an answer", output, re.MULTILINE)
@@ -26,11 +28,11 @@ async def test_io_is_linearizable_and_survives_faults(tmp_path: Path, require_to
 
 
 async def test_unknown_fault_is_a_usage_error() -> None:
-    status, output = await run_drill("--witness", "embedded", "--fault", "earthquake")
+    status, output = await run_campaign("--witness", "embedded", "--fault", "earthquake")
     assert status == 2 and "earthquake" in output
 
 
 async def test_missing_etcd_is_a_usage_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
-    status, output = await run_drill()
+    status, output = await run_campaign()
     assert status == 2 and "use --witness embedded" in output

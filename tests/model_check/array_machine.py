@@ -394,7 +394,7 @@ class ArrayMachine:
         self.pending_save = None
         future.set_result(None)
 
-    def impatient(self, number: int) -> None:
+    def time_out(self, number: int) -> None:
         """Time out one request that is waiting for a commit."""
         _awaken(self.waiting[number])
 

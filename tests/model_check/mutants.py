@@ -36,8 +36,8 @@ from tests.model_check.mutant import Mutant, Patches
 from tests.model_check.scope import SCOPES
 from tests.model_check.stretched_mutants import STRETCHED
 
-_TAKEOVERS, _RACE, _CUT, _CRASH, _RELEASE, _SWAP, _IMPATIENT, _FORGOTTEN, _AGAIN, _WRITES = (
-    SCOPES[name] for name in "takeovers race cut failure-crash release swap impatient forgotten again one-write".split()
+_TAKEOVERS, _RACE, _CUT, _CRASH, _RELEASE, _SWAP, _TIMEOUT, _FORGOTTEN, _AGAIN, _WRITES = (
+    SCOPES[name] for name in "takeovers race cut failure-crash release swap timeout forgotten again one-write".split()
 )
 _OPEN_S_VOL, _BOTH_BY_FORCE, _NEW_LOGIN = SCOPES["open-s-vol"], SCOPES["both-by-force"], SCOPES["new-login"]
 _GROUP = SCOPES["group-crash"]
@@ -258,7 +258,7 @@ _ALL = (
     Mutant("change-never-ends", "a lock is never released, so the next change hangs", _CUT, _change_never_ends),
     Mutant("reservation-kept", "the loser's reservation is not released", _RACE, _reservation_is_kept),
     Mutant("reservation-lost", "an older attempt releases the winner's reservation", _AGAIN, _claim_reserves_nothing),
-    Mutant("withdrawal-ignored", "a withdrawn claim can still be committed", _IMPATIENT, _withdrawn_claims_count),
+    Mutant("withdrawal-ignored", "a withdrawn claim can still be committed", _TIMEOUT, _withdrawn_claims_count),
     Mutant(
         "withdrawal-forgotten", "a restarted array forgets withdrawn claims", _FORGOTTEN, _withdrawals_are_forgotten
     ),

@@ -61,7 +61,7 @@ class Budget:
     """A shim crashes and restarts immediately."""
     late: int = 0
     """A command of a shim times out."""
-    impatient: int = 0
+    timeouts: int = 0
     """A request times out at an array while waiting for a commit."""
     abandoned: int = 0
     """A host aborts its RESERVE."""
@@ -195,7 +195,7 @@ _WHOLE = (
           Budget(reserves=1, writes=1), owner=0),
     Scope("again", "the owner aborts its RESERVE and sends another", (0,),
           Budget(reserves=2, abandoned=1), owner=0, own_reserves=2),
-    Scope("impatient", "a request times out before the commit", (0, 1), Budget(reserves=1, impatient=1)),
+    Scope("timeout", "a request times out before the commit", (0, 1), Budget(reserves=1, timeouts=1)),
     Scope("race", "Figure 7: a suspended pair without an owner, and a host at each site", (0, 1), Budget(reserves=2)),
     Scope("release", "Figure 7, and the winner releases", (0, 1), Budget(reserves=2, releases=1)),
     Scope("swap", "a host at B reserves twice, and the link breaks", (1,),
@@ -213,7 +213,7 @@ _WHOLE = (
     Scope("open-s-vol", "a host writes to a writable S-VOL, and an operator swaps without a claim", (1,),
           Budget(writes=1, swaps=1, cuts=1, crashes=1), s_vol_writable=True),
     Scope("open-s-vol-late", "a host writes to a writable S-VOL, an operator swaps, and a request times out", (1,),
-          Budget(writes=1, swaps=2, impatient=1), s_vol_writable=True),
+          Budget(writes=1, swaps=2, timeouts=1), s_vol_writable=True),
     Scope("new-login", "the owner's session ends while it writes, and it logs in as another nexus", (0,),
           Budget(reserves=1, writes=2, deaths=1, recovers=1), owner=0, state=PairState.PAIR),
     Scope("forgotten", "a host at B is refused, and an array crashes", (1,),
@@ -224,8 +224,8 @@ _WHOLE = (
 _START = (
     Scope("start", "Figure 7, and the link breaks", (0, 1), Budget(reserves=2, cuts=1), 25),
     Scope("start-crash", "Figure 7, and an array crashes", (0, 1), Budget(reserves=2, crashes=1), 24),
-    Scope("start-impatient", "Figure 7, the link breaks and a request times out", (0, 1),
-          Budget(reserves=2, cuts=1, impatient=1), 20),
+    Scope("start-timeout", "Figure 7, the link breaks and a request times out", (0, 1),
+          Budget(reserves=2, cuts=1, timeouts=1), 20),
     Scope("start-crashes", "Figure 7, and arrays crash twice", (0, 1), Budget(reserves=2, crashes=2), 19),
     Scope("three-hosts", "Figure 7 with two hosts at A; one may release, the link breaks", (0, 0, 1),
           Budget(reserves=3, releases=1, cuts=1), 19),
@@ -282,7 +282,7 @@ _GROUPS = (
     Scope("group", "a suspended group is resynced and split as one, and the link breaks", (),
           Budget(splits=1, resyncs=1, cuts=1), pairs=2, grouped=2),
     Scope("group-crash", "a suspended group is swapped as one, and an array crashes", (),
-          Budget(swaps=1, crashes=1, impatient=1), pairs=2, grouped=2),
+          Budget(swaps=1, crashes=1, timeouts=1), pairs=2, grouped=2),
     Scope("group-race", "Figure 12, with a data pair in the quorum pair's group", (0, 1),
           Budget(reserves=2, cuts=1), 17, owner=0, pairs=2, grouped=2),
     Scope("group-stray", "one pair of a group is changed during a group resync; the link breaks", (),

@@ -16,7 +16,7 @@ from tests.model_check.stepped_loop import SteppedLoop
 from tests.model_check.workers import run_search
 
 SMALL = (
-    Scope("race", "", (0, 1), Budget(reserves=2, impatient=1)),
+    Scope("race", "", (0, 1), Budget(reserves=2, timeouts=1)),
     Scope("deaths", "", (0, 1), Budget(reserves=2, deaths=1)),
     Scope("writes", "", (0, 1), Budget(reserves=1, writes=2), owner=0),
     Scope("one host", "", (0,), Budget(reserves=1, cuts=1, crashes=1), owner=0),

@@ -130,7 +130,7 @@ _PLAIN = {
     "connect": "the arrays connect",
     "rest": "array {site} finishes its pending work",
     "saved": "array {site} completes its metadata write",
-    "impatient": "array {site}: a request times out waiting for its commit",
+    "time_out": "array {site}: a request times out waiting for its commit",
     "reserve": "host {host} sends RESERVE",
     "release": "host {host} sends RELEASE",
     "write": "host {host} sends WRITE",

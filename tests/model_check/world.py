@@ -34,7 +34,7 @@ OPERATOR = 99
 
 EARLY_TURNS = 4
 """An early input arrives after 0 to 3 iterations of the array's loop."""
-_INPUTS = frozenset({"deliver", "saved", "command", "reserve", "release", "write", "reset", "impatient", "operate"})
+_INPUTS = frozenset({"deliver", "saved", "command", "reserve", "release", "write", "reset", "time_out", "operate"})
 
 Event = tuple[Any, ...]
 _RESERVE = Command("RESERVE", 0, bytes([0x16, 0, 0, 0, 0, 0]))
@@ -126,8 +126,8 @@ class World:
                 yield from (("restore", site, kept) for kept in self._kept(state, site))
             if left[BUDGET_INDEX["losses"]]:
                 yield ("lose", site)
-            if left[BUDGET_INDEX["impatient"]]:
-                yield from (("impatient", site, number) for number in range(view.waiting))
+            if left[BUDGET_INDEX["timeouts"]]:
+                yield from (("time_out", site, number) for number in range(view.waiting))
             for name, (kind, _) in _OPERATIONS.items():
                 if not left[BUDGET_INDEX[kind]] or OPERATOR in view.busy or view.starting:
                     continue
@@ -276,8 +276,8 @@ class World:
     def _saved(self, state: State, site: int) -> State:
         return self._array_step(state, site, ("saved",))
 
-    def _impatient(self, state: State, site: int, number: int) -> State:
-        return self._array_step(self._spend(state, "impatient"), site, ("impatient", number))
+    def _time_out(self, state: State, site: int, number: int) -> State:
+        return self._array_step(self._spend(state, "timeouts"), site, ("time_out", number))
 
     def _operate(self, state: State, name: str, site: int) -> State:
         kind, asked = _OPERATIONS[name]

@@ -32,7 +32,7 @@ GATE_SECONDS = 20.0
 
 
 class GatedVolume(MemoryVolume):
-    """A volume whose writes run in threads, like those of a file, and block there while the gate is shut.
+    """A volume whose writes run in threads, like those of a file, and block there while the gate is closed.
 
     ``waiting`` counts the writes at the gate. ``written`` lists (offset, first byte) of those that passed it.
     """
@@ -45,7 +45,7 @@ class GatedVolume(MemoryVolume):
         self._gate.set()
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix="gated-volume")
 
-    def shut_gate(self) -> None:
+    def close_gate(self) -> None:
         self._gate.clear()
 
     def open_gate(self) -> None:
@@ -62,7 +62,7 @@ class GatedVolume(MemoryVolume):
     def _in_thread(self, offset_bytes: int, data: Buffer) -> None:
         """Wait for the gate and record the write, even if the caller has been cancelled."""
         if not self._gate.wait(GATE_SECONDS):
-            raise AssertionError("a test left the gate shut")
+            raise AssertionError("a test left the gate closed")
         self.written.append((offset_bytes, data[0]))
 
     async def close(self) -> None:

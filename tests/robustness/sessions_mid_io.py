@@ -69,14 +69,14 @@ async def _little_data_in(array: GatedArray, initiator: RawInitiator) -> None:
 
 
 async def write_in_a_thread(array: GatedArray, initiator: RawInitiator) -> None:
-    array.volume.shut_gate()
+    array.volume.close_gate()
     initiator.command(write_command(0, block(1)))
     await wait_until(lambda: array.volume.waiting == 1)
 
 
 async def large_write_in_a_thread(array: GatedArray, initiator: RawInitiator) -> None:
     """Block a write that reaches the volume in two pieces. The second piece must never be written."""
-    array.volume.shut_gate()
+    array.volume.close_gate()
     itt = initiator.command(write_command(0, blocks=12288))
     sent = 0
     while sent < 12288 * BLOCK:

@@ -330,7 +330,7 @@ async def _write_for_a_while(
             del pending[response.itt]
             continue
         if rng.random() < 0.3:
-            array.volume.shut_gate()
+            array.volume.close_gate()
         sent[lba] += 1
         pending[initiator.command(write_command(lba, block(sent[lba])))] = lba
 

@@ -8,7 +8,7 @@ import pytest_asyncio
 from storage_model.standards.iscsi_pdu import LoginResponsePdu, LoginStatus, Stage
 from storage_model.standards.iscsi_text import format_text, parse_text
 from tests.robustness.chap_array import CHAP, ChapArray, chap_array
-from tests.support.chap_login import USER, answer_to
+from tests.support.chap_login import USER, response_to
 from tests.support.raw_initiator import RawInitiator
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -72,7 +72,7 @@ async def test_malformed_chap_response_fails_authentication(case: str, array: Ch
 async def test_malformed_initiator_challenge_fails_authentication(case: str, array: ChapArray) -> None:
     """The response is correct, so that the target goes on to parse the challenge."""
     async with array.challenged() as (initiator, keys):
-        proof = {"CHAP_N": USER, "CHAP_R": answer_to(keys), "CHAP_I": "1", "CHAP_C": MALFORMED[case]}
+        proof = {"CHAP_N": USER, "CHAP_R": response_to(keys), "CHAP_I": "1", "CHAP_C": MALFORMED[case]}
         array.send_keys(initiator, proof)
         assert await refused(initiator) is LoginStatus.AUTHENTICATION_FAILURE
 
@@ -80,7 +80,7 @@ async def test_malformed_initiator_challenge_fails_authentication(case: str, arr
 @pytest.mark.parametrize("identifier", ["", "-1", "256", "4294967296", "9" * 4000, "0x" + "f" * 4000, "x", "1e1"])
 async def test_invalid_initiator_identifier_fails_authentication(identifier: str, array: ChapArray) -> None:
     async with array.challenged() as (initiator, keys):
-        proof = {"CHAP_N": USER, "CHAP_R": answer_to(keys), "CHAP_I": identifier, "CHAP_C": CHALLENGE}
+        proof = {"CHAP_N": USER, "CHAP_R": response_to(keys), "CHAP_I": identifier, "CHAP_C": CHALLENGE}
         array.send_keys(initiator, proof)
         assert await refused(initiator) is LoginStatus.AUTHENTICATION_FAILURE
 
@@ -88,7 +88,7 @@ async def test_invalid_initiator_identifier_fails_authentication(identifier: str
 @pytest.mark.parametrize("name", ["", "x" * 4000, "joe\nERROR forged", "ÿ" * 2000, "%s%n", "joe'--"])
 async def test_invalid_user_name_fails_authentication(name: str, array: ChapArray) -> None:
     async with array.challenged() as (initiator, keys):
-        array.send_keys(initiator, {"CHAP_N": name, "CHAP_R": answer_to(keys)})
+        array.send_keys(initiator, {"CHAP_N": name, "CHAP_R": response_to(keys)})
         assert await refused(initiator) is LoginStatus.AUTHENTICATION_FAILURE
         assert "forged" not in array.process.log
 
@@ -114,7 +114,7 @@ async def test_chap_response_of_1_mib_is_rejected_early(prefix: str, array: Chap
 async def test_valid_mutual_chap_login_succeeds(array: ChapArray) -> None:
     """Control for the tests above: it shows that they fail only because of the malformed values."""
     async with array.challenged() as (initiator, keys):
-        array.send_keys(initiator, {"CHAP_N": USER, "CHAP_R": answer_to(keys), "CHAP_I": "1", "CHAP_C": CHALLENGE})
+        array.send_keys(initiator, {"CHAP_N": USER, "CHAP_R": response_to(keys), "CHAP_I": "1", "CHAP_C": CHALLENGE})
         response = await initiator.expect(LoginResponsePdu)
         assert response.status == 0 and response.nsg == Stage.LOGIN_OPERATIONAL_NEGOTIATION
         assert set(parse_text(response.data)) == {"CHAP_N", "CHAP_R"}

@@ -65,10 +65,10 @@ def test_endless_empty_login_text_during_chap_fails_the_login() -> None:
     login.begin()
     request = login.driver.login_request(csg=SECURITY, nsg=0, transit=False, data=b"")
     for _ in range(LIMITS.login_requests):
-        if login.ended:
+        if login.is_closed:
             break
         login.send(request)
-    assert login.status == LoginStatus.INITIATOR_ERROR and login.ended
+    assert login.status == LoginStatus.INITIATOR_ERROR and login.is_closed
 
 
 # Full feature phase

@@ -59,7 +59,7 @@ def test_key_syntax_length_and_count_are_checked(text: bytes, status: LoginStatu
 def test_key_limit_applies_across_the_requests_of_a_login() -> None:
     login = send_text(b"")
     requests = 0
-    while not login.ended:
+    while not login.is_closed:
         login.send_keys({f"K{10 * requests + index}": "" for index in range(10)})
         requests += 1
     assert login.status == ERROR and requests <= LIMITS.login_keys // 10 + 1

@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from storage_model.standards.iscsi_pdu import LoginResponsePdu, LoginStatus
 from tests.robustness.chap_array import CHAP, ChapArray, chap_array
-from tests.support.chap_login import USER, answer_to
+from tests.support.chap_login import USER, response_to
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -58,7 +58,7 @@ async def test_connections_at_the_same_time_get_different_challenges(array: Chap
 
 async def test_replayed_chap_response_fails_authentication(array: ChapArray) -> None:
     async with array.challenged() as (initiator, keys):
-        proof = {"CHAP_N": USER, "CHAP_R": answer_to(keys)}
+        proof = {"CHAP_N": USER, "CHAP_R": response_to(keys)}
         array.send_keys(initiator, proof)
         assert (await initiator.expect(LoginResponsePdu)).status == LoginStatus.SUCCESS
     async with array.challenged() as (initiator, _):
@@ -72,7 +72,7 @@ async def test_a_reflected_challenge_is_refused(array: ChapArray) -> None:
         for own in (True, False):
             async with array.challenged() as (initiator, keys):
                 reflected = keys["CHAP_C"] if own else theirs["CHAP_C"]
-                proof = {"CHAP_N": USER, "CHAP_R": answer_to(keys), "CHAP_I": "1", "CHAP_C": reflected}
+                proof = {"CHAP_N": USER, "CHAP_R": response_to(keys), "CHAP_I": "1", "CHAP_C": reflected}
                 array.send_keys(initiator, proof)
                 response = await initiator.expect(LoginResponsePdu)
                 assert (response.status, response.data) == (LoginStatus.AUTHENTICATION_FAILURE, b"")

@@ -74,7 +74,7 @@ def _manage(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> N
 
 def _toggle_gate(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:
     if rng.random() < 0.5:
-        array.volume.shut_gate()
+        array.volume.close_gate()
     else:
         array.volume.open_gate()
 
@@ -126,9 +126,9 @@ async def _new_session(array: GatedArray, older: RawInitiator, isid: int, rng: r
     elif method == 1:
         older._writer.write_eof()
     for _ in range(rng.choice((0, 0, 2))):
-        impatient = await array.initiator()
-        begin_login(impatient, isid)
-        reset(impatient)
+        quitter = await array.initiator()
+        begin_login(quitter, isid)
+        reset(quitter)
     newcomer = await array.initiator()
     login = asyncio.create_task(log_in(newcomer, isid))
     await wait_until(lambda: array.has_dropped(older), what="the end of the session before")

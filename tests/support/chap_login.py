@@ -36,7 +36,7 @@ def response(algorithm: str, identifier: int, secret: bytes, challenge: bytes) -
     return "0x" + digest
 
 
-def answer_to(keys: Mapping[str, str], secret: bytes = SECRET) -> str:
+def response_to(keys: Mapping[str, str], secret: bytes = SECRET) -> str:
     """Compute CHAP_R from the target's CHAP_A, CHAP_I and CHAP_C."""
     return response(keys["CHAP_A"], int(keys["CHAP_I"]), secret, bytes.fromhex(keys["CHAP_C"][2:]))
 
@@ -51,7 +51,7 @@ class ChapLogin:
 
     def send(self, request: LoginRequestPdu) -> dict[str, str]:
         pdus = self.driver.send(request)
-        if not pdus and self.agreed:
+        if not pdus and self.is_complete:
             self.driver.connection.accept_login(1)
             pdus = self.driver.received()
         (self.response,) = pdus  # type: ignore[assignment]
@@ -69,18 +69,18 @@ class ChapLogin:
         assert self.send_keys({**NAMES, **names, "AuthMethod": method})["AuthMethod"] == "CHAP"
         return self.send_keys({"CHAP_A": algorithms})
 
-    def prove(self, keys: Mapping[str, str], secret: bytes = SECRET, **more: str) -> dict[str, str]:
+    def authenticate(self, keys: Mapping[str, str], secret: bytes = SECRET, **more: str) -> dict[str, str]:
         """Send CHAP_N, CHAP_R and the keys in ``more``, and request the transit to the next stage."""
-        return self.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(keys, secret), **more}, transit=True)
+        return self.send_keys({"CHAP_N": USER, "CHAP_R": response_to(keys, secret), **more}, transit=True)
 
     def finish(self) -> None:
         """Complete the operational stage and enter the full feature phase."""
         self.send_keys({}, transit=True, stage=OPERATIONAL)
 
     @property
-    def agreed(self) -> bool:
+    def is_complete(self) -> bool:
         return any(isinstance(event, LoginCompleted) for event in self.driver.events)
 
     @property
-    def ended(self) -> bool:
+    def is_closed(self) -> bool:
         return any(isinstance(event, ConnectionEnded) for event in self.driver.events)

@@ -10,12 +10,12 @@ from tests.support.pair_of_arrays import write_cdb
 
 GOOD, CONFLICT = 0x00, 0x18
 STANDBY, TRY_AGAIN, NO_MEDIUM, NO_SPACE = (2, 0x040B), (2, 0x040A), (2, 0x3A00), (7, 0x2707)
-End = int | tuple[int, int]
+Result = int | tuple[int, int]
 """Result of a command: a SCSI status, or a sense key and ASC/ASCQ."""
 SECONDS = 60.0
 
 
-def end_of(outcome: ScsiOutcome) -> End:
+def result_of(outcome: ScsiOutcome) -> Result:
     sense = parse_sense(outcome)
     return outcome.status if sense is None else (sense.sense_key, sense.asc_ascq)
 
@@ -26,56 +26,56 @@ class DiskUser:
     def __init__(self, session: IscsiSession) -> None:
         self.session = session
 
-    async def do(self, cdb: bytes, data: bytes = b"") -> End:
-        return end_of(await execute_with_ua_retry(self.session, 0, cdb, data, 0, SECONDS))
+    async def execute(self, cdb: bytes, data: bytes = b"") -> Result:
+        return result_of(await execute_with_ua_retry(self.session, 0, cdb, data, 0, SECONDS))
 
-    async def ask(self, cdb: bytes, length: int = 4096) -> bytes:
+    async def query(self, cdb: bytes, length: int = 4096) -> bytes:
         outcome = await execute_with_ua_retry(self.session, 0, cdb, b"", length, SECONDS)
-        assert end_of(outcome) == GOOD
+        assert result_of(outcome) == GOOD
         return bytes(outcome.data_in)
 
-    async def until(self, end: End = GOOD) -> None:
-        """Wait until TEST UNIT READY has the result ``end``."""
+    async def until(self, result: Result = GOOD) -> None:
+        """Wait until TEST UNIT READY has the result ``result``."""
 
-        async def ends_so() -> bool:
-            return await self.do(bytes(6)) == end
+        async def has_result() -> bool:
+            return await self.execute(bytes(6)) == result
 
-        await wait_until(ends_so, within=SECONDS, what=f"TEST UNIT READY ends with {end}")
+        await wait_until(has_result, within=SECONDS, what=f"TEST UNIT READY returns {result}")
 
-    async def write(self, lba: int, data: bytes) -> End:
-        return await self.do(write_cdb(lba, len(data) // 512), data)
+    async def write(self, lba: int, data: bytes) -> Result:
+        return await self.execute(write_cdb(lba, len(data) // 512), data)
 
     async def read(self, lba: int, blocks: int = 1) -> bytes:
-        return await self.ask(read_cdb(lba, blocks), blocks * 512)
+        return await self.query(read_cdb(lba, blocks), blocks * 512)
 
-    async def flush(self) -> End:
-        return await self.do(b"\x35" + bytes(9))
+    async def flush(self) -> Result:
+        return await self.execute(b"\x35" + bytes(9))
 
-    async def unmap(self, lba: int, blocks: int) -> End:
-        return await self.do(struct.pack(">B6xHx", 0x42, 24), struct.pack(">HH4xQI4x", 22, 16, lba, blocks))
+    async def unmap(self, lba: int, blocks: int) -> Result:
+        return await self.execute(struct.pack(">B6xHx", 0x42, 24), struct.pack(">HH4xQI4x", 22, 16, lba, blocks))
 
     async def extents(self, lba: int = 0) -> list[tuple[int, int, bool]]:
         """Return (first LBA, block count, is mapped) for each extent that GET LBA STATUS reports."""
-        data = await self.ask(struct.pack(">BBQI2x", 0x9E, 0x12, lba, 4096))
+        data = await self.query(struct.pack(">BBQI2x", 0x9E, 0x12, lba, 4096))
         return [(first, blocks, not status) for first, blocks, status in struct.iter_unpack(">QIB3x", data[8:])]
 
     async def blocks(self) -> int:
-        return int.from_bytes((await self.ask(b"\x25" + bytes(9)))[:4]) + 1
+        return int.from_bytes((await self.query(b"\x25" + bytes(9)))[:4]) + 1
 
     async def serial(self) -> bytes:
-        return await self.ask(b"\x12\x01\x80\0\xff\0")
+        return await self.query(b"\x12\x01\x80\0\xff\0")
 
     async def groups(self) -> dict[int, int]:
         """Return the ALUA state of each target port group."""
-        data = await self.ask(struct.pack(">BB4xI2x", 0xA3, 0x0A, 4096))
+        data = await self.query(struct.pack(">BB4xI2x", 0xA3, 0x0A, 4096))
         return {group: state & 0xF for state, group in struct.iter_unpack(">BxH8x", data[4:])}
 
-    async def reserve_out(self, action: int, key: int, action_key: int = 0) -> End:
+    async def reserve_out(self, action: int, key: int, action_key: int = 0) -> Result:
         """Send PERSISTENT RESERVE OUT with the type that fence_scsi uses: Write Exclusive, Registrants Only."""
-        return await self.do(struct.pack(">BBB2xIx", 0x5F, action, 5, 24), struct.pack(">QQ8x", key, action_key))
+        return await self.execute(struct.pack(">BBB2xIx", 0x5F, action, 5, 24), struct.pack(">QQ8x", key, action_key))
 
     async def keys(self) -> list[int]:
-        data = await self.ask(struct.pack(">B6xHx", 0x5E, 4096))
+        data = await self.query(struct.pack(">B6xHx", 0x5E, 4096))
         return sorted(key for (key,) in struct.iter_unpack(">Q", data[8:]))
 
 

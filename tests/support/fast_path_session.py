@@ -67,7 +67,7 @@ class Host(PortalClient):
     def writes(self, lba: int, data: bytes, lun: int = 0, code: int = 0x2A, options: int = 0) -> ScsiCommandPdu:
         return self.command(transfer(code, lba, len(data) // BLOCK, options), data, lun)
 
-    async def answers(self, count: int) -> list[Pdu]:
+    async def receive_many(self, count: int) -> list[Pdu]:
         return [await self.receive() for _ in range(count)]
 
 
@@ -162,7 +162,7 @@ async def run_random_commands(host: Host, rng: random.Random, cut: random.Random
         host.writer.write(stream[:length])
         stream = stream[length:]
         await asyncio.sleep(0)
-    answers = responses_by_itt(await host.answers(120))
+    answers = responses_by_itt(await host.receive_many(120))
     assert len(answers) == 120
     return answers
 
@@ -219,11 +219,11 @@ def run_on_array_loop(test: Callable[[], Awaitable[None]]) -> None:
 class MirroredVolume(FileVolume):
     """File volume with a simulated peer that acknowledges each batch in the next loop iteration.
 
-    While ``silent`` is set, batches stay pending until ``answer``. A batch that covers offset ``bad`` fails. Reads are
-    deferred only at the offsets in ``slow``. While ``refuses`` is set, no batch is accepted.
+    While ``is_stalled`` is set, batches stay pending until ``complete``. A batch that covers offset ``bad`` fails.
+    Reads are deferred only at the offsets in ``slow``. While ``is_declining`` is set, no batch is accepted.
     """
 
-    silent = refuses = False
+    is_stalled = is_declining = False
     bad = -1
 
     def __init__(self, *arguments: Any) -> None:
@@ -253,7 +253,7 @@ class MirroredVolume(FileVolume):
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Any], None], *, fua: bool = False
     ) -> bool:
-        for offset, data in () if self.refuses else writes:
+        for offset, data in () if self.is_declining else writes:
             os.pwrite(self._descriptor, data, offset)
         return self._submit("FUA" if fua else "write", [(at, len(data)) for at, data in writes], done, None)
 
@@ -261,18 +261,18 @@ class MirroredVolume(FileVolume):
         return self._submit("flush", [], done, None)
 
     def _submit(self, kind: str, extents: Sequence[tuple[int, int]], done: Callable[[Any], None], result: Any) -> bool:
-        if self.refuses:
+        if self.is_declining:
             return False
         self.batches.append((kind, sum(length for _, length in extents)))
         failed = any(offset <= self.bad < offset + length for offset, length in extents)
         self._waiting.append((done, MediumFailure("worn out") if failed else result))
-        if not self.silent:
-            asyncio.get_running_loop().call_soon(self.answer)
+        if not self.is_stalled:
+            asyncio.get_running_loop().call_soon(self.complete)
         return True
 
-    def answer(self, error: Exception | None = None) -> None:
-        """Complete all pending batches, with ``error`` if it is given, and clear ``silent``."""
-        self.silent = False
+    def complete(self, error: Exception | None = None) -> None:
+        """Complete all pending batches, with ``error`` if it is given, and clear ``is_stalled``."""
+        self.is_stalled = False
         waiting, self._waiting = self._waiting, []
         for done, result in waiting:
             done(error or result)

@@ -24,11 +24,11 @@ def run(main: Callable[[HandoffLoop], Coroutine[Any, Any, T]]) -> T:
 
 
 class Disk:
-    """Fake disk whose writes block until ``answers`` is set."""
+    """Fake disk whose writes block until ``released`` is set."""
 
     def __init__(self) -> None:
-        self.answers = threading.Event()
+        self.released = threading.Event()
 
     def write(self, data: str) -> str:
-        assert self.answers.wait(10)
+        assert self.released.wait(10)
         return data

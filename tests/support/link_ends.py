@@ -18,14 +18,14 @@ MEBIBYTE = 1 << 20
 
 
 class End:
-    """Link endpoint that answers each request with its payload; handlers wait while ``let`` is clear."""
+    """Link endpoint that answers each request with its payload; handlers wait while ``released`` is clear."""
 
     def __init__(self, serial: str, tls: LinkTls | None = None) -> None:
         hello = Hello(serial, ENDS[serial == ENDS[0]], ())
         self.transport = LinkTransport(hello, lambda hello: None, self.lost, self.received, tls=tls)
         self.handled: list[bytes] = []
-        self.let = asyncio.Event()
-        self.let.set()
+        self.released = asyncio.Event()
+        self.released.set()
         self.writes_now = 0
         self.transport.write_now = self.write_now
 
@@ -39,8 +39,8 @@ class End:
 
     async def received(self, frame: Frame) -> None:
         self.handled.append(bytes(frame.payload))
-        if not self.let.is_set():
-            await self.let.wait()
+        if not self.released.is_set():
+            await self.released.wait()
         self.transport.send(Frame(FrameType.ANSWER, request=frame.request, payload=frame.payload))
 
     @property
@@ -64,7 +64,7 @@ async def two_ends(tls: tuple[LinkTls, LinkTls] | None = None) -> AsyncIterator[
         await wait_until(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
         yield a, b
     finally:
-        b.let.set()
+        b.released.set()
         await a.transport.stop()
         await b.transport.stop()
 

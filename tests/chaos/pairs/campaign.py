@@ -20,7 +20,7 @@ from tests.chaos.pairs.operator import Operator
 from tests.chaos.pairs.ownership_history import OwnershipHistory
 from tests.chaos.pairs.stage import ARRAY, Stage
 from tests.chaos.pairs.volumes import DATA, QUORUM, SITES, VOLUMES
-from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, TorturedVolume, Writer
+from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, VolumeUnderTest, Writer
 from tests.simulation.clients import FLUSH, Client
 
 _HOSTS = (("a", "host-a"), ("b", "host-b"), ("a", "host-c"))
@@ -55,7 +55,7 @@ class Campaign:
         self._report = report
         self._kinds = faults
         self._stage = Stage(directory, program)
-        self._volumes = {pair.name: TorturedVolume(pair) for pair in VOLUMES}
+        self._volumes = {pair.name: VolumeUnderTest(pair) for pair in VOLUMES}
         self._witness = Witness(OwnershipHistory(), self.journal)
         self._logs = Logs()
         self._writers: list[Writer] = []
@@ -208,7 +208,7 @@ class Campaign:
         assert settled is not None
         self._witness.settle(*settled)
 
-    async def _flush(self, volume: TorturedVolume) -> None:
+    async def _flush(self, volume: VolumeUnderTest) -> None:
         async def flushed() -> bool:
             for site in self._stage.sites.values():
                 if (await site.status(volume.pair)).role is PairRole.P_VOL:

@@ -7,7 +7,7 @@ from pathlib import Path
 from scripts.harness.processes import ChildProcess
 from tests.chaos.pairs.stage import Stage
 from tests.chaos.pairs.volumes import SITES
-from tests.chaos.pairs.writers import TorturedVolume
+from tests.chaos.pairs.writers import VolumeUnderTest
 
 DESCRIPTORS_MAX = 48
 """Limit on the open file descriptors of an idle process; about twice the normal number."""
@@ -34,7 +34,7 @@ class Logs:
         return found
 
 
-def check_volume(stage: Stage, volume: TorturedVolume) -> list[str]:
+def check_volume(stage: Stage, volume: VolumeUnderTest) -> list[str]:
     """Return violations of the rule that both replicas are identical and contain every acknowledged write."""
     contents = {name: stage.sites[name].content(volume.pair) for name in SITES}
     found = [f"{volume.pair.name} at array a: {text}" for text in volume.blocks.check(contents["a"])[:4]]

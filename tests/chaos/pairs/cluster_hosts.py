@@ -9,7 +9,7 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.ownership_history import Answer, OwnershipHistory, Request
 from tests.chaos.pairs.volumes import QUORUM
-from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, TorturedVolume, refused_untouched
+from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, VolumeUnderTest, refused_untouched
 from tests.simulation.clients import RELEASE, RESERVE
 
 _THINK_SECONDS = 0.02
@@ -52,7 +52,7 @@ class ClusterHost:
     """A cluster node that sends random RESERVE, RELEASE, WRITE and LU reset requests. It writes only its own blocks."""
 
     def __init__(
-        self, initiator: Initiator, volume: TorturedVolume, witness: Witness, journal: Journal, random: Random
+        self, initiator: Initiator, volume: VolumeUnderTest, witness: Witness, journal: Journal, random: Random
     ) -> None:
         self.name = short_name(initiator.client.name)
         self._initiator = initiator

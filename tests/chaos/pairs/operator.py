@@ -15,7 +15,7 @@ from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.ownership_history import Answer, Request
 from tests.chaos.pairs.stage import Stage
 from tests.chaos.pairs.volumes import QUORUM, SITES, VOLUMES, PairedVolume
-from tests.chaos.pairs.writers import TorturedVolume
+from tests.chaos.pairs.writers import VolumeUnderTest
 
 _SECONDS = 5.0
 _REPAIR_SECONDS = 30.0
@@ -30,7 +30,7 @@ class Operator:
     def __init__(
         self,
         stage: Stage,
-        volumes: dict[str, TorturedVolume],
+        volumes: dict[str, VolumeUnderTest],
         writers: dict[str, set[int]],
         witness: Witness,
         journal: Journal,

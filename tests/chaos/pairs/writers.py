@@ -18,7 +18,7 @@ _BACK_OFF_SECONDS = 0.03
 _READS = 0.15
 
 
-class TorturedVolume:
+class VolumeUnderTest:
     """A pair and the model of its contents. Writers wait for ``gate``, and use ``with`` to count in-flight commands."""
 
     def __init__(self, pair: PairedVolume) -> None:
@@ -54,7 +54,7 @@ class Initiator:
         self._journal = journal
         self._sequence = 0
 
-    async def write(self, volume: TorturedVolume, lbas: range) -> ScsiOutcome:
+    async def write(self, volume: VolumeUnderTest, lbas: range) -> ScsiOutcome:
         """Write the next write number to the blocks, and update the model. Raises SessionError."""
         await self.client.session()
         self._sequence += 1
@@ -72,7 +72,7 @@ class Initiator:
             volume.blocks.refuse(lbas, number)
         return outcome
 
-    async def read(self, volume: TorturedVolume, lbas: range) -> None:
+    async def read(self, volume: VolumeUnderTest, lbas: range) -> None:
         """Read and verify blocks, which must be this writer's own to avoid concurrent writes. Raises SessionError."""
         await self.client.session()
         length = len(lbas) * BLOCK
@@ -101,7 +101,7 @@ class Writer:
     """One host's load on one data volume. The two sites' writers own alternate 16-block extents."""
 
     def __init__(
-        self, site: str, initiator: Initiator, volume: TorturedVolume, journal: Journal, random: Random
+        self, site: str, initiator: Initiator, volume: VolumeUnderTest, journal: Journal, random: Random
     ) -> None:
         self.site = site
         self._journal = journal

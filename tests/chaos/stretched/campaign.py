@@ -48,7 +48,7 @@ class Campaign:
         self._directory = directory
         self._leased = leased
         self._random = random
-        self._say = log
+        self._log = log
         self.witness = witness
         self.arrays: PairOfArrays
         self.histories: list[list[Operation]] = [[] for _ in range(BLOCKS)]
@@ -119,7 +119,7 @@ class Campaign:
                 await self.whole()
                 silence = self._silence(began)
                 report.silences.append((fault, silence))
-                self._say(f"{fault}: {silence:.2f} s without an answer, whole after {time.monotonic() - began:.1f} s")
+                self._log(f"{fault}: {silence:.2f} s without an answer, whole after {time.monotonic() - began:.1f} s")
             await asyncio.sleep(_CALM_SECONDS)
         finally:
             for task in tasks:

@@ -20,7 +20,7 @@ _PAGE = _LOGICAL_BLOCKS * BLOCK
 _THINK_SECONDS = 0.004
 _AGAIN_SECONDS = 0.05
 _MISCOMPARE = 0xE
-PATIENCE_SECONDS = 25.0
+COMMAND_TIMEOUT_SECONDS = 25.0
 
 
 def _block(value: int) -> bytes:
@@ -107,7 +107,7 @@ class Host:
 
     async def _execute(self, cdb: bytes, data: bytes, data_in_length: int) -> ScsiOutcome:
         assert self._session is not None
-        return await self._session.execute(0, cdb, data, data_in_length, PATIENCE_SECONDS)
+        return await self._session.execute(0, cdb, data, data_in_length, COMMAND_TIMEOUT_SECONDS)
 
     def _note(self, lba: int, operation: Operation) -> None:
         self._histories[lba].append(operation)

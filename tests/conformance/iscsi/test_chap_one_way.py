@@ -7,7 +7,7 @@ import pytest
 
 from storage_model.standards.iscsi_pdu import LoginStatus
 from target.iscsi.connection import Phase
-from tests.support.chap_login import OPERATIONAL, SECURITY, USER, ChapLogin, answer_to, control
+from tests.support.chap_login import OPERATIONAL, SECURITY, USER, ChapLogin, control, response_to
 from tests.support.iscsi_driver import NAMES, Driver
 
 
@@ -18,7 +18,7 @@ def test_login_succeeds_with_each_algorithm(algorithm: str, length: int) -> None
     assert set(challenge) == {"CHAP_A", "CHAP_I", "CHAP_C"} and challenge["CHAP_A"] == algorithm
     assert len(bytes.fromhex(challenge["CHAP_C"].removeprefix("0x"))) == length
     assert 0 <= int(challenge["CHAP_I"]) <= 255
-    assert login.prove(challenge) == {}
+    assert login.authenticate(challenge) == {}
     assert (login.status, login.response.transit, login.response.nsg) == (LoginStatus.SUCCESS, True, OPERATIONAL)
     login.finish()
     assert login.driver.connection.phase is Phase.FULL_FEATURE
@@ -33,7 +33,7 @@ def test_first_supported_algorithm_in_the_offer_is_chosen(offered: str, chosen: 
 @pytest.mark.parametrize("method", ["CHAP", "CHAP,None", "None,CHAP", "SRP,CHAP"])
 def test_chap_is_chosen_from_any_position_in_the_method_list(method: str) -> None:
     login = ChapLogin()
-    login.prove(login.begin(method))
+    login.authenticate(login.begin(method))
     assert login.status == LoginStatus.SUCCESS and login.response.transit
 
 
@@ -56,7 +56,7 @@ FORMS: dict[str, Callable[[bytes], str]] = {
 def test_response_is_accepted_in_each_binary_encoding(form: Callable[[bytes], str]) -> None:
     """§6.1: hexadecimal or base64, in upper or lower case."""
     login = ChapLogin()
-    response = bytes.fromhex(answer_to(login.begin())[2:])
+    response = bytes.fromhex(response_to(login.begin())[2:])
     login.send_keys({"CHAP_N": USER, "CHAP_R": form(response)}, transit=True)
     assert login.status == LoginStatus.SUCCESS and login.response.transit
 
@@ -71,7 +71,7 @@ def test_chap_a_is_accepted_in_the_same_request_as_auth_method() -> None:
 def test_response_without_t_bit_stays_in_the_security_stage() -> None:
     login = ChapLogin()
     challenge = login.begin()
-    login.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
+    login.send_keys({"CHAP_N": USER, "CHAP_R": response_to(challenge)})
     assert login.status == LoginStatus.SUCCESS and not login.response.transit
     login.send_keys({}, transit=True)
     assert login.response.transit
@@ -84,7 +84,7 @@ def test_t_bit_is_honored_only_after_authentication() -> None:
     assert (login.status, login.response.transit, login.response.csg) == (LoginStatus.SUCCESS, False, SECURITY)
     challenge = login.send_keys({"CHAP_A": "5"}, transit=True)
     assert (login.status, login.response.transit) == (LoginStatus.SUCCESS, False)
-    login.prove(challenge)
+    login.authenticate(challenge)
     assert login.response.transit
 
 
@@ -93,16 +93,16 @@ def test_response_to_challenge_of_another_connection_is_rejected() -> None:
     first, second = ChapLogin(access), ChapLogin(access)
     challenge = first.begin()
     other = second.begin()
-    second.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(challenge)}, transit=True)
+    second.send_keys({"CHAP_N": USER, "CHAP_R": response_to(challenge)}, transit=True)
     assert challenge["CHAP_C"] != other["CHAP_C"]
-    assert second.status == LoginStatus.AUTHENTICATION_FAILURE and second.ended
+    assert second.status == LoginStatus.AUTHENTICATION_FAILURE and second.is_closed
 
 
 def test_response_split_across_pdus_is_accepted() -> None:
     """§6.2: if the C bit is set, the text continues in the next request."""
     login = ChapLogin()
     challenge = login.begin()
-    text = f"CHAP_N={USER}\0CHAP_R={answer_to(challenge)}\0".encode()
+    text = f"CHAP_N={USER}\0CHAP_R={response_to(challenge)}\0".encode()
     request = login.driver.login_request(csg=SECURITY, nsg=0, transit=False, cont=True, data=text[:17])
     assert login.send(request) == {} and not login.response.transit
     login.send(login.driver.login_request(csg=SECURITY, nsg=OPERATIONAL, data=text[17:]))

@@ -4,7 +4,7 @@ import pytest
 
 from storage_model.standards.iscsi_pdu import LoginStatus
 from target.iscsi.events import ConnectionEnded
-from tests.support.chap_login import MUTUAL, SECRET, USER, ChapLogin, answer_to, control
+from tests.support.chap_login import MUTUAL, SECRET, USER, ChapLogin, control, response_to
 from tests.support.iscsi_driver import NAMES
 
 DIGEST = "0x" + "00" * 16
@@ -15,22 +15,22 @@ def refused(login: ChapLogin) -> bool:
         login.status == LoginStatus.AUTHENTICATION_FAILURE
         and not login.response.transit
         and login.response.data == b""
-        and login.ended
+        and login.is_closed
     )
 
 
 def test_wrong_secret_is_rejected() -> None:
     login = ChapLogin()
-    login.prove(login.begin(), secret=SECRET + b".")
+    login.authenticate(login.begin(), secret=SECRET + b".")
     assert refused(login)
 
 
 def test_unknown_user_is_indistinguishable_from_wrong_secret() -> None:
     """Neither the response nor the log reveals which credential was wrong."""
     wrong_secret, wrong_user = ChapLogin(), ChapLogin()
-    wrong_secret.prove(wrong_secret.begin(), secret=b"some other secret")
+    wrong_secret.authenticate(wrong_secret.begin(), secret=b"some other secret")
     challenge = wrong_user.begin()
-    wrong_user.send_keys({"CHAP_N": "jim", "CHAP_R": answer_to(challenge)}, transit=True)
+    wrong_user.send_keys({"CHAP_N": "jim", "CHAP_R": response_to(challenge)}, transit=True)
     assert refused(wrong_secret) and refused(wrong_user)
     assert wrong_user.response == wrong_secret.response
     reasons = [
@@ -44,14 +44,14 @@ def test_unknown_user_is_indistinguishable_from_wrong_secret() -> None:
 def test_user_name_must_match_exactly(name: str) -> None:
     login = ChapLogin()
     challenge = login.begin()
-    login.send_keys({"CHAP_N": name, "CHAP_R": answer_to(challenge)}, transit=True)
+    login.send_keys({"CHAP_N": name, "CHAP_R": response_to(challenge)}, transit=True)
     assert refused(login)
 
 
 @pytest.mark.parametrize("length", [1, 15, 17, 20, 32, 1024])
 def test_response_of_wrong_length_is_rejected(length: int) -> None:
     login = ChapLogin()
-    right = bytes.fromhex(answer_to(login.begin())[2:])
+    right = bytes.fromhex(response_to(login.begin())[2:])
     login.send_keys({"CHAP_N": USER, "CHAP_R": "0x" + (right * 64)[:length].hex()}, transit=True)
     assert refused(login)
 
@@ -60,14 +60,14 @@ def test_response_with_wrong_identifier_is_rejected() -> None:
     login = ChapLogin()
     challenge = login.begin()
     other = {**challenge, "CHAP_I": str((int(challenge["CHAP_I"]) + 1) % 256)}
-    login.prove(other)
+    login.authenticate(other)
     assert refused(login)
 
 
 def test_response_with_wrong_algorithm_is_rejected() -> None:
     login = ChapLogin()
     challenge = login.begin(algorithms="7,5")
-    login.prove({**challenge, "CHAP_A": "8"})
+    login.authenticate({**challenge, "CHAP_A": "8"})
     assert refused(login)
 
 
@@ -107,9 +107,9 @@ def test_response_before_the_challenge_is_rejected(keys: dict[str, str]) -> None
 def test_second_response_is_rejected() -> None:
     login = ChapLogin()
     challenge = login.begin()
-    login.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
+    login.send_keys({"CHAP_N": USER, "CHAP_R": response_to(challenge)})
     assert login.status == LoginStatus.SUCCESS
-    login.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
+    login.send_keys({"CHAP_N": USER, "CHAP_R": response_to(challenge)})
     assert refused(login)
 
 

@@ -31,7 +31,7 @@ def discovery(access: AccessControl, methods: str = "None", **proof: str) -> Dri
     """Log in to a discovery session, with CHAP if the target selects it."""
     login = ChapLogin(access)
     if login.send_keys({**DISCOVERY, "AuthMethod": methods}, transit=methods == "None").get("AuthMethod") == "CHAP":
-        keys = login.prove(login.send_keys({"CHAP_A": "5"}), SECRET, **proof)
+        keys = login.authenticate(login.send_keys({"CHAP_A": "5"}), SECRET, **proof)
         if proof:
             assert keys["CHAP_N"] == TARGET_USER
             assert keys["CHAP_R"] == response("5", int(proof["CHAP_I"]), TARGET_SECRET, OWN_CHALLENGE)
@@ -68,14 +68,14 @@ def test_discovery_account_makes_chap_mandatory_for_discovery(rule: AccessRule) 
     assert send_targets(discovery(access, "CHAP", **own)) == FOUND
     login = ChapLogin(access)
     login.send_keys({**DISCOVERY, "AuthMethod": "None"}, transit=True)
-    assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
+    assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.is_closed
 
 
 def test_discovery_account_is_rejected_for_a_normal_session() -> None:
     access = AccessControl([AccessRule(chap=ChapAccount("somebody", Secret(b"with another secret")))], counting_bytes())
     access.discovery = ONE_WAY
     login = ChapLogin(access)
-    login.prove(login.begin())
+    login.authenticate(login.begin())
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE
 
 
@@ -87,7 +87,7 @@ def test_optional_discovery_chap_uses_the_session_credentials(methods: str) -> N
     assert send_targets(discovery(AccessControl(), "CHAP,None")) == FOUND
     login = ChapLogin(control())
     login.send_keys({**DISCOVERY, "AuthMethod": "CHAP"})
-    login.prove(login.send_keys({"CHAP_A": "5"}), b"some other secret")
+    login.authenticate(login.send_keys({"CHAP_A": "5"}), b"some other secret")
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE
 
 
@@ -104,4 +104,4 @@ def test_target_is_not_listed_after_access_is_revoked(value: str) -> None:
 def test_unauthorized_initiator_gets_no_discovery_session() -> None:
     login = ChapLogin(AccessControl([AccessRule("iqn.2026-11.org.example:other")]))
     login.send_keys(DISCOVERY, transit=True)
-    assert login.status == LoginStatus.AUTHORIZATION_FAILURE and login.ended
+    assert login.status == LoginStatus.AUTHORIZATION_FAILURE and login.is_closed

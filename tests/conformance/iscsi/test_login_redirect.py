@@ -8,7 +8,7 @@ from storage_model.standards.iscsi_pdu import LoginResponsePdu, LoginStatus, Sta
 from storage_model.standards.iscsi_text import format_text, parse_text
 from target.iscsi.connection import Phase
 from target.iscsi.events import ConnectionEnded
-from tests.support.chap_login import MUTUAL, OWN_CHALLENGE, SECURITY, TARGET_USER, ChapLogin, answer_to, control
+from tests.support.chap_login import MUTUAL, OWN_CHALLENGE, SECURITY, TARGET_USER, ChapLogin, control, response_to
 from tests.support.chap_login import USER as CHAP_USER
 from tests.support.iscsi_driver import INITIATOR, NAMES, TARGET, Driver
 
@@ -48,7 +48,7 @@ def test_redirect_follows_authentication() -> None:
     """Accepting a redirect is a MUST for the initiator after security negotiation, but only a SHOULD before it."""
     login = ChapLogin(driver=Driver(target=MOVED, access=control()))
     keys = login.begin()
-    login.prove(keys)
+    login.authenticate(keys)
     assert login.status == LoginStatus.SUCCESS and login.response.transit
     login.finish()
     assert_moved(login.response, login.driver)
@@ -56,7 +56,7 @@ def test_redirect_follows_authentication() -> None:
 
 def test_redirect_follows_the_target_response_in_mutual_chap() -> None:
     login = ChapLogin(driver=Driver(target=MOVED, access=control(MUTUAL)))
-    proof = login.prove(login.begin(), CHAP_I="1", CHAP_C="0x" + OWN_CHALLENGE.hex())
+    proof = login.authenticate(login.begin(), CHAP_I="1", CHAP_C="0x" + OWN_CHALLENGE.hex())
     assert proof["CHAP_N"] == TARGET_USER
     login.finish()
     assert_moved(login.response, login.driver)
@@ -64,7 +64,7 @@ def test_redirect_follows_the_target_response_in_mutual_chap() -> None:
 
 def test_redirect_follows_authentication_if_operational_stage_is_skipped() -> None:
     login = ChapLogin(driver=Driver(target=MOVED, access=control()))
-    pairs = {"CHAP_N": CHAP_USER, "CHAP_R": answer_to(login.begin())}
+    pairs = {"CHAP_N": CHAP_USER, "CHAP_R": response_to(login.begin())}
     login.send(login.driver.login_request(pairs, csg=SECURITY, nsg=Stage.FULL_FEATURE_PHASE))
     assert_moved(login.response, login.driver)
 
@@ -72,7 +72,7 @@ def test_redirect_follows_authentication_if_operational_stage_is_skipped() -> No
 def test_failed_authentication_does_not_reveal_the_address() -> None:
     login = ChapLogin(driver=Driver(target=MOVED, access=control()))
     keys = login.begin()
-    answers = login.prove(keys, secret=b"another secret")
+    answers = login.authenticate(keys, secret=b"another secret")
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and answers == {}
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from storage_model.standards.iscsi_pdu import LoginStatus, Stage
 from target.iscsi.connection import Phase
-from tests.support.chap_login import ONE_WAY, OPERATIONAL, SECURITY, USER, ChapLogin, answer_to, control
+from tests.support.chap_login import ONE_WAY, OPERATIONAL, SECURITY, USER, ChapLogin, control, response_to
 from tests.support.iscsi_driver import INITIATOR, NAMES, Driver
 
 DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
@@ -21,21 +21,21 @@ def login_requiring_chap() -> ChapLogin:
 def test_offering_only_auth_method_none_fails(names: dict[str, str]) -> None:
     login = login_requiring_chap()
     login.send_keys({**names, "AuthMethod": "None"}, transit=True)
-    assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
+    assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.is_closed
 
 
 @BOTH_SESSION_TYPES
 def test_offering_no_auth_method_fails(names: dict[str, str]) -> None:
     login = login_requiring_chap()
     login.send_keys(names, transit=True)
-    assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
+    assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.is_closed
 
 
 @BOTH_SESSION_TYPES
 def test_skipping_the_security_stage_fails(names: dict[str, str]) -> None:
     login = login_requiring_chap()
     login.send_keys(names, transit=True, stage=OPERATIONAL)
-    assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
+    assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.is_closed
 
 
 def test_offering_chap_in_the_operational_stage_fails() -> None:
@@ -56,7 +56,7 @@ def test_entering_the_operational_stage_during_chap_fails() -> None:
     login = ChapLogin()
     login.begin()
     login.send_keys({}, transit=True, stage=OPERATIONAL)
-    assert login.status == LoginStatus.INITIATOR_ERROR and login.ended
+    assert login.status == LoginStatus.INITIATOR_ERROR and login.is_closed
 
 
 def test_auth_method_may_follow_the_names_in_a_later_request() -> None:
@@ -64,7 +64,7 @@ def test_auth_method_may_follow_the_names_in_a_later_request() -> None:
     login.send_keys(NAMES)
     assert login.status == LoginStatus.SUCCESS
     assert login.send_keys({"AuthMethod": "CHAP"}) == {"AuthMethod": "CHAP"}
-    login.prove(login.send_keys({"CHAP_A": "5"}))
+    login.authenticate(login.send_keys({"CHAP_A": "5"}))
     assert login.response.transit
 
 
@@ -72,7 +72,7 @@ def test_authenticated_login_may_skip_the_operational_stage() -> None:
     """§6.3."""
     login = ChapLogin()
     challenge = login.begin()
-    proof = {"CHAP_N": USER, "CHAP_R": answer_to(challenge)}
+    proof = {"CHAP_N": USER, "CHAP_R": response_to(challenge)}
     login.send(login.driver.login_request(proof, csg=SECURITY, nsg=Stage.FULL_FEATURE_PHASE))
     assert login.driver.connection.phase is Phase.FULL_FEATURE
 
@@ -80,7 +80,7 @@ def test_authenticated_login_may_skip_the_operational_stage() -> None:
 def test_discovery_login_with_chap_succeeds() -> None:
     login = ChapLogin(control())
     assert login.send_keys({**DISCOVERY, "AuthMethod": "CHAP"})["AuthMethod"] == "CHAP"
-    login.prove(login.send_keys({"CHAP_A": "5"}))
+    login.authenticate(login.send_keys({"CHAP_A": "5"}))
     login.finish()
     assert login.driver.connection.phase is Phase.FULL_FEATURE
 
@@ -106,8 +106,8 @@ def test_names_may_be_repeated_but_not_changed_in_the_next_stage(names: dict[str
     login = ChapLogin(driver=Driver())
     login.send_keys({**keys, "AuthMethod": "CHAP,None"}, transit=True)
     login.send_keys({**keys, "HeaderDigest": "None"}, transit=True, stage=OPERATIONAL)
-    assert login.agreed and login.status == LoginStatus.SUCCESS
+    assert login.is_complete and login.status == LoginStatus.SUCCESS
     login = ChapLogin(driver=Driver())
     login.send_keys({**keys, "AuthMethod": "CHAP,None"}, transit=True)
     login.send_keys({**keys, key: keys[key] + "x"}, transit=True, stage=OPERATIONAL)
-    assert login.status == LoginStatus.INITIATOR_ERROR and login.ended
+    assert login.status == LoginStatus.INITIATOR_ERROR and login.is_closed

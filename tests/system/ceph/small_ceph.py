@@ -94,7 +94,7 @@ class SmallCeph:
             self._start("osd", number)
         self.run("ceph", "osd", "pool", "create", "rbd", 16)
         self.run("rbd", "pool", "init", "rbd")
-        self.mend()
+        self.repair()
 
     def _start(self, kind: str, name: object) -> None:
         with (self.directory / f"{kind}.{name}.log").open("ab") as log:
@@ -111,7 +111,7 @@ class SmallCeph:
     def signal_osd(self, number: int, signal_number: signal.Signals) -> None:
         self._daemons[f"osd.{number}"].send_signal(signal_number)
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """Resume or restart all OSDs, and wait until they are up."""
         for number in OSDS:
             self.signal_osd(number, signal.SIGCONT)

@@ -41,7 +41,7 @@ async def test_takeover_waits_while_another_client_holds_the_lock(gateways: Gate
     await other.lock()
     gateways.send(2, signal.SIGCONT)
     await wait_until(lambda: "in use by a client" in gateways.arrays[2].log, within=SECONDS, what="its line")
-    assert await two.do(bytes(6)) in (GOOD, TRY_AGAIN)
+    assert await two.execute(bytes(6)) in (GOOD, TRY_AGAIN)
     await other.close()
     await two.until(GOOD)
     assert await two.write(0, X) == GOOD
@@ -67,10 +67,10 @@ async def test_dead_gateway_is_detected_despite_slow_heartbeats(
 
 async def test_fenced_gateway_does_not_report_a_released_reservation(gateways: Gateways) -> None:
     one, two = await gateways.start(1), await gateways.start(2)
-    assert await one.write(0, X) == await two.do(RESERVE_6) == GOOD
+    assert await one.write(0, X) == await two.execute(RESERVE_6) == GOOD
     gateways.send(1, signal.SIGSTOP)
     await two.until(GOOD)
-    assert await two.do(b"\x17" + bytes(5)) == GOOD
+    assert await two.execute(b"\x17" + bytes(5)) == GOOD
     gateways.send(1, signal.SIGCONT)
     assert await one.write(0, Y) in (STANDBY, TRY_AGAIN)
 
@@ -81,7 +81,7 @@ async def test_all_tg_pt_registers_on_every_gateway_after_a_heartbeat_timeout(ga
     await two.keys()
     gateways.send(2, signal.SIGSTOP)
     register = struct.pack(">BB3xIx", 0x5F, REGISTER, 24), struct.pack(">QQ4xB3x", 0, 7, 4)
-    registered = asyncio.create_task(two.do(*register))
+    registered = asyncio.create_task(two.execute(*register))
     await wait_until(lambda: "its heartbeat timed out" in gateways.arrays[1].log, within=SECONDS, what="the silence")
     gateways.send(2, signal.SIGCONT)
     assert (await registered, await two.keys()) == (GOOD, [7, 7])

@@ -26,7 +26,7 @@ from target.ceph.rbd_image import ImageName, RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import Member
 from target.volumes.network_volume import DoneCallback
-from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, end_of
+from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of
 from tests.support.pair_of_arrays import PairOfArrays
 from tests.support.pairctl import pairctl
 from tests.system.ceph.gateways import Gateways
@@ -72,7 +72,7 @@ async def test_writes_unmap_and_resize_are_reflected_in_data_and_extents(gateway
     assert await host.extents(OBJECT) == [(OBJECT, 8, True), (OBJECT + 8, 15 * OBJECT - 8, False)]
     gateways.ceph.run("rbd", "resize", "--size", "1T", gateways.image)
     await wait_until(lambda: "has grown" in gateways.arrays[1].log, within=SECONDS, what="the growth")
-    assert end_of(await host.session.execute(0, bytes(6))) == (6, 0x2A09)
+    assert result_of(await host.session.execute(0, bytes(6))) == (6, 0x2A09)
     assert await host.blocks() == 1 << 31 and await host.write((1 << 31) - 8, X) == GOOD
     assert await host.extents(2 * OBJECT) == [
         (2 * OBJECT, 64 * OBJECT, False),
@@ -167,7 +167,7 @@ async def test_stalled_ceph_gives_retryable_error_and_spares_other_volumes(gatew
             assert await waiting == TRY_AGAIN
     finally:
         await stopping.stop()
-        gateways.ceph.mend()
+        gateways.ceph.repair()
     assert await host.write(0, Y) == GOOD and await host.read(0, 8) == Y
     assert "Ceph is responding again" in gateways.arrays[1].log
 
@@ -181,7 +181,7 @@ async def test_removed_image_fails_permanently(gateways: Gateways) -> None:
     gateways.send(1, signal.SIGCONT)
     await host.until(NO_MEDIUM)
     assert await host.write(0, X) == NO_MEDIUM and "the image was replaced" in gateways.arrays[1].log
-    assert await host.do(b"\x1b" + bytes(5)) == NO_MEDIUM, "STOP must fail if it cannot reach other gateways"
+    assert await host.execute(b"\x1b" + bytes(5)) == NO_MEDIUM, "STOP must fail if it cannot reach other gateways"
 
 
 async def test_atomic_write_fails_if_rolled_back_while_in_flight(

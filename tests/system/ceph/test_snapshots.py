@@ -146,6 +146,6 @@ async def test_snapshot_of_a_shared_image_survives_a_failover_but_not_a_sanitize
         return bytes((await backup.execute(lun, read_cdb(0, 8), b"", len(X))).data_in)
 
     assert await wait_until(read_export, within=SECONDS, what="the export") == X
-    assert await two.do(struct.pack(">BB8x", 0x48, 0x02)) == GOOD  # SANITIZE, BLOCK ERASE
+    assert await two.execute(struct.pack(">BB8x", 0x48, 0x02)) == GOOD  # SANITIZE, BLOCK ERASE
     assert await list_rbd_snapshots(gateways) == [] and await read_export() == b""
     assert "invalid" in await succeed(state, "snapshot", "list")

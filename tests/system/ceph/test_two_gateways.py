@@ -10,7 +10,7 @@ from datetime import datetime
 import pytest
 
 from scripts.harness.waiting import wait_until
-from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, end_of, read_cdb
+from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, read_cdb, result_of
 from tests.support.pairctl import pairctl
 from tests.system.ceph.gateways import PREEMPT_AND_ABORT, REGISTER, RESERVE, RESERVE_6, Gateways, X, Y
 
@@ -19,18 +19,18 @@ OPTIMIZED, STANDS_BY = 0, 2
 
 
 async def set_active(host: DiskUser, group: int) -> None:
-    assert await host.do(struct.pack(">BB4xI2x", 0xA4, 0x0A, 8), struct.pack(">4xBxH", OPTIMIZED, group)) == GOOD
+    assert await host.execute(struct.pack(">BB4xI2x", 0xA4, 0x0A, 8), struct.pack(">4xBxH", OPTIMIZED, group)) == GOOD
 
 
 async def test_gateways_present_one_lu_with_active_and_standby_paths(gateways: Gateways) -> None:
     one, two = await gateways.start(1), await gateways.start(2)
     assert await one.serial() == await two.serial()
-    assert (await one.write(0, X), await two.write(0, Y), await two.do(bytes(6))) == (GOOD, STANDBY, STANDBY)
+    assert (await one.write(0, X), await two.write(0, Y), await two.execute(bytes(6))) == (GOOD, STANDBY, STANDBY)
     assert await two.groups() == {1: OPTIMIZED, 2: STANDS_BY}
     port = gateways.arrays[2].address[1]
     assert f"rbd:{gateways.image} (standby)" in (await pairctl(port, "array"))[1]
     assert await pairctl(port, "activate", "0") == (0, "LUN 0: this gateway is now active\n", "")
-    assert end_of(await one.session.execute(0, bytes(6))) == (6, 0x2A06)
+    assert result_of(await one.session.execute(0, bytes(6))) == (6, 0x2A06)
     assert (await one.groups(), await two.read(0)) == ({1: STANDS_BY, 2: OPTIMIZED}, X)
     await gateways.arrays[2].end_by(signal.SIGTERM)
     await one.until(GOOD)
@@ -94,7 +94,7 @@ async def test_resumed_gateway_neither_writes_nor_returns_stale_data(gateways: G
     assert await two.read(0) == Y  # gives both commands time to arrive
     gateways.send(1, signal.SIGCONT)
     read, written = await late
-    assert GOOD not in (end_of(read), written)
+    assert GOOD not in (result_of(read), written)
 
     async def is_back() -> bool:
         return await two.groups() == await one.groups() == {1: STANDS_BY, 2: OPTIMIZED}
@@ -128,24 +128,24 @@ async def test_fencing_is_not_confirmed_while_a_frozen_gateway_could_write(gatew
 async def test_concurrent_reserve_has_one_winner_until_its_gateway_or_session_is_lost(gateways: Gateways) -> None:
     hosts = [await gateways.start(1), await gateways.start(2)]
     for _ in range(10):
-        ends = await asyncio.gather(*(host.do(RESERVE_6) for host in hosts))
+        ends = await asyncio.gather(*(host.execute(RESERVE_6) for host in hosts))
         assert set(ends) == {GOOD, CONFLICT}
-        assert await hosts[ends.index(GOOD)].do(b"\x17" + bytes(5)) == GOOD
+        assert await hosts[ends.index(GOOD)].execute(b"\x17" + bytes(5)) == GOOD
     guest = await gateways.user(2, "guest")
-    assert (await guest.do(RESERVE_6), await hosts[0].write(0, X)) == (GOOD, CONFLICT)
+    assert (await guest.execute(RESERVE_6), await hosts[0].write(0, X)) == (GOOD, CONFLICT)
     await guest.session.logout()
-    assert await hosts[0].do(RESERVE_6) == GOOD
+    assert await hosts[0].execute(RESERVE_6) == GOOD
     gateways.send(1, signal.SIGKILL)
     await hosts[1].until(GOOD)
-    assert await hosts[1].do(RESERVE_6) == GOOD
+    assert await hosts[1].execute(RESERVE_6) == GOOD
 
 
 async def test_stop_state_and_sanitize_carry_over_to_the_other_gateway(gateways: Gateways) -> None:
     one, two = await gateways.start(1, "--background-rate", "1M"), await gateways.start(2)
-    assert await two.do(b"\x1b" + bytes(5)) == GOOD  # STOP
+    assert await two.execute(b"\x1b" + bytes(5)) == GOOD  # STOP
     assert await one.write(0, X) == (2, 0x0402)
-    assert await one.do(b"\x1b\0\0\0\1\0") == GOOD
-    assert await one.do(struct.pack(">BB5xHx", 0x48, 0x81, 5), b"\1\0\0\1z") == GOOD  # OVERWRITE, IMMED
+    assert await one.execute(b"\x1b\0\0\0\1\0") == GOOD
+    assert await one.execute(struct.pack(">BB5xHx", 0x48, 0x81, 5), b"\1\0\0\1z") == GOOD  # OVERWRITE, IMMED
     gateways.send(1, signal.SIGKILL)
 
     async def first_read() -> bytes:
@@ -160,12 +160,12 @@ async def test_stop_state_and_sanitize_carry_over_to_the_other_gateway(gateways:
 
 async def test_reserve_lost_with_a_frozen_gateway_raises_unit_attention(gateways: Gateways) -> None:
     one, two = await gateways.start(1), await gateways.start(2)
-    assert await one.do(RESERVE_6) == GOOD
+    assert await one.execute(RESERVE_6) == GOOD
     gateways.send(1, signal.SIGSTOP)
     await two.until(GOOD)
     gateways.send(1, signal.SIGCONT)
 
     async def gets_reset_attention() -> bool:
-        return end_of(await one.session.execute(0, bytes(6))) == (6, 0x2903)
+        return result_of(await one.session.execute(0, bytes(6))) == (6, 0x2903)
 
     await wait_until(gets_reset_attention, within=SECONDS, what="the unit attention")

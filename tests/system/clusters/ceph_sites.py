@@ -44,8 +44,8 @@ class CephSites(Sites):
         """Return how often a gateway has become the active one."""
         return sum(array.log.count("gateway standby -> active") for array in self._arrays)
 
-    async def _mend_third_place(self) -> None:
-        await asyncio.to_thread(self._ceph.mend)
+    async def _repair_third_site(self) -> None:
+        await asyncio.to_thread(self._ceph.repair)
 
     async def until_whole(self) -> None:
         async def both_there() -> bool:

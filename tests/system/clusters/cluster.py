@@ -26,7 +26,7 @@ _SCRIPTS = "../../clusters/guest"
 _START_SECONDS = 480.0
 _WHOLE_SECONDS = 300.0
 _ANSWER_SECONDS = 240.0
-_LOOK_SECONDS = 4.0
+_POLL_SECONDS = 4.0
 """Interval between membership polls, which use much of a guest's CPU."""
 
 
@@ -52,14 +52,14 @@ class Kind:
     """A cluster stack and its settings.
 
     ``services`` lists the hosts that can run each service, one at a time. ``files`` lists the hosts that write each
-    record file. ``patience`` is the time in seconds to wait for a service or a restarted host before intervening.
+    record file. ``timeout_seconds`` is the time to wait for a service or a restarted host before intervening.
     """
 
     script: str
     settings: dict[str, str] = field(default_factory=dict)
     services: list[set[int]] = field(default_factory=lambda: [{0, 1}])
     files: list[set[int]] = field(default_factory=lambda: [{0, 1}])
-    patience: float = 150.0
+    timeout_seconds: float = 150.0
     sites: type[Sites] = Sites
     system: System = System.STABLE
 
@@ -75,8 +75,8 @@ KINDS = {
     "Pacemaker, fence_scsi": Kind("pacemaker.sh", {"FENCING": "fence_scsi"}),
     "Pacemaker, sbd": Kind("pacemaker.sh", {"FENCING": "fence_sbd", "SBD_TIMES": ""}),
     "Pacemaker, sbd 15 s": Kind("pacemaker.sh", {"FENCING": "fence_sbd", "SBD_TIMES": "-1 15 -4 30"}),
-    "lvmlockd, sanlock": Kind("lvmlockd.sh", {"WATCHDOG": "yes"}, patience=300.0),
-    "lvmlockd, sanlock -w 0": Kind("lvmlockd.sh", {"WATCHDOG": "no"}, patience=300.0),
+    "lvmlockd, sanlock": Kind("lvmlockd.sh", {"WATCHDOG": "yes"}, timeout_seconds=300.0),
+    "lvmlockd, sanlock -w 0": Kind("lvmlockd.sh", {"WATCHDOG": "no"}, timeout_seconds=300.0),
     "GFS2, DLM": Kind("gfs2.sh", services=_EACH),
     "Pacemaker, fence_scsi, Ceph": Kind("pacemaker.sh", {"FENCING": "fence_scsi"}, sites=CephSites),
     "dm-multipath, ALUA handler, Ceph": Kind(
@@ -223,7 +223,7 @@ class Cluster:
         await self.sites.until_whole()
 
         async def whole() -> bool:
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
             served = all(service & self.active() for service in self.kind.services)
             return served and all(await asyncio.gather(*(host.whole() for host in self.hosts)))
 
@@ -234,13 +234,13 @@ class Cluster:
         await self.sites.move_p_vol(site)
         await asyncio.gather(*(host.take_best_path() for host in self.hosts))
 
-    async def mend(self) -> set[int]:
+    async def repair(self) -> set[int]:
         """Repair all faults and boot dead hosts. Return the sites of running hosts that needed a manual restart."""
-        await self.sites.mend()
+        await self.sites.repair()
         lost = [host for host in self.hosts if not host.running]
         await asyncio.gather(*(host.restart() for host in lost))
         try:
-            await self.until_whole(self.kind.patience)
+            await self.until_whole(self.kind.timeout_seconds)
         except (AssertionError, WaitTimeout):
             idle = [host for host in self.hosts if host.site not in self.active()]
             await asyncio.gather(*(host.restart() for host in idle))

@@ -28,7 +28,7 @@ async def _link_cut(cluster: Cluster, p: int, s: int) -> None:
     await cluster.sites.cut_link()
 
 
-async def _parted(cluster: Cluster, p: int, s: int) -> None:
+async def _partition(cluster: Cluster, p: int, s: int) -> None:
     await cluster.sites.part()
 
 
@@ -89,7 +89,7 @@ async def _witness_then_s_site(cluster: Cluster, p: int, s: int) -> None:
 
 async def _p_site_then_witness(cluster: Cluster, p: int, s: int) -> None:
     await _p_site_killed(cluster, p, s)
-    await cluster.sites.until_alone(s)
+    await cluster.sites.until_standalone(s)
     await cluster.sites.kill_witness()
 
 
@@ -113,7 +113,7 @@ _CONTESTED = "gateways' sites parted"
 _OF_GATEWAYS = _KEEP_RESERVATIONS | {
     "active gateway's site lost": _p_site_killed,
     "one path to the active gateway cut": _path_cut,
-    _CONTESTED: _parted,
+    _CONTESTED: _partition,
 }
 _OF_PAIRS: dict[str, Strike] = {
     "link cut": _link_cut,
@@ -128,7 +128,7 @@ _OF_PAIRS: dict[str, Strike] = {
     "P-VOL's site cut off": _p_site_cut_off,
     "S-VOL's site lost": _s_site_killed,
     "one path to the P-VOL cut": _path_cut,
-    "sites parted": _parted,
+    "sites parted": _partition,
     "witness lost": _witness_lost,
     "witness lost, then the S-VOL's site": _witness_then_s_site,
     "P-VOL's site lost, then the witness": _p_site_then_witness,
@@ -176,7 +176,7 @@ async def suffer(cluster: Cluster, fault: str) -> Outcome:
     await FAULTS[fault](cluster, p_vol, 1 - p_vol)
     await _until_settled(cluster, began)
     ended, after = time.time(), cluster.active()
-    restarted = await cluster.mend()
+    restarted = await cluster.repair()
     if reservations is not None:
         found = await cluster.hosts[p_vol].reservations()
         assert "Reservation holder" in found and found == reservations, f"reservations were {reservations}, are {found}"
@@ -194,12 +194,12 @@ def _count_moves(cluster: Cluster) -> int:
 
 
 async def _until_settled(cluster: Cluster, began: float) -> None:
-    """Wait until a service runs steadily, or until the cluster's ``patience`` timeout expires."""
+    """Wait until a service runs steadily, or until the cluster's ``timeout_seconds`` have passed."""
     while True:
         await asyncio.sleep(_POLL_SECONDS)
         now, records = time.time(), cluster.acknowledged()
         calm = active(records, now) and active(records, now - _CALM_SECONDS)
-        if now > began + (_WATCH_SECONDS if calm else cluster.kind.patience):
+        if now > began + (_WATCH_SECONDS if calm else cluster.kind.timeout_seconds):
             return
 
 

@@ -108,7 +108,7 @@ class Sites:
         """Silently drop the traffic from the array at ``site`` to one host."""
         await self._machines[site].run("ip", "route", "add", "blackhole", guest_address(host + 1))
 
-    async def mend_cables(self) -> None:
+    async def repair_cables(self) -> None:
         for machine in self._machines:
             await machine.run("ip", "route", "flush", "type", "blackhole")
         cables = [("trunk-a", "san-a")]
@@ -151,14 +151,14 @@ class Sites:
         await self._witness.kill()
         self._witness = None
 
-    async def _mend_third_place(self) -> None:
+    async def _repair_third_site(self) -> None:
         if self._witness is None:
             await self.start_witness()
 
-    async def mend(self) -> None:
+    async def repair(self) -> None:
         """Restore the network, the witness and the arrays."""
-        await self.mend_cables()
-        await self._mend_third_place()
+        await self.repair_cables()
+        await self._repair_third_site()
         for site in SITES:
             self._arrays[site].process.send_signal(signal.SIGCONT)
             if not self._arrays[site].running:
@@ -183,7 +183,7 @@ class Sites:
         """Wait until both arrays have detected the loss of the witness and made the P-VOL the arbiter."""
         await self._until_all({"arbiter": "p-vol"}, SITES)
 
-    async def until_alone(self, site: int) -> None:
+    async def until_standalone(self, site: int) -> None:
         """Wait until the site's array has taken over the P-VOL role."""
         await self._until_all({"role": "P-VOL"}, (site,))
 

@@ -18,12 +18,12 @@ class FailingDisk:
     ballast: Path
 
     def fail(self) -> None:
-        """Fill the tmpfs, so that writes to new blocks fail until :meth:`mend` is called."""
+        """Fill the tmpfs, so that writes to new blocks fail until :meth:`repair` is called."""
         with suppress(OSError), self.ballast.open("wb", buffering=0) as file:
             while file.write(b"\1" * 4096):
                 pass
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """Free the tmpfs, so that writes succeed again."""
         self.ballast.unlink()
 

@@ -36,7 +36,7 @@ async def test_flush_fails_until_lost_writes_are_rewritten(disk: FailingDisk) ->
     for _ in range(2):
         with pytest.raises(VolumeError):
             await volume.flush()
-    disk.mend()
+    disk.repair()
     with pytest.raises(VolumeError):
         await volume.flush()
     await volume.write(LATE, PAGE)
@@ -61,7 +61,7 @@ async def test_writes_lost_by_a_killed_array_fail_flushes_after_restart(disk: Fa
     for _ in range(3):
         with pytest.raises(VolumeError):
             await later.flush()
-    disk.mend()
+    disk.repair()
     await later.unmap(0, SIZE)
     await later.flush()
     await later.close()
@@ -81,7 +81,7 @@ async def test_clear_lost_writes_also_clears_unreported_writeback_errors(disk: F
         await volume.flush()
     await volume.write(LATE + 4096, PAGE)
     os.sync()  # simulate background writeback
-    disk.mend()
+    disk.repair()
     volume.clear_lost_writes()
     await volume.write(LATE, PAGE * 2)
     await volume.flush()

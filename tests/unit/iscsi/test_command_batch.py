@@ -34,10 +34,10 @@ from tests.support.fast_path_session import (
 )
 
 
-def mirrored(host: Host, lun: int = 0, *, silent: bool = False) -> MirroredVolume:
+def mirrored(host: Host, lun: int = 0, *, is_stalled: bool = False) -> MirroredVolume:
     volume = host.units[lun].volume
     assert isinstance(volume, MirroredVolume)
-    volume.silent = silent
+    volume.is_stalled = is_stalled
     return volume
 
 
@@ -57,14 +57,14 @@ async def test_responses_and_volume_contents_match_the_general_path(seed: int, t
 
 async def test_adjacent_writes_are_batched_and_complete_when_the_peer_acknowledges(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         writes = [host.writes(number * 8, bytes((number,)) * PAGE) for number in range(8)]
         host.send(*writes, host.reads(8))
         read = await host.receive()
         assert isinstance(read, DataInPdu) and read.data == bytes((1,)) * PAGE
         assert len(host.units[0].tasks) == 8 and volume.batches == [("write", 8 * PAGE)]
-        volume.answer()
-        assert set(responses_by_itt(await host.answers(8))) == {pdu.itt for pdu in writes}
+        volume.complete()
+        assert set(responses_by_itt(await host.receive_many(8))) == {pdu.itt for pdu in writes}
         assert not len(host.units[0].tasks)
 
 
@@ -77,11 +77,11 @@ def management(host: Host, function: TaskFunction, itt: int = 0xFFFFFFFF) -> Tas
 @pytest.mark.parametrize("function", [TaskFunction.ABORT_TASK, TaskFunction.LOGICAL_UNIT_RESET])
 async def test_only_aborted_writes_get_no_response(function: TaskFunction, tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         writes = [host.writes(number * 8, bytes(PAGE)) for number in range(3)]
         host.send(*writes, management(host, function, writes[1].itt), host.reads(0, lun=1))
         assert isinstance(await host.receive(), DataInPdu)
-        volume.answer()
+        volume.complete()
         after = [await host.receive()]
         while not isinstance(after[-1], TaskManagementResponsePdu):
             after.append(await host.receive())
@@ -91,23 +91,23 @@ async def test_only_aborted_writes_get_no_response(function: TaskFunction, tmp_p
 
 async def test_ordered_command_waits_for_pending_writes(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         host.send(host.writes(0, bytes(PAGE)), replace(host.reads(0), attribute=TaskAttribute.ORDERED))
         host.send(host.reads(0, lun=1))
         assert isinstance(await host.receive(), DataInPdu)
         assert len(host.units[0].tasks) == 2
-        volume.answer()
-        assert [type(pdu) for pdu in await host.answers(2)] == [ScsiResponsePdu, DataInPdu]
+        volume.complete()
+        assert [type(pdu) for pdu in await host.receive_many(2)] == [ScsiResponsePdu, DataInPdu]
 
 
 async def test_replication_failure_fails_every_write_of_the_batch(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         writes = [host.writes(0, bytes(PAGE)), host.writes(8, bytes(2 * PAGE)), host.writes(0, bytes(PAGE), lun=1)]
         host.send(*writes)
         assert (await host.receive()).itt == writes[2].itt
-        volume.answer(ReplicationRefused("the link is down"))
-        for pdu, write in zip(await host.answers(2), writes, strict=False):
+        volume.complete(ReplicationRefused("the link is down"))
+        for pdu, write in zip(await host.receive_many(2), writes, strict=False):
             assert isinstance(pdu, ScsiResponsePdu)
             assert (pdu.itt, pdu.status, pdu.data[4] & 0x0F) == (write.itt, ScsiStatus.CHECK_CONDITION, 7)
 
@@ -117,7 +117,7 @@ async def test_medium_error_fails_only_the_affected_write(tmp_path: Path) -> Non
         mirrored(host).bad = 2 * PAGE
         writes = [host.writes(number * 8, bytes((number + 1,)) * PAGE) for number in range(4)]
         host.send(*writes)
-        answers = {pdu.itt: pdu.status for pdu in await host.answers(4) if isinstance(pdu, ScsiResponsePdu)}
+        answers = {pdu.itt: pdu.status for pdu in await host.receive_many(4) if isinstance(pdu, ScsiResponsePdu)}
         assert [answers[write.itt] for write in writes] == [0, 0, ScsiStatus.CHECK_CONDITION, 0]
         host.send(host.reads(0, 32))
         read = await host.receive()
@@ -127,14 +127,16 @@ async def test_medium_error_fails_only_the_affected_write(tmp_path: Path) -> Non
 
 async def test_retried_writes_precede_a_later_ordered_write(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         volume.bad = 2 * PAGE
         host.send(*(host.writes(number * 8, b"old!" * 1024) for number in range(4)))
         await wait_until(lambda: len(host.units[0].tasks) == 4, what="all writes in flight")
         host.send(replace(host.writes(0, b"new!" * 1024), attribute=TaskAttribute.ORDERED))
         await wait_until(lambda: host.units[0].tasks.ordered, what="the ordered one waits")
-        volume.answer()
-        assert sorted(pdu.status for pdu in await host.answers(5) if isinstance(pdu, ScsiResponsePdu)) == [0] * 4 + [2]
+        volume.complete()
+        assert sorted(pdu.status for pdu in await host.receive_many(5) if isinstance(pdu, ScsiResponsePdu)) == [
+            0
+        ] * 4 + [2]
         host.send(host.reads(0))
         read = await host.receive()
         assert isinstance(read, DataInPdu) and bytes(read.data[:4]) == b"new!"
@@ -142,35 +144,35 @@ async def test_retried_writes_precede_a_later_ordered_write(tmp_path: Path) -> N
 
 async def test_retried_writes_are_admitted_to_a_closed_task_set(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume, unit = mirrored(host, silent=True), host.units[0]
+        volume, unit = mirrored(host, is_stalled=True), host.units[0]
         volume.bad = PAGE
         host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(3)))
         await wait_until(lambda: len(unit.tasks) == 3, what="all writes in flight")
         unit.tasks.close()  # as a reload does
-        volume.answer()
-        assert [pdu.status for pdu in await host.answers(3) if isinstance(pdu, ScsiResponsePdu)].count(2) == 1
+        volume.complete()
+        assert [pdu.status for pdu in await host.receive_many(3) if isinstance(pdu, ScsiResponsePdu)].count(2) == 1
         assert not len(unit.tasks)
 
 
 async def test_tag_of_a_pending_write_cannot_be_reused(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         write = host.writes(0, bytes(PAGE))
         host.send(write, replace(host.writes(8, bytes(PAGE)), itt=write.itt))
         assert isinstance(await host.receive(), RejectPdu)
         host.send(replace(host.reads(0), itt=write.itt))
         assert isinstance(await host.receive(), RejectPdu)
-        volume.answer()
+        volume.complete()
         assert (await host.receive()).itt == write.itt
 
 
 async def test_pending_writes_count_against_the_command_window(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         host.send(*(host.writes(number % 1024, bytes(BLOCK * 8)) for number in range(0, 8 * 130, 8)))
         await wait_until(lambda: len(host.units[0].tasks) == 128, what="a full command window")
-        volume.answer()
-        answers = await host.answers(128)
+        volume.complete()
+        answers = await host.receive_many(128)
         assert answers[-1].max_cmd_sn - answers[-1].exp_cmd_sn == 127  # type: ignore[union-attr]
         assert sum(length for _, length in volume.batches) == 128 * PAGE
 
@@ -178,7 +180,7 @@ async def test_pending_writes_count_against_the_command_window(tmp_path: Path) -
 @pytest.mark.parametrize("hangs_up", [True, False])
 async def test_pending_write_stays_in_task_set_after_session_ends(hangs_up: bool, tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume, unit = mirrored(host, silent=True), host.units[0]
+        volume, unit = mirrored(host, is_stalled=True), host.units[0]
         host.send(host.writes(0, bytes(PAGE)), host.reads(0, lun=1))
         await host.receive()
         if hangs_up:
@@ -188,14 +190,14 @@ async def test_pending_write_stays_in_task_set_after_session_ends(hangs_up: bool
             host.writer.close()
         await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the write is aborted")
         assert len(unit.tasks) == 1
-        volume.answer()
+        volume.complete()
         assert not len(unit.tasks)
 
 
 @pytest.mark.parametrize("digests", [(False, False), (True, True)])
 async def test_interleaved_commands_form_one_batch_per_kind(digests: tuple[bool, bool], tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume, digests=digests) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         volume.slow = {lba * BLOCK for lba in (16, 116, 216)}
         cached, deferred = [], []
         for lba in (0, 100, 200):
@@ -203,12 +205,12 @@ async def test_interleaved_commands_form_one_batch_per_kind(digests: tuple[bool,
             deferred += [host.reads(lba + 16), host.writes(lba + 32, bytes(PAGE))]
             deferred += [host.writes(lba + 48, bytes(BLOCK), options=0x08), host.command(transfer(0x35, 0, 0))]
         host.send(*sorted(cached + deferred, key=lambda pdu: pdu.cmd_sn))
-        at_once = await host.answers(3)
+        at_once = await host.receive_many(3)
         assert [pdu.itt for pdu in at_once] == [pdu.itt for pdu in cached]
         assert volume.batches == [("read", 3 * PAGE), ("write", 3 * PAGE), ("FUA", 3 * BLOCK), ("flush", 0)]
         assert isinstance(at_once[0], DataInPdu) and at_once[0].max_cmd_sn - at_once[0].exp_cmd_sn == 127 - 12
-        volume.answer()
-        answers = responses_by_itt(at_once + await host.answers(12))
+        volume.complete()
+        answers = responses_by_itt(at_once + await host.receive_many(12))
         for command in cached + deferred:
             answer, start = answers[command.itt], int.from_bytes(command.cdb[2:6]) * BLOCK
             assert isinstance(answer, DataInPdu if command.read else ScsiResponsePdu) and answer.status == 0
@@ -218,10 +220,10 @@ async def test_interleaved_commands_form_one_batch_per_kind(digests: tuple[bool,
 async def test_refused_batches_take_the_general_path(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume = mirrored(host)
-        volume.refuses, volume.slow = True, {0}
+        volume.is_declining, volume.slow = True, {0}
         commands = [host.reads(0), host.writes(16, b"w" * PAGE), host.command(transfer(0x91, 0, 0)), host.reads(32)]
         host.send(*commands)
-        answers = await host.answers(4)
+        answers = await host.receive_many(4)
         assert set(responses_by_itt(answers)) == {pdu.itt for pdu in commands}
         assert all(isinstance(pdu, DataInPdu | ScsiResponsePdu) and pdu.status == 0 for pdu in answers)
         assert isinstance(last := answers[-1], ScsiResponsePdu | DataInPdu) and last.max_cmd_sn - last.exp_cmd_sn == 127
@@ -233,33 +235,33 @@ async def test_medium_error_fails_only_the_affected_read(tmp_path: Path) -> None
         volume.slow, volume.bad = {0, 2 * PAGE, 4 * PAGE}, 2 * PAGE
         reads = [host.reads(lba) for lba in (0, 16, 32)]
         host.send(*reads)
-        answers = responses_by_itt(await host.answers(3))
+        answers = responses_by_itt(await host.receive_many(3))
         assert [type(answers[read.itt]) for read in reads] == [DataInPdu, ScsiResponsePdu, DataInPdu]
 
 
 async def test_failed_flush_fails_every_command_of_the_batch_without_a_retry(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         host.send(host.command(transfer(0x35, 0, 0)), host.command(transfer(0x35, 0, 0)), host.reads(0))
         await host.receive()
-        volume.answer(MediumFailure("writeback failed"))
-        assert [pdu.status for pdu in await host.answers(2) if isinstance(pdu, ScsiResponsePdu)] == [2, 2]
+        volume.complete(MediumFailure("writeback failed"))
+        assert [pdu.status for pdu in await host.receive_many(2) if isinstance(pdu, ScsiResponsePdu)] == [2, 2]
 
 
 async def test_compare_and_write_waits_for_a_pending_write(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, silent=True)
+        volume = mirrored(host, is_stalled=True)
         write = host.writes(0, bytes(PAGE))
         compare_and_write = host.command(bytes((0x89, *bytes(12), 1)), bytes(2 * BLOCK))
         host.send(write, compare_and_write, host.reads(0, lun=1))
         assert isinstance(await host.receive(), DataInPdu) and host.units[0].range_lock.exclusive
-        volume.answer()
-        assert [pdu.itt for pdu in await host.answers(2)] == [write.itt, compare_and_write.itt]
+        volume.complete()
+        assert [pdu.itt for pdu in await host.receive_many(2)] == [write.itt, compare_and_write.itt]
 
 
 async def start_slow_reads(host: Host) -> MirroredVolume:
     """Send two reads that stay pending in one batch."""
-    volume = mirrored(host, silent=True)
+    volume = mirrored(host, is_stalled=True)
     volume.slow = {0, 2 * PAGE}
     host.send(host.reads(0), host.reads(16), host.reads(0, lun=1))
     await host.receive()
@@ -270,11 +272,11 @@ async def test_retried_commands_leave_the_task_set_of_an_lu_that_was_hidden_mean
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume, unit = await start_slow_reads(host), host.units[0]
         host.server.set_lun_mask(unit.tasks.all()[0].nexus, LunMask(frozenset({1})))
-        volume.answer(NotStarted("slow disk"))
+        volume.complete(NotStarted("slow disk"))
         left = unit.tasks.all()
         for task in left:  # otherwise the logout would hang too
             unit.tasks.remove(task)
-        assert not left and len(await host.answers(2)) == 2
+        assert not left and len(await host.receive_many(2)) == 2
 
 
 async def test_aborted_command_of_a_retried_batch_does_not_consume_a_unit_attention(tmp_path: Path) -> None:
@@ -283,7 +285,7 @@ async def test_aborted_command_of_a_retried_batch_does_not_consume_a_unit_attent
         host.send(management(host, TaskFunction.ABORT_TASK_SET))
         await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the reads are aborted")
         unit.unit_attentions.establish(AscAscq.REGISTRATIONS_PREEMPTED)
-        volume.answer(NotStarted("slow disk"))
+        volume.complete(NotStarted("slow disk"))
         assert isinstance(await host.receive(), TaskManagementResponsePdu)
         host.send(host.reads(32))
         answer = await host.receive()
@@ -294,6 +296,6 @@ async def test_aborted_command_of_a_retried_batch_does_not_consume_a_unit_attent
 async def test_retried_commands_are_counted_once(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         statistics = host.units[0].io_stats = IoStatistics(lambda: 0.0)
-        (await start_slow_reads(host)).answer(NotStarted("slow disk"))
-        await host.answers(2)
+        (await start_slow_reads(host)).complete(NotStarted("slow disk"))
+        await host.receive_many(2)
         assert (statistics.reads.commands, statistics.reads.total_bytes) == (2, 2 * PAGE)

@@ -87,7 +87,7 @@ async def test_responses_match_the_general_path_in_every_lu_state(state: str, tm
                 host.reads(0, lun=1),
                 host.writes(8, bytes(PAGE), 1),
             )
-            answers.append(responses_by_itt(await host.answers(4)))
+            answers.append(responses_by_itt(await host.receive_many(4)))
     assert answers[0] == answers[1]
 
 
@@ -98,7 +98,7 @@ async def test_eligible_commands_use_the_fast_path(tmp_path: Path, monkeypatch: 
             *(host.writes(number * 8, bytes(PAGE)) for number in range(8)),
             *(host.reads(0) for _ in range(8)),
         )
-        await host.answers(16)
+        await host.receive_many(16)
     assert sum(batches) == 16 and max(batches) > 1
 
 
@@ -114,16 +114,16 @@ def test_stalled_disk_blocks_only_its_own_writes(server_class: type[DeviceServer
             disk.freeze(host.units[0])
             batch = [host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(8)]
             host.send(*batch)
-            assert {pdu.itt for pdu in await host.answers(4)} == {pdu.itt for pdu in batch[1::2]}
+            assert {pdu.itt for pdu in await host.receive_many(4)} == {pdu.itt for pdu in batch[1::2]}
             for _ in range(3):
                 host.send(host.reads(8, lun=1), host.reads(2040, lun=0))
-                assert len(await host.answers(2)) == 2
+                assert len(await host.receive_many(2)) == 2
             assert len(host.units[0].tasks) == 4
             disk.thaw()
-            late = responses_by_itt(await host.answers(4))
+            late = responses_by_itt(await host.receive_many(4))
             assert set(late) == {pdu.itt for pdu in batch[::2]} and not len(host.units[0].tasks)
             host.send(host.writes(0, b"after" + bytes(PAGE - 5)), host.reads(0, 56))
-            answer = (await host.answers(2))[1]
+            answer = (await host.receive_many(2))[1]
             assert isinstance(answer, DataInPdu) and answer.data[:5] == b"after"
             assert [answer.data[number * PAGE] for number in (2, 4, 6)] == [2, 4, 6]
 
@@ -164,7 +164,7 @@ def test_stalled_ordered_write_does_not_block_other_lus(
             host.send(host.writes(8, bytes(PAGE)), ordered, host.reads(0, lun=1))
             assert isinstance(await host.receive(), DataInPdu)
             disk.thaw()
-            assert len(responses_by_itt(await host.answers(2))) == 2
+            assert len(responses_by_itt(await host.receive_many(2))) == 2
 
     run_on_array_loop(test)
 
@@ -179,7 +179,7 @@ def test_stalled_write_of_a_partial_block_does_not_deadlock(
             host.send(host.command(transfer(0x2A, 0, 16), bytes(PAGE + 100)))
             await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
             disk.thaw()
-            assert len(await host.answers(1)) == 1
+            assert len(await host.receive_many(1)) == 1
 
     run_on_array_loop(test)
 
@@ -202,7 +202,7 @@ def test_reads_before_a_stalled_write_complete_despite_a_full_socket(
             reads = [host.reads(0, 112, lun=1) for _ in range(17)]
             host.send(*reads, host.writes(0, bytes(PAGE)))
             await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
-            assert len(responses_by_itt(await host.answers(17))) == 17
+            assert len(responses_by_itt(await host.receive_many(17))) == 17
             disk.thaw()
             assert isinstance(await host.receive(), ScsiResponsePdu)
 
@@ -220,7 +220,7 @@ def test_deferred_commands_before_a_stalled_write_complete(
             before += [host.command(transfer(0x35, 0, 0), lun=1), host.reads(24, lun=1)]
             stalled, after = host.writes(0, bytes(PAGE)), host.reads(40, lun=1)
             host.send(*before, stalled, after)
-            answers = await host.answers(5)
+            answers = await host.receive_many(5)
             disk.thaw()
             answers.append(last := await host.receive())
             assert set(responses_by_itt(answers)) == {pdu.itt for pdu in (*before, stalled, after)}
@@ -258,7 +258,7 @@ async def test_stat_sn_stays_in_order_when_some_commands_run_in_threads(tmp_path
                 for _ in range(rng.randrange(4)):
                     await asyncio.sleep(0)
                 host.send(host.reads(0))
-            responses_by_itt(await host.answers(7))
+            responses_by_itt(await host.receive_many(7))
 
 
 async def test_duplicate_task_tag_in_a_batch_gets_a_response_or_reject(tmp_path: Path) -> None:
@@ -288,7 +288,7 @@ def test_busy_polling_for_a_sole_sender_does_not_starve_other_sessions(
         for number in range(300):
             host.send(host.writes(number * 8 % 1024, bytes((number % 256,)) * PAGE), host.reads(number * 8 % 1024))
             # Either order is valid: on a loaded machine the write may be treated as stalled.
-            assert {*map(type, await host.answers(2))} == {ScsiResponsePdu, DataInPdu}
+            assert {*map(type, await host.receive_many(2))} == {ScsiResponsePdu, DataInPdu}
             if number % 2:
                 host.send(host.reads(number * 8 % 1024))
                 read = await host.receive()
@@ -363,5 +363,5 @@ async def test_batch_continues_after_a_cache_miss(tmp_path: Path, monkeypatch: p
     batches = record_batch_sizes(monkeypatch)
     async with session(tmp_path / "v", volume_class=HalfCachedVolume) as host:
         host.send(*(host.reads(page * 16) for page in range(12)))  # every other page, so that no reads are merged
-        assert len(responses_by_itt(await host.answers(12))) == 12
+        assert len(responses_by_itt(await host.receive_many(12))) == 12
     assert batches[-1] == 12

@@ -47,7 +47,7 @@ async def test_eligible_commands_use_the_fast_path(tmp_path: Path, monkeypatch: 
     batches = record_batch_sizes(monkeypatch, DigestFastPath)
     async with session(tmp_path / "v", digests=BOTH) as host:
         host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(6)), *(host.reads(0) for _ in range(6)))
-        await host.answers(12)
+        await host.receive_many(12)
     assert sum(batches) == 12 and max(batches) > 1
 
 
@@ -57,11 +57,11 @@ async def test_write_with_data_digest_error_is_rejected(tmp_path: Path) -> None:
         damaged = bytearray(host.encoded(*writes))
         damaged[PAGE + 56 + 1000] ^= 1  # in the data of the second write
         host.writer.write(damaged)
-        first, reject = await host.answers(2)
+        first, reject = await host.receive_many(2)
         assert isinstance(first, ScsiResponsePdu) and isinstance(reject, RejectPdu)
         assert reject.reason == RejectReason.DATA_DIGEST_ERROR
         host.send(replace(writes[1], itt=77), host.reads(0, 24))
-        (read,) = [pdu for pdu in await host.answers(3) if isinstance(pdu, DataInPdu)]
+        (read,) = [pdu for pdu in await host.receive_many(3) if isinstance(pdu, DataInPdu)]
         assert [read.data[number * PAGE] for number in range(3)] == [1, 2, 3]
 
 
@@ -80,9 +80,9 @@ def test_stalled_disk_blocks_only_its_own_writes(disk: Disk, tmp_path: Path) -> 
         async with session(tmp_path / "v", digests=BOTH) as host:
             disk.freeze(host.units[0])
             host.send(*(host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(8)))
-            assert len(responses_by_itt(await host.answers(4))) == 4
+            assert len(responses_by_itt(await host.receive_many(4))) == 4
             await wait_until(lambda: len(host.units[0].tasks) == 4, what="the writes to LUN 0 stall")
             disk.thaw()
-            assert len(responses_by_itt(await host.answers(4))) == 4
+            assert len(responses_by_itt(await host.receive_many(4))) == 4
 
     run_on_array_loop(test)

@@ -91,12 +91,12 @@ def test_hung_disk_does_not_stall_another_volume_without_handoff(disk: Disk, tmp
             disk.freeze(host.units[0])
             batch = [host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(16)]
             host.send(*batch)
-            assert {pdu.itt for pdu in await host.answers(8)} == {pdu.itt for pdu in batch[1::2]}
+            assert {pdu.itt for pdu in await host.receive_many(8)} == {pdu.itt for pdu in batch[1::2]}
             host.send(host.reads(8, lun=1))
-            (answer,) = await host.answers(1)
+            (answer,) = await host.receive_many(1)
             assert isinstance(answer, DataInPdu) and answer.data == b"\1" * PAGE
             disk.thaw()
-            assert {pdu.itt for pdu in await host.answers(8)} == {pdu.itt for pdu in batch[::2]}
+            assert {pdu.itt for pdu in await host.receive_many(8)} == {pdu.itt for pdu in batch[::2]}
             assert (tmp_path / "v" / "0").read_bytes()[: 16 * PAGE : 2 * PAGE] == bytes(range(0, 16, 2))
 
     run_on_array_loop(test)

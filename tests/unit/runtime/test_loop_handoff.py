@@ -34,7 +34,7 @@ def test_loop_keeps_running_while_a_disk_hangs() -> None:
         for number in range(3):
             await asyncio.to_thread(str)
             events.append(f"tick {number}")
-        disk.answers.set()
+        disk.released.set()
         await done.wait()
         return events
 
@@ -54,7 +54,7 @@ def test_on_handoff_runs_before_callbacks_that_are_already_queued() -> None:
 
         loop.call_soon(write)
         await wait_until(lambda: len(events) == 2, what="the rest and the later callback")
-        disk.answers.set()
+        disk.released.set()
         await done.wait()
         return events
 
@@ -77,7 +77,7 @@ def test_disk_error_is_raised_in_the_blocked_callback() -> None:
 
         loop.call_soon(write)
         await asyncio.sleep(2 * HANDOFF_AFTER_SECONDS)
-        disk.answers.set()
+        disk.released.set()
         return await error_text
 
     assert run(main) == "worn out"
@@ -98,7 +98,7 @@ def test_task_blocked_on_a_disk_does_not_stall_other_tasks() -> None:
         for number in range(3):
             await asyncio.create_task(asyncio.to_thread(str))
             events.append(f"tick {number}")
-        disk.answers.set()
+        disk.released.set()
         await writing
         return events
 
@@ -131,7 +131,7 @@ def test_callback_with_the_context_of_the_blocked_callback_runs(kind: str) -> No
         }
         schedule[kind]()
         await wait_until(lambda: ran.is_set() or errors, what="the callback")
-        disk.answers.set()
+        disk.released.set()
         assert not errors
 
     run(main)
@@ -164,7 +164,7 @@ def test_transport_whose_callback_is_blocked_still_sends_and_closes() -> None:
             transports[0].close()
             reading = asyncio.create_task(reader.read())
             await wait_until(lambda: reading.done() or errors, what="the end of the stream")
-            disk.answers.set()
+            disk.released.set()
             assert len(await reading) == length and not errors
             writer.close()
 
@@ -185,7 +185,7 @@ def test_several_hung_disks_can_recover_in_any_order(first: int) -> None:
         await asyncio.sleep(0)  # all three callbacks are blocked now
         order = [first, (first + 2) % 3, (first + 1) % 3]
         for count, number in enumerate(order):
-            disks[number].answers.set()
+            disks[number].released.set()
             await wait_until(lambda count=count: len(events) > count, what="the disk's callback")  # type: ignore[misc]
         assert events == order
         return events
@@ -198,7 +198,7 @@ def test_run_returns_on_the_original_thread_after_the_disk_recovers() -> None:
 
     def answer() -> None:
         ended.set()
-        disk.answers.set()
+        disk.released.set()
 
     async def main(loop: HandoffLoop) -> int:
         loop.call_soon(call_blocking, loop, disk.write, "")

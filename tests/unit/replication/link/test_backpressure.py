@@ -108,21 +108,21 @@ def test_sent_answers_leave_the_backlog() -> None:
 async def test_read_requests_in_flight_are_limited() -> None:
     """The limit keeps the peer's backlog of answers far below the size at which it disconnects."""
     async with two_ends() as (a, b):
-        b.let.clear()
+        b.released.clear()
         reads = [
             asyncio.ensure_future(a.transport.request(Frame(FrameType.READ))) for _ in range(2 * MAX_INFLIGHT_READS)
         ]
         await wait_until(lambda: len(b.handled) == MAX_INFLIGHT_READS, what="the in-flight limit")
-        b.let.set()
+        b.released.set()
         await asyncio.gather(*reads)
         assert len(b.handled) == 2 * MAX_INFLIGHT_READS
-        b.let.clear()
+        b.released.clear()
         reads = [
             asyncio.ensure_future(a.transport.request(Frame(FrameType.READ))) for _ in range(2 * MAX_INFLIGHT_READS)
         ]
         await wait_until(lambda: len(b.handled) == 3 * MAX_INFLIGHT_READS, what="the in-flight limit")
         a.connection.disconnect("the test does")
-        b.let.set()
+        b.released.set()
         ended = await asyncio.gather(*reads, return_exceptions=True)
         assert all(isinstance(each, LinkDown) for each in ended)
         await wait_until(lambda: a.transport.is_up and b.transport.is_up, what="the link up again")

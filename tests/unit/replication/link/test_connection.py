@@ -54,14 +54,14 @@ async def test_single_request_is_sent_immediately(monkeypatch: pytest.MonkeyPatc
 async def test_many_requests_are_batched_into_few_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first request is sent at once, and each full batch without waiting for the end of the loop iteration."""
     async with two_ends() as (a, b):
-        b.let.clear()
+        b.released.clear()
         writes = Writes(monkeypatch)
         answers = [a.transport.request(write_frame()) for _ in range(20)]
         assert writes.calls == [[FrameType.WRITE] * count for count in (1, 8, 8)]
         await wait_until(lambda: len(b.handled) == 20, what="all of them")
         assert writes.calls == [[FrameType.WRITE] * count for count in (1, 8, 8, 3)]
         writes.calls.clear()
-        b.let.set()
+        b.released.set()
         await asyncio.gather(*answers)
         assert writes.calls == [[FrameType.ANSWER] * count for count in (8, 8, 4)]
 
@@ -140,7 +140,7 @@ async def test_handler_limit_pauses_reading(length: int, monkeypatch: pytest.Mon
     """This covers both reads by the event loop and further reads within the same loop iteration."""
     monkeypatch.setattr(connection, "_MAX_HANDLERS", 4)
     async with two_ends() as (a, b):
-        b.let.clear()
+        b.released.clear()
         b.transport.receive_buffer = memoryview(bytearray(1024))
         b.stream.pause_reading()
         answers = [a.transport.request(write_frame(bytes(length))) for _ in range(60)]
@@ -150,7 +150,7 @@ async def test_handler_limit_pauses_reading(length: int, monkeypatch: pytest.Mon
         for _ in range(20):
             await asyncio.sleep(0)
         assert 4 < len(b.handled) <= 4 + 1024 // (HEADER_LENGTH + 100)
-        b.let.set()
+        b.released.set()
         assert [len(answer.payload) for answer in await asyncio.gather(*answers)] == [length] * 60
         assert b.stream.is_reading()
 
@@ -161,12 +161,12 @@ async def test_queued_requests_do_not_count_against_the_handler_limit(monkeypatc
     monkeypatch.setattr(transport, "_FORWARD_INFLIGHT_LIMITS", (2, MEBIBYTE))
     answers: list[Frame | LinkDown] = []
     async with two_ends() as (a, b):
-        b.let.clear()
+        b.released.clear()
         for _ in range(20):
             a.transport.send_request(Frame(FrameType.FORWARD_WRITES, payload=b"data"), answers.append)
         b.transport.send(Frame(FrameType.PORT_GROUPS))
         await wait_until(lambda: len(b.handled) == 2 and a.handled, what="a frame of the other end")
-        b.let.set()
+        b.released.set()
         await wait_until(lambda: len(answers) == 20, what="the answers")
         assert all(isinstance(answer, Frame) for answer in answers)
 
@@ -178,12 +178,12 @@ async def test_handler_byte_limit_pauses_reading(
     """Reading must resume as soon as enough handlers finish, without help from the link's timer."""
     monkeypatch.setattr(connection, "_MAX_HANDLER_BYTES", 3 * MEBIBYTE)
     async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
-        b.let.clear()
+        b.released.clear()
         answers = [a.transport.request(write_frame(bytes(MEBIBYTE))) for _ in range(20)]
         await wait_until(lambda: not b.stream.is_reading(), what="a pause")
         assert len(b.handled) == 4 and b.transport.handler_bytes == 4 * MEBIBYTE
         monkeypatch.setattr(LinkConnection, "_on_timer", lambda connection: None)
-        b.let.set()
+        b.released.set()
         assert [len(answer.payload) for answer in await asyncio.gather(*answers)] == [MEBIBYTE] * 20
         await wait_until(b.stream.is_reading, what="the end of the last handler")
         assert not b.transport.handler_bytes
@@ -318,7 +318,7 @@ class Waiting:
 
 async def test_receive_progress_resets_the_request_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_ends() as (a, b):
-        b.let.clear()  # the peer receives the requests but does not answer
+        b.released.clear()  # the peer receives the requests but does not answer
         with monkeypatch.context() as patch:
             waiting = Waiting(a.connection, patch)
             _, second, _ = waiting.requests
@@ -373,7 +373,7 @@ def test_forwarded_write_on_a_stalled_disk_blocks_no_other_frame(kind: FrameType
                     payload = b"y" * length
                     assert (await a.transport.request(Frame(FrameType.READY, payload=payload))).payload == payload
                 assert not held.done()
-                disk.answers.set()
+                disk.released.set()
                 await held
             assert written == [data]
 
