@@ -9,7 +9,7 @@ import pytest
 
 from tests.chaos.pairs.bad_array import VARIANTS
 from tests.chaos.pairs.faults import FAULTS
-from tests.support.script_run import run_script
+from tests.support.client_tools import run_script
 
 run_campaign = partial(run_script, "tests.chaos.pairs", seconds=240.0)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.script_run import run_script
+from tests.support.client_tools import run_script
 
 run_campaign = partial(run_script, "tests.chaos.stretched", seconds=120.0)
 FAULTS = ("array A killed", "array B frozen", "machine B paused", "link cut", "witness lost, then the link")

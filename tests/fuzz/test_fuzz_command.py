@@ -8,7 +8,7 @@ import pytest
 
 from tests.fuzz.live_array import LiveArray
 from tests.fuzz.memory_trend import trend
-from tests.support.script_run import run_script
+from tests.support.client_tools import run_script
 
 MEBIBYTE = 1 << 20
 

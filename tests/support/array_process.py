@@ -11,6 +11,7 @@ from pathlib import Path
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
 from scripts.harness.arrays import Array
 from scripts.harness.waiting import wait_until
+from storage_model.standards.scsi_pages import Association, decode_designators
 
 STOP_SECONDS = 6.0
 """Limit for an array's exit after a signal on a busy machine. An array that waited for a logout would take 10 s."""
@@ -62,3 +63,24 @@ async def running_array(directory: Path, *arguments: str, name: str = "array") -
             await array.end_by(signal.SIGTERM)
     finally:
         await array.stop()
+
+
+async def identity(session: IscsiSession, lun: int) -> tuple[object, ...]:
+    """Return the LU's Unit Serial Number VPD page and its logical unit designators."""
+    pages = [
+        (await session.execute(lun, bytes((0x12, 1, page, 4, 0, 0)), data_in_length=1024)).data_in
+        for page in (0x80, 0x83)
+    ]
+    unit = (one for one in decode_designators(pages[1]) if one.association == Association.LOGICAL_UNIT)
+    return bytes(pages[0]), *unit
+
+
+async def reload_by_signal(array: Array) -> str:
+    """Send SIGHUP, and return the log line with the result of the reload."""
+    before = len(array.log)
+    os.kill(array.process.pid, signal.SIGHUP)
+
+    def find_result() -> str:
+        return next((line for line in array.log[before:].splitlines() if "onfiguration " in line), "")
+
+    return await wait_until(find_result, what="the result of the reload")

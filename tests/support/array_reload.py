@@ -1,16 +1,13 @@
 """Reloads of a single array: by SIGHUP after a rewrite of its configuration file, or in the test's process."""
 
-import os
-import signal
 from dataclasses import dataclass
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.waiting import wait_until
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig
-from tests.support.array_process import ArrayProcess
+from tests.support.array_process import ArrayProcess, reload_by_signal
 
 ARRAY = '[array]\nportals = ["127.0.0.1:0"]\n'
 VOLUME = '[[volumes]]\nname = "v{0}"\nlun = {0}\nfile = "v{0}.img"\nsize = "{1}MiB"\n'
@@ -31,13 +28,7 @@ class Served:
     async def reload(self, *sections: str) -> str:
         """Rewrite the configuration file, send SIGHUP, and return the log line with the result."""
         self.config.write_text(ARRAY + "".join(sections))
-        before = len(self.array.log)
-        os.kill(self.array.process.pid, signal.SIGHUP)
-
-        def answer() -> str:
-            return next((line for line in self.array.log[before:].splitlines() if "onfiguration " in line), "")
-
-        return await wait_until(answer, what="an answer to SIGHUP")
+        return await reload_by_signal(self.array)
 
     async def sense(self, lun: int, cdb: bytes = bytes(6)) -> str:
         """Execute ``cdb`` and return the sense key and ASC/ASCQ in hex, or an empty string for GOOD."""

@@ -1,11 +1,26 @@
-"""Helpers that run external tools and pairvol commands with a timeout."""
+"""Helpers that run external tools, libiscsi's reservation suites and test campaigns with a timeout."""
 
 import asyncio
+import os
 import random
+import re
+import signal
+import sys
 
 from scripts.harness import processes
+from scripts.harness.processes import ROOT
 
 TOOL_SECONDS = 30.0
+SUITES = {  # number of tests in each suite
+    "PrinReadKeys": 2,
+    "PrinServiceactionRange": 1,
+    "PrinReportCapabilities": 1,
+    "ProutRegister": 1,
+    "ProutReserve": 13,
+    "ProutClear": 1,
+    "ProutPreempt": 1,
+}
+SUITE_SECONDS = 120.0
 
 
 async def run(*command: str, seconds: float = TOOL_SECONDS) -> tuple[int, str]:
@@ -40,3 +55,37 @@ def patterned(size_bytes: int, seed: int = 7) -> bytes:
     piece = 64 << 10
     pieces = [rng.randbytes(piece) if number % 4 else bytes(piece) for number in range(-(-size_bytes // piece))]
     return b"".join(pieces)[-size_bytes:]
+
+
+async def run_suite(tool: str, suite: str, *urls: str) -> str:
+    """Run the suite, assert that every test passed and none was skipped, and return its output."""
+    output = await run_tool(tool, "-d", "-t", f"ALL.{suite}", *urls, seconds=SUITE_SECONDS)
+    assert not re.search("skipped", output, re.IGNORECASE), output
+    counts = re.search(r"^ +tests +(\d+) +(\d+) +(\d+) +0 ", output, re.MULTILINE)
+    assert counts and set(counts.groups()) == {str(SUITES[suite])}, output
+    return output
+
+
+async def run_script(module: str, *arguments: str, seconds: float, interrupt_after: str = "") -> tuple[int, str]:
+    """Run ``module`` and return its exit status and output.
+
+    Send SIGINT when an output line contains ``interrupt_after``. Raises TimeoutError after ``seconds``.
+    """
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", module, *arguments, cwd=ROOT, start_new_session=True,
+        env={**os.environ, "PYTHONUNBUFFERED": "1"},
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
+    )  # fmt: skip
+    assert process.stdout is not None
+    output = ""
+    try:
+        async with asyncio.timeout(seconds):
+            while line := (await process.stdout.readline()).decode():
+                output += line
+                if interrupt_after and interrupt_after in line:
+                    process.send_signal(signal.SIGINT)
+            return await process.wait(), output
+    finally:
+        if process.returncode is None:
+            process.terminate()  # SIGTERM lets the script stop its own children
+            await process.wait()

@@ -6,7 +6,7 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry, par
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.waiting import wait_until
-from tests.support.pair_of_arrays import write_cdb
+from tests.support.pair_of_arrays import read_cdb, write_cdb
 
 GOOD, CONFLICT = 0x00, 0x18
 STANDBY, TRY_AGAIN, NO_MEDIUM, NO_SPACE = (2, 0x040B), (2, 0x040A), (2, 0x3A00), (7, 0x2707)
@@ -77,7 +77,3 @@ class DiskUser:
     async def keys(self) -> list[int]:
         data = await self.query(struct.pack(">B6xHx", 0x5E, 4096))
         return sorted(key for (key,) in struct.iter_unpack(">Q", data[8:]))
-
-
-def read_cdb(lba: int, blocks: int) -> bytes:
-    return b"\x28" + write_cdb(lba, blocks)[1:]

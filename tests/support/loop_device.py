@@ -1,4 +1,4 @@
-"""Loop devices, which give tests a real block device on any Linux system."""
+"""Loop devices, which give tests a real block device, and a file system on one that a test can freeze."""
 
 import os
 import subprocess
@@ -6,10 +6,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 LOOP_BYTES = 8 << 20
 
 AttachLoop = Callable[..., Path]
 """Function that attaches another loop device to the same file; its arguments are passed to losetup."""
+PAGE = bytes(4096)
 
 
 @contextmanager
@@ -31,3 +34,25 @@ def loop_devices(losetup: str, file: Path) -> Iterator[AttachLoop]:
     finally:
         for device in devices:
             subprocess.run([losetup, "--detach", device], check=True)
+
+
+@pytest.fixture(name="disk")
+def freezable_disk(attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]) -> Iterator[Path]:
+    """Yield the mount point of a new ext4 file system on a loop device."""
+    device, directory = attach_loop(), tmp_path / "disk"
+    directory.mkdir()
+    subprocess.run([require_tool("mkfs.ext4"), "-q", device], check=True)
+    subprocess.run([require_tool("mount"), device, directory], check=True)
+    try:
+        yield directory
+    finally:
+        subprocess.run([require_tool("umount"), directory], check=True)
+
+
+@contextmanager
+def frozen(fsfreeze: str, directory: Path) -> Iterator[None]:
+    subprocess.run([fsfreeze, "--freeze", directory], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run([fsfreeze, "--unfreeze", directory], check=True)

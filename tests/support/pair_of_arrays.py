@@ -14,8 +14,10 @@ from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
 from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState
+from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus
+from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.faults.proxy import CutMode
 
 BLOCK = 512
@@ -62,8 +64,7 @@ class ArrayUnderTest(SiteArray):
         return await self.execute(lun, write_cdb(lba, blocks), data)
 
     async def read(self, lun: int, lba: int, blocks: int = 1) -> ScsiOutcome:
-        cdb = b"\x28\0" + lba.to_bytes(4, "big") + b"\0" + blocks.to_bytes(2, "big") + b"\0"
-        return await self.execute(lun, cdb, b"", blocks * BLOCK)
+        return await self.execute(lun, read_cdb(lba, blocks), b"", blocks * BLOCK)
 
     async def status(self, lun: int) -> PairStatus:
         assert self.session is not None
@@ -94,8 +95,19 @@ class ArrayUnderTest(SiteArray):
         return status
 
 
+async def until_protected(lun: int, *arrays: ArrayUnderTest) -> None:
+    async def is_protected() -> bool:
+        return all([(await array.status(lun)).protection is Protection.PROTECTED for array in arrays])
+
+    await wait_until(is_protected, within=60, what=f"the protection of LUN {lun}")
+
+
+def read_cdb(lba: int, blocks: int) -> bytes:
+    return encode_block_cdb(OperationCode.READ_10, lba, blocks)
+
+
 def write_cdb(lba: int, blocks: int) -> bytes:
-    return b"\x2a\0" + lba.to_bytes(4, "big") + b"\0" + blocks.to_bytes(2, "big") + b"\0"
+    return encode_block_cdb(OperationCode.WRITE_10, lba, blocks)
 
 
 def sense_of(outcome: ScsiOutcome) -> tuple[int, int]:

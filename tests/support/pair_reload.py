@@ -1,10 +1,8 @@
 """Helpers that add a volume and a pair to running arrays by a configuration reload."""
 
 import asyncio
-import os
-import signal
 
-from scripts.harness.waiting import wait_until
+from tests.support.array_process import reload_by_signal
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 
 VOLUME = '[[volumes]]\nname = "later"\nlun = 7\nsize = "{}MiB"\nfile = "later.vol"\n'
@@ -16,13 +14,7 @@ async def reload(array: ArrayUnderTest, *sections: str) -> str:
     """Reload with ``sections`` appended to the initial configuration; return the log line with the result."""
     first = array.config.read_text().split("# later\n")[0]
     array.config.write_text("# later\n".join([first, "".join(sections)]))
-    before = len(array.log)
-    os.kill(array.process.pid, signal.SIGHUP)
-
-    def answer() -> str:
-        return next((line for line in array.log[before:].splitlines() if "onfiguration " in line), "")
-
-    return await wait_until(answer, what="an answer to SIGHUP")
+    return await reload_by_signal(array)
 
 
 async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:

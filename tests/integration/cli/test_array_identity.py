@@ -9,8 +9,7 @@ import pytest
 
 from scripts.harness.processes import ROOT, free_port
 from scripts.harness.waiting import wait_until
-from tests.support.array_process import ArrayProcess, running_array
-from tests.support.lu_identity import identity
+from tests.support.array_process import ArrayProcess, identity, running_array
 
 ANY = ("--portal", "127.0.0.1:0")
 

@@ -14,8 +14,8 @@ from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from tests.support.array_process import running_array
-from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.link_certificates import Authority
+from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import PairOfArrays, write_cdb
 from tests.support.pairctl import pairctl
 

@@ -17,8 +17,8 @@ from storage_model.standards.scsi_persistent_reservation import (
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.array_process import HOST, ArrayProcess, running_array
+from tests.support.client_tools import SUITES, run_suite
 from tests.support.raw_initiator import RawInitiator
-from tests.support.reservation_suites import SUITES, run_suite
 
 REGISTER, RESERVE, CLEAR, PREEMPT_AND_ABORT, REGISTER_AND_MOVE = 0, 1, 3, 5, 7
 EXCLUSIVE_ACCESS, WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 3, 5

@@ -17,12 +17,11 @@ from scripts.harness.sites import SERIALS
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject
 from target.replication.link.tls import generate_certificate
 from tests.support.link_certificates import Authority
 from tests.support.management import local_pairctl, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
 
 KEY = "the first key of the link"
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
@@ -53,7 +52,7 @@ async def running(directory: Path, security: str, witness: str = "") -> AsyncIte
         await arrays.start()
         await arrays.create()
         if witness:
-            await until_protected(arrays)
+            await until_protected(0, arrays.a, arrays.b)
         yield arrays
         assert "Traceback" not in arrays.a.log + arrays.b.log and "internal error" not in arrays.a.log + arrays.b.log
     finally:
@@ -66,13 +65,6 @@ async def witnesses(tmp_path: Path) -> AsyncIterator[tuple[WitnessProcess, Witne
         (tmp_path / name).mkdir()
     async with WitnessProcess(tmp_path / "old") as old, WitnessProcess(tmp_path / "new") as new:
         yield old, new
-
-
-async def until_protected(arrays: PairOfArrays) -> None:
-    async def is_protected() -> bool:
-        return all([(await array.status(0)).protection is Protection.PROTECTED for array in (arrays.a, arrays.b)])
-
-    await wait_until(is_protected, within=60, what="protection at both arrays")
 
 
 @asynccontextmanager
@@ -125,7 +117,7 @@ async def test_commands_do_not_disturb_hosts(tmp_path: Path, witnesses: tuple[Wi
             assert (await set_witness(b, old.direct_url))["protected"] == ["db"]
         assert (await link_settings(a))["peer"] == (await link_settings(b))["listen"] == address
         assert await manage(b.state, "link reconnect") == {"peer": "array 30095", "encrypted": True, "pending": []}
-        await until_protected(arrays)
+        await until_protected(0, arrays.a, arrays.b)
         await a.kill()
         await wait_until(lambda: "won the tiebreak at the witness" in b.log, within=60, what="the takeover")
 
@@ -245,6 +237,6 @@ async def test_repeating_a_command_after_a_crash_completes_it(
         await arrays.mirroring()
         assert not (await manage(site.state, "link reconnect"))["pending"]
         if is_witness:
-            await until_protected(arrays)
+            await until_protected(0, arrays.a, arrays.b)
         for array in both:
             assert not {"second_peer", "second_key_file"} & (await link_settings(array)).keys()

@@ -17,11 +17,10 @@ from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject
 from target.state.drop_in_store import DropInStore
 from tests.support.management import local_pairctl, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables
 
 KILLS = int(os.environ.get("PAIRVOL_VOLUME_KILLS", "2"))
@@ -54,13 +53,6 @@ async def list_volumes(array: ArrayUnderTest) -> dict[str, JsonObject]:
     return {volume["name"]: volume for volume in (await manage(array.state, "volume list"))["volumes"]}
 
 
-async def until_protected(arrays: PairOfArrays, lun: int) -> None:
-    async def is_protected() -> bool:
-        return all([(await each.status(lun)).protection is Protection.PROTECTED for each in (arrays.a, arrays.b)])
-
-    await wait_until(is_protected, within=60, what=f"LUN {lun} to be protected")
-
-
 async def register(array: ArrayUnderTest, lun: int, old: int, new: int) -> None:
     cdb = bytes((0x5F, REGISTER, 0, 0, 0, 0, 0, 0, 24, 0))
     assert (await array.execute(lun, cdb, old.to_bytes(8) + new.to_bytes(8) + bytes(8))).status == 0
@@ -72,13 +64,13 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
     added = await local_pairctl(b.state, "volume", "add", "db", "4M", "--stretched", "--group", "shop")
     assert added.status == 0 and re.search(r"LUN +0\n +WWID +36[0-9a-f]{31}\n", added.output), added
     assert all(f"iscsi://127.0.0.1:{each.port}/{each.iqn}/0\n" in added.output for each in (a, b))
-    await until_protected(arrays, 0)
+    await until_protected(0, arrays.a, arrays.b)
     await register(a, 0, 0, 7)
     before, reservations = await a.status(0), await equal_tables(arrays)
 
     result = await add(a, "log", **SHOP)
     assert (result["lun"], result["state"], result["is_changed"]) == (1, "PAIR", True)
-    await until_protected(arrays, 1)
+    await until_protected(1, arrays.a, arrays.b)
     assert (await b.status(1)).role is PairRole.P_VOL, "the new pair has its P-VOL where the group has"
     assert (await a.write(1, 0, DATA)).status == 0 and (await b.read(1, 0)).data_in == DATA
     repeated = await add(b, "log", **SHOP)
@@ -118,7 +110,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     assert (await b.write(1, 9, DATA)).status == 0
     paired = await add(a, "old", **SHOP)
     assert (paired["lun"], paired["wwid"]) == (1, local["wwid"])
-    await until_protected(arrays, 1)
+    await until_protected(1, arrays.a, arrays.b)
     assert (await a.status(1)).role is PairRole.P_VOL and (await a.read(1, 9)).data_in == DATA
 
     for array, lun in ((a, 5), (b, 6)):
@@ -196,13 +188,13 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArr
             await running
         print(f"killed {victim.site} after {delay:.3f} of {duration:.3f} s")
         await victim.start()
-        await until_protected(arrays, 0)
+        await until_protected(0, arrays.a, arrays.b)
 
     for number in range(KILLS):
         assert (await a.write(0, number, DATA)).status == 0
         await interrupt(add(draw.choice((a, b)), f"v{number}", **SHOP), (a, b)[number % 2])
         lun = (await add(draw.choice((a, b)), f"v{number}", **SHOP))["lun"]
-        await until_protected(arrays, lun)
+        await until_protected(lun, arrays.a, arrays.b)
         assert (await a.write(lun, 0, DATA)).status == 0 and (await b.read(lun, 0)).data_in == DATA
         assert (await b.read(0, number)).data_in == DATA
     for name in (f"v{number}" for number in range(KILLS // 2)):
@@ -219,7 +211,7 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArr
 async def test_concurrent_adds_from_both_sites_do_not_stall_another_volume(arrays: PairOfArrays) -> None:
     a, b = arrays.a, arrays.b
     await add(a, "db", **SHOP)
-    await until_protected(arrays, 0)
+    await until_protected(0, arrays.a, arrays.b)
     epoch, waits, started = (await a.status(0)).epoch, [0.0], time.monotonic()
     adding = asyncio.gather(*(add((a, b)[number % 2], f"v{number}", **SHOP) for number in range(CONCURRENT_ADDS)))
 

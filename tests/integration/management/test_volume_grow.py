@@ -19,13 +19,12 @@ from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.management import local_pairctl, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
 from tests.support.pair_reload import write
 
 pytestmark = pytest.mark.slow
@@ -45,7 +44,7 @@ async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
         try:
             await arrays.start()
             await arrays.create()
-            await until_protected(arrays, 0)
+            await until_protected(0, arrays.a, arrays.b)
             yield arrays
         finally:
             await arrays.stop()
@@ -57,13 +56,6 @@ async def grow(array: ArrayUnderTest, name: str, size: str | None) -> JsonObject
 
 async def capacity(array: ArrayUnderTest, lun: int = 0) -> int:
     return (int.from_bytes((await array.execute(lun, READ_CAPACITY_16, b"", 32)).data_in[:8]) + 1) * BLOCK
-
-
-async def until_protected(arrays: PairOfArrays, lun: int) -> None:
-    async def is_protected() -> bool:
-        return all([(await each.status(lun)).protection is Protection.PROTECTED for each in (arrays.a, arrays.b)])
-
-    await wait_until(is_protected, within=60, what=f"LUN {lun} to be protected")
 
 
 async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: PairOfArrays) -> None:
@@ -129,7 +121,7 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArr
         seen = await capacity(sites[1 - number % 2])
         print(f"killed {victim.site} after {delay:.3f} of {duration:.3f} s; the pair had grown: {seen == new}")
         await victim.start()
-        await until_protected(arrays, 0)
+        await until_protected(0, arrays.a, arrays.b)
         assert min([await capacity(each) for each in sites]) >= seen >= old
         assert (await grow(draw.choice(sites), "db", str(new)))["size_bytes"] == new
         await write(victim, 0, new // BLOCK - 1, DATA)
@@ -160,7 +152,7 @@ async def test_thin_pairs_of_10_tib_are_grown_and_created_without_a_long_pause(a
 
     async def create() -> None:
         await wait_until(is_created, within=60, what="the pair")
-        await until_protected(arrays, 1)
+        await until_protected(1, arrays.a, arrays.b)
 
     await measure("grow db to 10 TiB", grow(a, "db", "10T"))
     await grow(a, "big", "10T")

@@ -15,6 +15,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
+from tests.support.client_tools import SUITES, run_suite
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, write_cdb
 from tests.support.pair_reservations import (
     CHECK,
@@ -30,7 +31,6 @@ from tests.support.pair_reservations import (
     equal_tables,
     full_status,
 )
-from tests.support.reservation_suites import SUITES, run_suite
 
 READ = bytes.fromhex("28000000000000000100")
 UNIT_ATTENTION, NOT_READY = 6, 2

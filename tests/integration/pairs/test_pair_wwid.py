@@ -11,7 +11,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from tests.support.lu_identity import identity
+from tests.support.array_process import identity
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of, write_cdb
 
 HOST = "iqn.2026-11.org.example:host"

@@ -17,7 +17,7 @@ from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import local_pairctl, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve

@@ -14,12 +14,11 @@ import pytest
 from scripts.harness.configuration import PairSpec, section
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.witness.registers import Endpoint
 from tests.support.link_certificates import Authority
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
 from tests.support.witnesses import enable_authentication
 
 LUNS = range(256)
@@ -51,13 +50,6 @@ async def arrays(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIte
             await arrays.stop()
 
 
-async def until_protected(array: ArrayUnderTest, lun: int) -> None:
-    async def is_protected() -> bool:
-        return (await array.status(lun)).protection is Protection.PROTECTED
-
-    await wait_until(is_protected, within=60, what=f"the protection of LUN {lun}")
-
-
 async def until_written(array: ArrayUnderTest, lun: int) -> None:
     async def is_written() -> bool:
         return (await array.write(lun, 0, b"b" * BLOCK)).status == ScsiStatus.GOOD
@@ -70,7 +62,7 @@ async def test_256_pairs_accept_writes_soon_after_the_p_vol_array_is_killed(arra
         luns = range(first, first + CREATED_TOGETHER)
         await asyncio.gather(*(arrays.a.control(lun, PairOut.CREATE, PairOption.NO_COPY) for lun in luns))
     for lun in LUNS:
-        await until_protected(arrays.b, lun)
+        await until_protected(lun, arrays.b)
 
     clock = asyncio.get_running_loop().time
     killed_at = clock()

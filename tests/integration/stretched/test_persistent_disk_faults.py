@@ -22,7 +22,7 @@ from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.state.metadata_store import MetadataStore
-from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, sense_of, write_cdb
 
 LIMIT_SECONDS = {"full": 5.0, "failing": 5.0, "frozen": 15.0}

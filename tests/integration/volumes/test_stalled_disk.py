@@ -18,7 +18,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from tests.support.array_process import running_array
-from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays, write_cdb
 
 PORTAL = "--portal", "127.0.0.1:0"

@@ -19,9 +19,9 @@ from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.record import Member
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
-from tests.support.disk_user import GOOD, SECONDS, read_cdb
+from tests.support.disk_user import GOOD, SECONDS
 from tests.support.management import local_pairctl
-from tests.support.pair_of_arrays import PairOfArrays
+from tests.support.pair_of_arrays import PairOfArrays, read_cdb
 from tests.support.pairctl import pairctl
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 from tests.system.ceph.gateways import Gateways

@@ -10,7 +10,8 @@ from datetime import datetime
 import pytest
 
 from scripts.harness.waiting import wait_until
-from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, read_cdb, result_of
+from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, result_of
+from tests.support.pair_of_arrays import read_cdb
 from tests.support.pairctl import pairctl
 from tests.system.ceph.gateways import PREEMPT_AND_ABORT, REGISTER, RESERVE, RESERVE_6, Gateways, X, Y
 

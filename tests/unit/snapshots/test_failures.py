@@ -9,8 +9,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted, VolumeError
 from target.snapshots.interfaces import SnapshotLost
 from tests.support.fake_disk import FakeDisk, Operation
-from tests.support.snapshot_bench import Bench, block, flip_bit, make_bench
-from tests.support.snapshot_storage import FakeSideFiles, Power
+from tests.support.snapshot_storage import Bench, FakeSideFiles, Power, block, flip_bit, make_bench
 
 BITMAP_AT, ENTRIES_AT, DATA_AT = 0, REGION_BYTES, 2 * REGION_BYTES
 

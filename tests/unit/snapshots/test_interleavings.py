@@ -13,8 +13,7 @@ from storage_model.volume import InTransition, MediumFailure
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.memory_store import MemorySideFiles
 from target.volumes.memory_volume import MemoryVolume
-from tests.support.snapshot_bench import Bench, block, flip_bit, make_bench
-from tests.support.snapshot_storage import FakeCatalog, Power
+from tests.support.snapshot_storage import Bench, FakeCatalog, Power, block, flip_bit, make_bench
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from initiator_shim.pairctl.display import PairUnit
 from initiator_shim.pairctl.progress import CopyProgress, fit_to_terminal, redraw
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairRole, PairState
-from tests.support.pair_statuses import P_VOL
+from tests.support.health import P_VOL
 
 UNPAIRED = replace(P_VOL, role=PairRole.SMPL, state=PairState.SMPL)
 

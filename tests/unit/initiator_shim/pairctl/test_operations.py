@@ -16,7 +16,7 @@ from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
-from tests.support.pair_statuses import P_VOL
+from tests.support.health import P_VOL
 
 FORCED = PairControlOut(PairOut.DELETE, PairOption.FORCE)
 

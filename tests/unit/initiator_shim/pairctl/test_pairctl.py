@@ -44,8 +44,7 @@ from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, 
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
-from tests.support.health import health_text, suggested_commands
-from tests.support.pair_statuses import LINKED, P_VOL
+from tests.support.health import LINKED, P_VOL, health_text, suggested_commands
 
 OWNER = ITNexus("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"))
 S_VOL = replace(

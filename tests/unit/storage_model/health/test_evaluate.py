@@ -25,7 +25,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from storage_model.protocol.typed_json import decode_dataclass
-from tests.support.pair_statuses import P_VOL
+from tests.support.health import P_VOL
 
 GIB, DAY = 1 << 30, 86400
 URL = "https://192.0.2.9:2379"

@@ -12,7 +12,7 @@ from storage_model.health.report import Kind
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ImageState, ImageStatus
 from target.array.health import measure_file_systems
-from tests.support.pair_statuses import P_VOL
+from tests.support.health import P_VOL
 
 GIB = 1 << 30
 NIGHTLY = SnapshotFacts("shop", "nightly", 1.0, GIB)
