@@ -2,6 +2,7 @@
 
 import json
 import sqlite3
+from collections.abc import Sequence
 from dataclasses import fields, replace
 from pathlib import Path
 
@@ -22,7 +23,7 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters
 from target.state import metadata_store
-from target.state.metadata_store import MetadataStore
+from target.state.metadata_store import GroupCommit, MetadataStore
 
 OWNER = Owner("30095", ITNexus("iqn.2026-11.org.pairvol:host-ä", bytes.fromhex("00023d0000aa"), 2))
 EPOCH = PairEpoch(7, "30095", PairState.COPY, Side.S_VOL, FenceLevel.DATA, True, OWNER, True)
@@ -355,3 +356,25 @@ async def test_volume_gets_a_new_wwid_if_the_peer_keeps_that_of_a_deleted_pair(p
     with open_store(path) as store:
         assert store.wwid_for(VOLUME_ID) == left
         assert store.wwid_for("another") == "another"
+
+
+def test_queued_writes_are_committed_together_and_in_order() -> None:
+    commits: list[Sequence[int]] = []
+    group = GroupCommit(commits.append)
+    jobs = [group.enqueue([number]) for number in range(256)]
+    for number, job in enumerate(jobs):
+        job()
+        assert any(number in commit for commit in commits), "a job returns only after its own commit"
+    assert [number for commit in commits for number in commit] == list(range(256)) and len(commits) == 4
+
+
+def test_failed_commit_fails_all_of_its_writes_and_no_later_one() -> None:
+    def commit(statements: Sequence[str]) -> None:
+        if "later" not in statements:
+            raise OSError("No space left on device")
+
+    group = GroupCommit(commit)
+    for job in [group.enqueue(["first"]), group.enqueue(["second"])]:
+        with pytest.raises(OSError, match="No space"):
+            job()
+    group.enqueue(["later"])()
