@@ -19,15 +19,13 @@ VERSIONS = (3,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
 MAX_HELLO_LENGTH = 3 << 19
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""
-KEY_FEATURE = "key"
-"""Required feature: both arrays must authenticate with the shared key."""
 STRETCHED_FEATURE = "stretched"
 """Required feature: support for the frames of stretched pairs."""
 PROBE_FEATURE = "probe"
 """Required feature: the connection only tests the settings. It is closed after the handshake, and replaces no other."""
 ANY_BLANK_ARRAY = ""
 """The expected identity of a peer that is being replaced: any array that has no pair records is accepted."""
-FEATURES = frozenset({KEY_FEATURE, STRETCHED_FEATURE, PROBE_FEATURE})
+FEATURES = frozenset({STRETCHED_FEATURE, PROBE_FEATURE})
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,8 +93,7 @@ class Hello:
     """The first frame of a connection: the sender's serial number, its expected peer, and its pairs.
 
     ``identity`` is generated randomly when an array's metadata is created. It therefore differs for an array that lost
-    its metadata, or for a second array with the same serial number. ``nonce`` is 32 random bytes in hexadecimal if a
-    shared key is configured.
+    its metadata, or for a second array with the same serial number.
     """
 
     serial: str
@@ -104,7 +101,6 @@ class Hello:
     pairs: tuple[AdvertisedPair, ...]
     versions: tuple[int, ...] = VERSIONS
     identity: str = ""
-    nonce: str = ""
     required: tuple[str, ...] = ()
     generation: Generation = field(default=Generation())
     peer_identity: str | None = None
@@ -129,7 +125,6 @@ class Hello:
             "serial": self.serial,
             "peer": self.peer_serial,
             "identity": self.identity,
-            "nonce": self.nonce,
             "required": self.required,
             "counts": [self.generation.own, self.generation.peer],
             "pairs": [pair.to_json() for pair in self.pairs],
@@ -154,7 +149,6 @@ class Hello:
                 tuple(AdvertisedPair.from_json(pair) for pair in document["pairs"]),
                 versions,
                 str(document["identity"]),
-                str(document["nonce"]),
                 tuple(str(feature) for feature in document["required"]),
                 Generation(int(own), int(peer)),
                 None if (expected := document.get("peer_identity")) is None else str(expected),

@@ -4,14 +4,12 @@ A frame is a 36-byte header and a payload. The big-endian header fields, with si
 pair (2, the receiver's LDEV number), request ID (4), epoch (4), volume byte offset (8), volume byte length (4), payload
 length (4), payload CRC32C (4), and CRC32C of the preceding header bytes (4).
 
-The first frame in each direction is HELLO (``hello_frames``). The second is AUTHENTICATE; with a shared key, the
-connecting array sends it first. With a key but without TLS, every later frame ends with a MAC tag (:class:`FrameMac`).
+The first frame in each direction is HELLO (``hello_frames``). The second is ACCEPT.
 
 After the handshake both arrays send requests, which may be answered out of order. A protocol violation closes the
 connection, and both arrays log the reason.
 """
 
-import hmac
 import json
 import struct
 from collections.abc import Iterator, Sequence
@@ -35,7 +33,6 @@ A proposal with the dirty bitmaps of 12 TiB of volumes is smaller.
 """
 MAX_READ_LENGTH = 1 << 20
 """The maximum length of a READ request, in bytes."""
-TAG_LENGTH = 16
 MAX_WRITES_PER_FRAME = 256
 """The maximum number of writes in a WRITES frame."""
 _LARGE_PAYLOAD_BYTES = 16 << 10
@@ -56,8 +53,8 @@ class FrameType(IntEnum):
     """
     REFUSED = 3
     """The last frame before the sender disconnects. The payload is the reason."""
-    AUTHENTICATE = 4
-    """The sender accepts the peer's HELLO. If there is a shared key, the payload proves that the sender has it."""
+    ACCEPT = 4
+    """The sender accepts the peer's HELLO."""
     DELAY_PROBE = 5
     """A request, without an ID, for the time at which this frame arrives (``target.replication.link.send_window``)."""
     DELAY_REPLY = 6
@@ -374,51 +371,26 @@ class Frame:
         return [header, payload] if length else [header]
 
 
-class FrameMac:
-    """The message authentication code for the frames of one direction of a connection.
-
-    Each tag covers an implicit sequence number, so a replayed, dropped or reordered frame fails verification. For 64
-    KiB, HMAC-SHA-256 takes 0.1 ms on a CPU with SHA instructions, and keyed BLAKE2b takes 0.16 ms.
-    """
-
-    def __init__(self, key: bytes) -> None:
-        self._mac = hmac.new(key, digestmod="sha256")
-        self._sequence = 0
-
-    def next_tag(self, header: Buffer, payload: Buffer) -> bytes:
-        """Return the tag of the next frame and advance the sequence number."""
-        mac = self._mac.copy()
-        mac.update(self._sequence.to_bytes(8, "big") + header)
-        mac.update(payload)
-        self._sequence += 1
-        return mac.digest()[:TAG_LENGTH]
-
-
 class _LargeFrame:
     """A partially received frame whose payload has a private, preallocated buffer."""
 
-    def __init__(self, frame: Frame, header: bytes, payload_length: int, crc: int, tag_length: int) -> None:
+    def __init__(self, frame: Frame, payload_length: int, crc: int) -> None:
         self.frame = frame
-        self.header = header
         self.expected_crc = crc
         self.payload = memoryview(bytearray(payload_length))
         self.filled = 0
         self.crc = 0
-        self.tag = bytearray()
-        self.tag_length = tag_length
 
     @property
     def is_complete(self) -> bool:
-        return self.filled == len(self.payload) and len(self.tag) == self.tag_length
+        return self.filled == len(self.payload)
 
     def feed(self, view: memoryview) -> int:
-        """Copy the next payload and tag bytes from ``view``. Return the number of bytes consumed."""
+        """Copy the next payload bytes from ``view``. Return the number of bytes consumed."""
         count = min(len(view), len(self.payload) - self.filled)
         self.payload[self.filled : self.filled + count] = view[:count]
         self.advance(count)
-        end = min(count + self.tag_length - len(self.tag), len(view))
-        self.tag += view[count:end]
-        return end
+        return count
 
     def advance(self, count: int) -> None:
         """Account for ``count`` more payload bytes, updating the CRC while they are still in the CPU cache."""
@@ -429,8 +401,8 @@ class _LargeFrame:
 class FrameStream:
     """An incremental frame parser that buffers at most one incomplete frame.
 
-    Changes to ``max_payload_length`` and ``mac`` (None: frames have no tag) apply from the next frame. Frames keep no
-    reference to the input, so the caller may reuse its buffer.
+    A change to ``max_payload_length`` applies from the next frame. Frames keep no reference to the input, so the caller
+    may reuse its buffer.
 
     With ``can_preallocate``, a large payload is allocated as soon as its header arrives, and the rest can be received
     into :meth:`payload_buffer` without copying. Otherwise memory grows only with the bytes received.
@@ -438,7 +410,6 @@ class FrameStream:
 
     def __init__(self, max_payload_length: int = MAX_PAYLOAD_LENGTH, *, can_preallocate: bool = True) -> None:
         self.max_payload_length = max_payload_length
-        self.mac: FrameMac | None = None
         self.can_preallocate = can_preallocate
         self._partial = bytearray()  # an incomplete frame that has no buffer of its own
         self._needed_bytes = 0  # length of _partial at which parsing can continue
@@ -449,7 +420,7 @@ class FrameStream:
         return list(self.frames(data))
 
     def frames(self, data: Buffer) -> Iterator[Frame]:
-        """Yield frames lazily, so that the caller can change ``mac`` or the length limit between them.
+        """Yield frames lazily, so that the caller can change the length limit between them.
 
         Raises RemoteProtocolError for an invalid frame.
         """
@@ -499,8 +470,6 @@ class FrameStream:
             self._large = None
             large.frame.payload = large.payload.toreadonly()
             self._check_crc(large.frame, large.crc == large.expected_crc)
-            if self.mac is not None:
-                self._check_tag(large.frame, large.header, large.tag)
             yield large.frame
 
     def _continue_partial(self, view: memoryview, position: int) -> tuple[int, Frame | None]:
@@ -526,34 +495,22 @@ class FrameStream:
         """
         if len(view) - start < HEADER_LENGTH:
             return None, HEADER_LENGTH
-        header = bytes(view[start : start + HEADER_LENGTH])
-        frame, payload_length, crc = self._parse_header(header)
+        frame, payload_length, crc = self._parse_header(bytes(view[start : start + HEADER_LENGTH]))
         data_start = start + HEADER_LENGTH
         data_end = data_start + payload_length
-        tag_length = 0 if self.mac is None else TAG_LENGTH
-        missing = data_end + tag_length - len(view)
+        missing = data_end - len(view)
         if missing > 0:
             if self.can_preallocate and missing >= _LARGE_PAYLOAD_BYTES:
-                self._large = _LargeFrame(frame, header, payload_length, crc, tag_length)
+                self._large = _LargeFrame(frame, payload_length, crc)
                 self._large.feed(view[data_start:])
-        else:
-            if payload_length:
-                frame.payload = payload = bytes(view[data_start:data_end])
-                self._check_crc(frame, checksum.crc32c(payload) == crc)
-            if tag_length:
-                self._check_tag(frame, header, view[data_end : data_end + tag_length])
-        return None if missing > 0 else frame, data_end + tag_length - start
+        elif payload_length:
+            frame.payload = payload = bytes(view[data_start:data_end])
+            self._check_crc(frame, checksum.crc32c(payload) == crc)
+        return None if missing > 0 else frame, data_end - start
 
     def _check_crc(self, frame: Frame, matches: bool) -> None:
         if not matches:
             raise RemoteProtocolError(f"{frame.type.name} frame: payload CRC32C does not match", 0)
-
-    def _check_tag(self, frame: Frame, header: bytes, tag: Buffer) -> None:
-        assert self.mac is not None
-        if not hmac.compare_digest(self.mac.next_tag(header, frame.payload), tag):
-            raise RemoteProtocolError(
-                f"{frame.type.name} frame: MAC verification failed (modified, replayed or reordered)", 0
-            )
 
     def _parse_header(self, header: bytes) -> tuple[Frame, int, int]:
         kind, flags, pair, request, epoch, offset, length, payload_length, payload_crc = _HEADER.unpack_from(header)

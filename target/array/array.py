@@ -101,7 +101,6 @@ class Array:
         self.restores = Restores(self.volumes)
         self.remote = RemoteSites(self.volumes, storage.metadata, self.server, self._execute_call)
         if config.remote_copy is not None:
-            assert secrets.link is not None
             self.remote.create_peer(config.remote_copy, secrets.link)
             if witness is not None:
                 self.remote.set_witness(witness, config.witness)

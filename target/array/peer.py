@@ -15,7 +15,6 @@ from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import VolumeError
-from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.control.alua_sync import AluaSync
 from target.replication.control.control import PairControl
@@ -29,6 +28,7 @@ from target.replication.link.event_barrier import EventBarrier
 from target.replication.link.generation_exchange import GenerationExchange
 from target.replication.link.heartbeat import Heartbeat
 from target.replication.link.rpc import RpcConnection, RpcHandler
+from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
 from target.replication.witness.registers import KeyValueStore, WitnessRegisters
@@ -77,7 +77,7 @@ class Peer:
         serial: str,
         config: RemoteCopyConfig,
         store: MetadataStore,
-        security: LinkSecurity,
+        tls: LinkTls | None,
         ports: TargetPortGroups,
         peer_ports: TargetPortGroups,
         witness: KeyValueStore,
@@ -95,7 +95,7 @@ class Peer:
         self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
         """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
         self._barrier = EventBarrier()
-        self.link = self._create_link(Hello(serial, config.peer_serial, (), identity=store.identity), security)
+        self.link = self._create_link(Hello(serial, config.peer_serial, (), identity=store.identity), tls)
         self.replacement = Replacement(self, store, (serial, config.peer_serial), time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
@@ -133,7 +133,7 @@ class Peer:
             asyncio.sleep,
         )
 
-    def _create_link(self, hello: Hello, security: LinkSecurity) -> LinkTransport:
+    def _create_link(self, hello: Hello, tls: LinkTls | None) -> LinkTransport:
         link = LinkTransport(
             hello,
             self._on_link_up,
@@ -145,9 +145,7 @@ class Peer:
             is_dispensable=self._is_dispensable,
             get_generation=lambda: self._generations.generation,
             get_pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
-            key=security.key,
-            second_key=security.second_key,
-            tls=security.tls,
+            tls=tls,
         )
         link.add_history = self._add_history
         link.on_identity_refused = self._on_identity_refused
@@ -280,7 +278,7 @@ class Peer:
                 control.pair.intent_cleaner.end_period()
 
     @asynccontextmanager
-    async def reconfiguring(self, config: RemoteCopyConfig, security: LinkSecurity) -> AsyncIterator[None]:
+    async def reconfiguring(self, config: RemoteCopyConfig, tls: LinkTls | None) -> AsyncIterator[None]:
         """Apply new link settings to all further connections, unless the body raises. Raises UserError."""
         try:
             await self.link.listen(config.listen)
@@ -292,7 +290,7 @@ class Peer:
                 log.error("%s; the peer cannot reconnect until a reload sets a usable address", error)
             raise
         self._config = config
-        self.link.reconfigure(config.peer_addresses, security.key, security.second_key, security.tls)
+        self.link.reconfigure(config.peer_addresses, tls)
 
     def set_witness_endpoints(self, endpoints: frozenset[str]) -> None:
         """Record the URLs to which the witness client now sends its requests."""

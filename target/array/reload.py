@@ -28,12 +28,7 @@ from target.array.backends import backing_size_bytes
 from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
-from target.configuration.credentials import (
-    LinkSecurity,
-    Secrets,
-    load_secrets,
-    load_witness,
-)
+from target.configuration.credentials import Secrets, load_secrets, load_witness
 from target.configuration.document import describe_changes
 from target.configuration.drop_ins import Document
 from target.configuration.lun_history import update_history
@@ -50,6 +45,7 @@ from target.configuration.reload import (
 from target.configuration.secret_digests import changed_secrets
 from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
+from target.replication.link.tls import LinkTls
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
 from target.runtime.worker_threads import WorkerThreads
@@ -397,16 +393,16 @@ async def _load_changed_witness(old: ArrayConfig, new: ArrayConfig, changed: Col
 
 @asynccontextmanager
 async def _changing_link(
-    array: Array, config: ArrayConfig, security: LinkSecurity | None, changed: Collection[str]
+    array: Array, config: ArrayConfig, tls: LinkTls | None, changed: Collection[str]
 ) -> AsyncIterator[None]:
     old, new = array.config.remote_copy, config.remote_copy
-    if new is None or security is None:
+    if new is None:
         yield
     elif array.peer is None:
-        async with array.remote.adding_peer(new, security):
+        async with array.remote.adding_peer(new, tls):
             yield
     elif old != new or _has_section(changed, "remote_copy"):
-        async with array.peer.reconfiguring(new, security):
+        async with array.peer.reconfiguring(new, tls):
             yield
     else:
         yield

@@ -8,11 +8,10 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from target.array.volumes import ServedVolumes
-from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
 from target.replication.link.rpc import RpcHandler
-from target.replication.link.tls import list_expiry_dates
+from target.replication.link.tls import LinkTls, list_expiry_dates
 from target.replication.witness.registers import NoWitness, ReplaceableWitness, WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.state.metadata_store import MetadataStore
@@ -40,15 +39,13 @@ class RemoteSites:
         self.join_problem = ""
         """The reason why a pending join has not completed."""
 
-    def create_peer(self, config: RemoteCopyConfig, security: LinkSecurity) -> Peer:
+    def create_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> Peer:
         """Set ``peer``, which the caller prepares and starts."""
         from target.array.peer import Peer  # see import_deferred_modules
 
         ports = self._server.port_groups, self._server.peer_port_groups
         serial, metadata = self._metadata.serial, self._metadata
-        self.peer = Peer(
-            serial, config, metadata, security, *ports, self.witness, self._execute_call, self._apply_holds
-        )
+        self.peer = Peer(serial, config, metadata, tls, *ports, self.witness, self._execute_call, self._apply_holds)
         return self.peer
 
     def _apply_holds(self) -> None:
@@ -56,11 +53,11 @@ class RemoteSites:
             volume.apply_hold()
 
     @asynccontextmanager
-    async def adding_peer(self, config: RemoteCopyConfig, security: LinkSecurity) -> AsyncIterator[None]:
+    async def adding_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> AsyncIterator[None]:
         """Give a running array a peer, and start the link after the body unless that raises. Raises UserError."""
         for volume in self._volumes.values():
             volume.predates_peer = True
-        peer = self.create_peer(config, security)
+        peer = self.create_peer(config, tls)
         peer.offline_pairs = self._volumes.offline.pairs.keys()
         try:
             await peer.prepare()

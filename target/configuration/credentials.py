@@ -16,14 +16,13 @@ from storage_model.options.secret import Secret
 from storage_model.process.secret_files import check_private_key, read_secret
 from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig
 from target.configuration.config import ArrayConfig
-from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
+from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.secret_digests import digest_secrets
 from target.configuration.volumes import VolumeConfig
 from target.configuration.web import WebConfig
 from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
-from target.replication.link.authentication import MIN_KEY_BYTES
 from target.replication.link.tls import LinkTls, read_certificates
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.machine_identity import is_this_machine
@@ -91,24 +90,10 @@ def _check_secrets_differ(configs: Sequence[AccessConfig], rules: Sequence[Acces
             raise UserError(f"{config.where}: the mutual secret is also the CHAP secret of {other}: they must differ")
 
 
-@dataclass(frozen=True, slots=True)
-class LinkSecurity:
-    """The shared key and the TLS contexts of the replication link, each None if not configured."""
-
-    key: Secret | None = None
-    tls: LinkTls | None = None
-    second_key: Secret | None = None
-
-
-def load_link_security(config: RemoteCopyConfig) -> LinkSecurity:
-    """Read the shared key and the TLS files of the replication link. Raises UserError."""
-    key, second_key = (
-        read_secret(each, "link key", MIN_KEY_BYTES) if each else None for each in (config.key, config.second_key)
-    )
-    return LinkSecurity(key, None if config.tls is None else _load_tls(config.tls), second_key)
-
-
-def _load_tls(config: LinkTlsConfig) -> LinkTls:
+def load_link_tls(link: RemoteCopyConfig) -> LinkTls | None:
+    """Read the TLS files of the replication link, or return None if it has none. Raises UserError."""
+    if (config := link.tls) is None:
+        return None
     check_private_key(config.private_key_file, config.where + "private_key_file")
     for key, file in (("certificate_file", config.certificate_file), ("ca_file", config.ca_file)):
         try:
@@ -191,8 +176,8 @@ class Secrets:
     """The digests of all these files, including the exceptions. ``changed_secrets`` compares two values."""
     access_rules: tuple[AccessRule, ...]
     discovery_rule: AccessRule
-    link: LinkSecurity | None
-    """None unless the configuration has ``[remote_copy]``."""
+    link: LinkTls | None
+    """None unless ``[remote_copy]`` has certificates."""
     web_token: Secret | None
 
 
@@ -201,7 +186,7 @@ def load_secrets(config: ArrayConfig) -> Secrets:
     return Secrets(
         digest_secrets(config),
         *load_access_rules(config.access, config.discovery, config.volumes),
-        None if config.remote_copy is None else load_link_security(config.remote_copy),
+        None if config.remote_copy is None else load_link_tls(config.remote_copy),
         None if config.web is None else load_web_token(config.web),
     )
 

@@ -150,8 +150,6 @@ def _link_table(link: RemoteCopyConfig) -> Document:
         peer_site=link.peer_site,
         peer_serial=link.peer_serial,
         wait_for_peer=link.waits_for_peer or None,
-        **_secret("key", link.key),
-        **_secret("second_key", link.second_key),
         certificate_file=tls and tls.certificate_file,
         private_key_file=tls and tls.private_key_file,
         ca_file=tls and tls.ca_file,

@@ -8,7 +8,6 @@ from msgspec import Struct
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from storage_model.options.secret import SecretSource
 from target.configuration.table import ConfigTable, parse_address
 from target.configuration.volumes import check_name
 
@@ -32,13 +31,9 @@ class RemoteCopyConfig(Struct, frozen=True, kw_only=True):
     listen: Address
     peer: Address
     peer_serial: str
-    key: SecretSource | None = None
-    """The location of the shared secret with which the arrays authenticate each other."""
     tls: LinkTlsConfig | None = None
     peer_site: str = ""
     """The name of the peer's site, or "" if it has none."""
-    second_key: SecretSource | None = None
-    """The location of another key that the listening array accepts, so that the key can be rotated site by site."""
     second_peer: Address | None = None
     """Another address that the connecting array tries, so that the peer can move without losing contact."""
     waits_for_peer: bool = False
@@ -60,9 +55,6 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
     second_peer = table.take("second_peer", str)
     peer_serial = table.take("peer_serial", str, required=True)
     peer_site = table.take("peer_site", str)
-    key, second_key = table.take_secret("key"), table.take_secret("second_key")
-    if second_key is not None and key is None:
-        raise UserError(f"{second_key.key_label} requires key_file or key_env")
     tls = _parse_tls(table)
     waits_for_peer = table.take("wait_for_peer", bool, False)
     table.reject_unknown_keys()
@@ -75,10 +67,8 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
         listen=listen,
         peer=peer,
         peer_serial=peer_serial,
-        key=key,
         tls=tls,
         peer_site="" if peer_site is None else check_name(peer_site, table.key_location("peer_site")),
-        second_key=second_key,
         second_peer=None if second_peer is None else parse_address(second_peer, table.key_location("second_peer")),
         waits_for_peer=waits_for_peer,
     )

@@ -19,14 +19,12 @@ def digest_secrets(config: ArrayConfig) -> dict[str, bytes]:
 
 
 def changed_secrets(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
-    """Return the keys, such as ``remote_copy.key_file``, that are in both results but have different contents."""
+    """Return the keys, such as ``remote_copy.ca_file``, that are in both results but have different contents."""
     return [key for key, digest in new.items() if old.get(key, digest) != digest]
 
 
 def _list_files(config: ArrayConfig) -> Iterator[tuple[str, str | None]]:
     if (link := config.remote_copy) is not None:
-        yield "remote_copy.key_file", link.key.file if link.key else None
-        yield "remote_copy.second_key_file", link.second_key.file if link.second_key else None
         yield from ((f"remote_copy.{key}", getattr(link.tls, key)) for key in _TLS_KEYS if link.tls)
     if (witness := config.witness) is not None:
         yield "witness.password_file", witness.password.file if witness.password else None

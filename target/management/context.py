@@ -43,8 +43,9 @@ def require_trusted_link(array: Array) -> None:
     """Raise UserError unless the peer may change this array. Without authentication, any client can be the peer."""
     if array.peer is None or not array.peer.link.is_trusted:
         raise UserError(
-            f"the link to {array.config.peer_site_name} is not authenticated, so it carries no configuration changes;"
-            " at both sites, set remote_copy.key_file and run pairctl reload, then run pairctl link reconnect"
+            f"the link to {array.config.peer_site_name} is not authenticated, so it carries no configuration changes",
+            fix="at both sites, set remote_copy.certificate_file, private_key_file and ca_file and run pairctl reload,"
+            " then run pairctl link reconnect",
         )
 
 

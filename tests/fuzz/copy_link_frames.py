@@ -53,7 +53,7 @@ def frame(rng: random.Random, size_bytes: int) -> Frame:
 
 def link_bytes(rng: random.Random, size_bytes: int) -> bytes:
     """Return the bytes that one side of a connection sends; a quarter of the results are corrupted."""
-    frames = [hello(rng, size_bytes), Frame(FrameType.AUTHENTICATE)] if rng.random() < 0.9 else []
+    frames = [hello(rng, size_bytes), Frame(FrameType.ACCEPT)] if rng.random() < 0.9 else []
     frames += [frame(rng, size_bytes) for _ in range(rng.choice((0, 1, 5, 20)))]
     data = b"".join(bytes(part) for one in frames for part in one.encode())
     return damaged(rng, data) if rng.random() < 0.25 else data

@@ -6,13 +6,8 @@ from initiator_shim.pairctl.commands.registry import CliCommand
 from storage_model.protocol.management import JsonObject
 
 
-def _add_rekey_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--key-only", action="store_true", help="replace the shared key, but keep the certificates")
-
-
 def _format_rekey(result: JsonObject) -> str:
-    parts = [text for key, text in (("certificates", "new certificates"), ("key", "a new shared key")) if result[key]]
-    return f"{' and '.join(result['sites'])} use {' and '.join(parts)}; the old credentials are no longer accepted"
+    return f"{' and '.join(result['sites'])} use new certificates; the old credentials are no longer accepted"
 
 
 def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
@@ -50,13 +45,7 @@ def _format_portals(result: JsonObject) -> str:
 
 
 COMMANDS = [
-    CliCommand(
-        "link rekey",
-        "replace the link's certificates and shared key at both sites",
-        _format_rekey,
-        _add_rekey_arguments,
-        lambda args: {"key_only": args.key_only},
-    ),
+    CliCommand("link rekey", "replace the link's certificates at both sites", _format_rekey),
     CliCommand(
         "link move",
         "change the link address of a site",

@@ -8,12 +8,10 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from storage_model.errors import UserError
-from storage_model.process.secret_files import read_secret
 from target.configuration.config import ArrayConfig
 from target.configuration.document import config_document
 from target.configuration.drop_ins import Document
 from target.management.setup.site_directory import CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD, read_file
-from target.replication.link.authentication import MIN_KEY_BYTES
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
 _WITNESS_FILES = {
@@ -26,7 +24,6 @@ _LOCAL_VOLUME_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user")
 _SECTIONS = {
     "admin": ("access",),
     "host": ("access",),
-    "link": ("remote_copy",),
     "volume": ("volumes", "pairs"),
     "witness": ("witness",),
 }
@@ -92,9 +89,6 @@ def build_bundle(config: ArrayConfig, drop_ins: Mapping[str, Document], sizes: M
     document = config_document(replace(config, volumes=sized))
     if "witness" in document:
         bundle.add_witness(document["witness"])
-    if config.remote_copy is not None and config.remote_copy.key is not None:
-        key = read_secret(config.remote_copy.key, "link key", MIN_KEY_BYTES).value
-        bundle.drop_ins["link"] = {"remote_copy": {"key_file": bundle.add_secret("link.secret", key + b"\n")}}
     volumes = {volume["name"]: volume for volume in document.get("volumes", ())}
     for pair in document.get("pairs", ()):
         volume = {key: value for key, value in volumes[pair["volume"]].items() if key not in _LOCAL_VOLUME_KEYS}

@@ -270,7 +270,6 @@ async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: Setu
         raise UserError(f"the join token has expired; {renewal_hint(token.issuer, lost)}") from None
     Bundle(reply["drop_ins"], reply["secrets"]).check_received(token.issuer)
     link = link_document(record.listen, str(token.address), token.issuer, peer_serial_of(token.serial))
-    link["remote_copy"] |= reply["drop_ins"].pop("link", {}).get("remote_copy", {})
     bundle = Bundle({"link": link, **reply["drop_ins"]}, reply["secrets"])
     bundle.add_secret(PEER_CERTIFICATE, own.certificate.encode())
     for name, path in record.files.items():

@@ -12,10 +12,9 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from math import inf
 from typing import Protocol, cast
 
-from storage_model.options.secret import Secret
 from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
 from storage_model.protocol.hello_frames import Hello
-from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, TAG_LENGTH, Frame, FrameType
+from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, Frame, FrameType
 from storage_model.volume import Buffer
 from target.replication.link.interface import LinkDown
 from target.replication.link.probe import LinkProbe
@@ -96,8 +95,6 @@ class ConnectionOwner(Protocol):
     """The state and services that all connections of a link share. ``LinkTransport`` implements and documents them."""
 
     hello: Hello
-    key: Secret | None
-    second_key: Secret | None
     tls: LinkTls | None
     receive_buffer: memoryview
     scheduler: LinkScheduler
@@ -149,7 +146,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
         self._expects_large = False  # the last payload was large, so the next one probably is too
         self.hello = owner.make_hello(is_probe=is_probe)
-        self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.key, owner.second_key)
+        self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity())
         self._tls = owner.tls
         self._tls_task: asyncio.Task[None] | None = None
         self._early_data = bytearray()  # decrypted in the loop iteration that completed the TLS handshake
@@ -228,7 +225,6 @@ class LinkConnection(asyncio.BufferedProtocol):
             self.reject(mismatch)
             return
         self.peer_certificate = peer.getpeercert(binary_form=True)
-        self._link.channel_binding = tls.channel_binding(peer, is_dialer=is_dialer)
         early, self._early_data = self._early_data, bytearray()
         self._has_received = self._has_received or bool(early)
         self._process_events(self._link.receive_data(early, time.monotonic()))
@@ -239,11 +235,11 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _shared_buffer(self) -> memoryview:
         """Return the receive buffer that all connections share.
 
-        If a large payload is likely to come next, return only enough space for a MAC tag and a frame header. The
-        payload can then be received into a buffer of its own, without a copy.
+        If a large payload is likely to come next, return only enough space for a frame header. The payload can then be
+        received into a buffer of its own, without a copy.
         """
         buffer = self._owner.receive_buffer
-        return buffer[: TAG_LENGTH + HEADER_LENGTH] if self._expects_large else buffer
+        return buffer[:HEADER_LENGTH] if self._expects_large else buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._tls is not None:
@@ -310,7 +306,7 @@ class LinkConnection(asyncio.BufferedProtocol):
             buffers = (
                 (self._shared_buffer(),)
                 if self._payload_buffer is None
-                else (self._payload_buffer, buffer[: TAG_LENGTH + HEADER_LENGTH])
+                else (self._payload_buffer, buffer[:HEADER_LENGTH])
             )
             try:
                 nbytes = os.readv(self._descriptor, buffers)

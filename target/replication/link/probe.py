@@ -1,6 +1,6 @@
 """The check that a new connection of the replication link would succeed, after its settings have changed. [IO]
 
-A reload leaves the established connection alone. A key, certificate or address that does not match the peer's would
+A reload leaves the established connection alone. A certificate or address that does not match the peer's would
 therefore go unnoticed until the next link flap. Instead, the connecting array opens a probe: a second connection that
 completes the handshake and is then closed. Both arrays report a failed probe as a problem.
 """

@@ -1,16 +1,14 @@
 """Sans-IO state machine of the replication link, identical at both ends.
 
-It performs the handshake (peer identity, protocol version, advertised pairs, shared-key authentication), sends
-keepalive PINGs and detects a dead peer. It passes pair-related frames on without interpreting them.
+It performs the handshake (peer identity, protocol version, advertised pairs), sends keepalive PINGs and detects a
+dead peer. It passes pair-related frames on without interpreting them. Authentication is the job of TLS (``tls``), which
+runs below it.
 """
 
-import hmac
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.options.secret import Secret
 from storage_model.pair.timeouts import (
     PEER_TIMEOUT_SECONDS,
     PING_INTERVAL_SECONDS,
@@ -19,7 +17,6 @@ from storage_model.pair.timeouts import (
 )
 from storage_model.protocol.hello_frames import (
     FEATURES,
-    KEY_FEATURE,
     MAX_HELLO_LENGTH,
     STRETCHED_FEATURE,
     Hello,
@@ -28,7 +25,6 @@ from storage_model.protocol.hello_frames import (
 from storage_model.protocol.link_frames import (
     MAX_PAYLOAD_LENGTH,
     Frame,
-    FrameMac,
     FrameStream,
     FrameType,
     answers_frame,
@@ -36,13 +32,11 @@ from storage_model.protocol.link_frames import (
 )
 from storage_model.site_names import PEER_REFUSES
 from storage_model.volume import Buffer
-from target.replication.link.authentication import ConnectionKeys, derive_connection_keys
 
 _MAX_REASON_LENGTH = 300
 _MIN_HELLO_BYTES = 32 << 10
 """HELLO is padded to this length, so that the link does not come up on a path that drops full-size packets."""
 _FAST_PATH_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED, FrameType.FORWARD_WRITES, FrameType.ANSWER)
-_NONCE = re.compile("[0-9a-f]{64}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +59,7 @@ class LinkFailed:
 
     reason: str
     peer: Hello | None = None
-    """The authenticated peer's HELLO, if either array refuses the identity of the other."""
+    """The peer's HELLO, if either array refuses the identity of the other."""
 
 
 LinkEvent = LinkOpened | Frame | RequestsDone | LinkFailed
@@ -75,33 +69,18 @@ LinkEvent = LinkOpened | Frame | RequestsDone | LinkFailed
 class LinkProtocol:
     """The protocol state of one connection. ``hello`` is the local HELLO and ``now`` the connect time in seconds.
 
-    ``peer_identity`` is the identity that the peer must present, or None if no pairs are shared yet. With a ``key``,
-    ``hello`` needs a nonce and the peer must have the same key. With TLS, set ``channel_binding`` before the first byte
-    is received; frames then need no MAC tags. The listening array also accepts a peer that has ``second_key``.
+    ``peer_identity`` is the identity that the peer must present, or None if no pairs are shared yet.
     """
 
-    def __init__(
-        self,
-        hello: Hello,
-        now: float,
-        peer_identity: str | None = None,
-        key: Secret | None = None,
-        second_key: Secret | None = None,
-    ) -> None:
-        assert (KEY_FEATURE in hello.required) == bool(hello.nonce) == (key is not None)
-        self.channel_binding = b""
+    def __init__(self, hello: Hello, now: float, peer_identity: str | None = None) -> None:
         self.version = 0
         self.has_stretched_pairs = STRETCHED_FEATURE in hello.required
         """Selects the shorter timeouts. A reload can change it."""
         self._hello = hello = replace(hello, peer_identity=peer_identity)
-        self._key = key
-        self._second_key = None if self._is_dialer else second_key
-        self._candidates: list[ConnectionKeys] = []  # one for each shared key
         self._peer: Hello | None = None
         self._stream = FrameStream(MAX_HELLO_LENGTH, can_preallocate=False)
-        self._send_mac: FrameMac | None = None
         first = hello.to_frame()
-        self._hello_payload = first.payload = bytes(first.payload).ljust(_MIN_HELLO_BYTES)
+        first.payload = bytes(first.payload).ljust(_MIN_HELLO_BYTES)
         self._outgoing: list[Buffer] = first.encode()
         self._pending_acks: list[int] = []  # IDs of peer requests to answer with DONE in one frame
         self._has_sent_hello = False
@@ -117,10 +96,6 @@ class LinkProtocol:
     @property
     def _peer_timeout(self) -> float:
         return STRETCHED_PEER_TIMEOUT_SECONDS if self.has_stretched_pairs else PEER_TIMEOUT_SECONDS
-
-    @property
-    def _is_dialer(self) -> bool:
-        return self._hello.serial < self._hello.peer_serial
 
     def receive_data(self, data: Buffer, now: float) -> list[LinkEvent]:
         """Process received bytes and return the resulting events, which keep no reference to ``data``."""
@@ -160,8 +135,10 @@ class LinkProtocol:
         if self._peer is None:
             return self._receive_hello(frame)
         if not self._is_established:
-            return self._receive_authenticate(frame, self._peer)
-        if frame.type in (FrameType.HELLO, FrameType.AUTHENTICATE):
+            if frame.type is not FrameType.ACCEPT:
+                raise RemoteProtocolError(f"{frame.type.name} before ACCEPT", 0)
+            return [self._open(self._peer)]
+        if frame.type in (FrameType.HELLO, FrameType.ACCEPT):
             raise RemoteProtocolError(f"a second {frame.type.name} after the handshake", 0)
         if frame.type is FrameType.ANSWERS:
             return [RequestsDone(decode_numbers(frame))]
@@ -174,18 +151,7 @@ class LinkProtocol:
         self._check_identity(peer)
         self._check_features(peer)
         self._peer = peer
-        if self._key is None:
-            self.send(Frame(FrameType.AUTHENTICATE))
-            return []
-        payloads = self._hello_payload, bytes(frame.payload)
-        self._candidates = [
-            derive_connection_keys(
-                key, *payloads, is_dialer=self._is_dialer, version=self.version, binding=self.channel_binding
-            )
-            for key in filter(None, (self._key, self._second_key))
-        ]
-        if self._is_dialer:  # the dialer goes first, so the listener reveals no proof to unauthenticated clients
-            self._send_authenticate(self._candidates[0])
+        self.send(Frame(FrameType.ACCEPT))
         return []
 
     def _check_identity(self, peer: Hello) -> None:
@@ -207,41 +173,12 @@ class LinkProtocol:
             raise RemoteProtocolError(
                 f"array {peer.serial} requires features that this array does not support: {unknown}", 0
             )
-        if (KEY_FEATURE in peer.required) != (self._key is not None):
-            has, has_not = (peer, self._hello) if self._key is None else (self._hello, peer)
-            raise RemoteProtocolError(f"array {has.serial} has a link key, array {has_not.serial} has none", 0)
-        if self._key is not None and (not _NONCE.fullmatch(peer.nonce) or peer.nonce == self._hello.nonce):
-            raise RemoteProtocolError(
-                "the nonce in the peer's HELLO is not 32 fresh bytes: it is malformed or repeats this array's nonce", 0
-            )
-
-    def _receive_authenticate(self, frame: Frame, peer: Hello) -> list[LinkEvent]:
-        if frame.type is not FrameType.AUTHENTICATE:
-            raise RemoteProtocolError(f"{frame.type.name} before AUTHENTICATE", 0)
-        if not self._candidates:
-            return [self._open(peer)]
-        proof = bytes(frame.payload)
-        keys = next((keys for keys in self._candidates if hmac.compare_digest(keys.expected_proof, proof)), None)
-        if keys is None:
-            raise RemoteProtocolError(
-                f"array {peer.serial} does not prove that it has the key of array {self._hello.serial}", 0
-            )
-        if not self.channel_binding:
-            self._stream.mac = FrameMac(keys.receive_key)
-        if not self._is_dialer:
-            self._send_authenticate(keys)
-        return [self._open(peer)]
-
-    def _send_authenticate(self, keys: ConnectionKeys) -> None:
-        self.send(Frame(FrameType.AUTHENTICATE, payload=keys.proof))
-        if not self.channel_binding:
-            self._send_mac = FrameMac(keys.send_key)
 
     def _open(self, peer: Hello) -> LinkOpened | LinkFailed:
         """Complete the handshake, unless one array is not the one that the other shares pairs with.
 
         Such an array lacks the votes that the original one persisted, so an epoch could be committed twice. It is
-        refused only after authentication, so that it can trust the peer's list of pairs.
+        refused only after both HELLOs have arrived, so that it learns the peer's list of pairs.
         """
         for refusing, refused in ((self._hello, peer), (peer, self._hello)):
             if not refusing.accepts(refused):
@@ -257,10 +194,7 @@ class LinkProtocol:
         """Queue a frame for the next :meth:`data_to_send`."""
         if self._pending_acks:
             self._flush_acks()
-        parts = frame.encode()
-        if self._send_mac is not None:
-            parts.append(self._send_mac.next_tag(parts[0], parts[1] if len(parts) > 1 else b""))
-        self._outgoing += parts
+        self._outgoing += frame.encode()
 
     def acknowledge(self, request: int) -> None:
         """Queue a DONE answer without payload. Consecutive ones are combined into one ANSWERS frame."""
@@ -303,7 +237,7 @@ class LinkProtocol:
             return []
         limit = self._peer_timeout
         if now >= self._last_received + limit:
-            missing = "no HELLO" if self._peer is None else "no AUTHENTICATE"
+            missing = "no HELLO" if self._peer is None else "no ACCEPT"
             cause = "no data received from the peer" if self._is_established else f"{missing} from the other end"
             hint = "" if self._is_established else "; if the peer is running, check the MTU of the network"
             return [self._fail(f"{cause} for {limit:g} s{hint}")]

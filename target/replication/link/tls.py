@@ -18,7 +18,6 @@ import ssl
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -60,12 +59,6 @@ class LinkTls:
     def context(self, *, is_dialer: bool) -> ssl.SSLContext:
         """Return the client context for the connecting array, or the server context for the listening one."""
         return self.client_context if is_dialer else self.server_context
-
-    def channel_binding(self, peer: ssl.SSLObject, *, is_dialer: bool) -> bytes:
-        """Return a channel ID that is equal at both ends: the SHA-256 of the client and of the server certificate."""
-        peer_hash = sha256(peer.getpeercert(binary_form=True) or b"").digest()
-        local_hash = sha256(self.certificate).digest()
-        return local_hash + peer_hash if is_dialer else peer_hash + local_hash
 
 
 def certificate_mismatch(peer: ssl.SSLObject, serial: str) -> str | None:

@@ -7,7 +7,6 @@ established connection replaces an older one, because the peer reconnects only i
 import asyncio
 import itertools
 import logging
-import os
 import random
 import socket
 import time
@@ -19,7 +18,6 @@ from typing import NamedTuple
 
 from storage_model.errors import RemoteProtocolError, UserError
 from storage_model.options.address import format_address, is_loopback
-from storage_model.options.secret import Secret
 from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
     LINK_CONNECT_TIMEOUT_SECONDS,
@@ -30,7 +28,6 @@ from storage_model.pair.timeouts import (
 )
 from storage_model.process.tcp import ACCEPT_BATCH_SIZE, disable_loopback_pacing, disable_tcp_pacing, start_accepting
 from storage_model.protocol.hello_frames import (
-    KEY_FEATURE,
     PROBE_FEATURE,
     STRETCHED_FEATURE,
     AdvertisedPair,
@@ -121,8 +118,7 @@ class LinkTransport:
     the identity that the peer must have, if known.
     ``get_generation`` and ``get_pairs`` supply the contents of HELLO.
 
-    Without ``key`` or ``tls``, any client that can reach the port and knows the serial numbers can impersonate the
-    peer.
+    Without ``tls``, any client that can reach the port and knows the serial numbers can impersonate the peer.
     """
 
     on_other_protocol: Callable[[socket.socket], None] | None = None
@@ -141,13 +137,9 @@ class LinkTransport:
         is_dispensable: Callable[[int], bool] = lambda pair: False,
         get_generation: Callable[[], Generation] = Generation,
         get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
-        key: Secret | None = None,
-        second_key: Secret | None = None,
         tls: LinkTls | None = None,
     ) -> None:
         self.hello = hello
-        self.key = key
-        self.second_key = second_key
         self.tls = tls
         self.peer_certificate = b""
         """The certificate that the peer presented in the latest handshake, in DER format; empty without TLS."""
@@ -210,16 +202,11 @@ class LinkTransport:
         return self._connection is not None and bool(self._connection.peer_certificate)
 
     @property
-    def is_authenticated(self) -> bool:
-        """Whether the established connection was authenticated, by TLS or by a shared key."""
-        return self.is_encrypted or (self._connection is not None and KEY_FEATURE in self._connection.hello.required)
-
-    @property
     def is_trusted(self) -> bool:
-        """Whether the established connection was authenticated, or has its other end on this machine's loopback."""
+        """Whether the established connection was authenticated by TLS, or has its other end on loopback."""
         if self._connection is None:
             return False
-        return self.is_authenticated or is_loopback(self.connections.get(self._connection, ""))
+        return self.is_encrypted or is_loopback(self.connections.get(self._connection, ""))
 
     @property
     def is_dialer(self) -> bool:
@@ -282,14 +269,12 @@ class LinkTransport:
         if self._server is not None:
             await start_accepting(self._server)
 
-    def reconfigure(
-        self, peers: Sequence[tuple[str, int]], key: Secret | None, second_key: Secret | None, tls: LinkTls | None
-    ) -> None:
+    def reconfigure(self, peers: Sequence[tuple[str, int]], tls: LinkTls | None) -> None:
         """Use these settings for all further connections, and test them. The established connection stays up."""
-        self._peer_addresses, self.key, self.second_key, self.tls = peers, key, second_key, tls
+        self._peer_addresses, self.tls = peers, tls
         self._outdated = set(self.connections)
         self._warn_if_unauthenticated()
-        if self.is_up and ((tls is not None and not self.is_encrypted) or (key and not self.is_authenticated)):
+        if self.is_up and tls is not None and not self.is_encrypted:
             log.warning(
                 "replication link: the new protection starts with the next connection; run pairctl link reconnect"
             )
@@ -302,10 +287,10 @@ class LinkTransport:
 
     def _warn_if_unauthenticated(self) -> None:
         host, _ = self._bound_address or self._peer_addresses[0]
-        if self.key is None and self.tls is None and host != "localhost" and not is_loopback(host):
+        if self.tls is None and host != "localhost" and not is_loopback(host):
             log.warning(
                 "replication link: not authenticated: any client that can reach %s can impersonate the peer; set"
-                " remote_copy.key_file or remote_copy.certificate_file on both arrays",
+                " remote_copy.certificate_file, private_key_file and ca_file on both arrays",
                 host,
             )
 
@@ -510,16 +495,14 @@ class LinkTransport:
             next(other for other, host in waiting.items() if host == busiest).reject("too many connections")
 
     def make_hello(self, *, is_probe: bool = False) -> Hello:
-        """Build a connection's HELLO with the current generation numbers and pairs, and a new nonce if a key is set."""
+        """Build a connection's HELLO with the current generation numbers and pairs."""
         hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
         hello = self.add_history(hello)
         if any(pair.stretched for pair in hello.pairs):
             hello = replace(hello, required=(STRETCHED_FEATURE,))
         if is_probe:
             hello = replace(hello, required=(PROBE_FEATURE, *hello.required))
-        if self.key is None:
-            return hello
-        return replace(hello, nonce=os.urandom(32).hex(), required=(KEY_FEATURE, *hello.required))
+        return hello
 
     def next_request_id(self) -> int:
         """Allocate a request ID without sending a request. Return 0 if the link is down.

@@ -73,6 +73,6 @@ def test_check_validates_a_configuration_without_serving_it(tmp_path: Path) -> N
     assert checked.stdout == f"{good}: configuration is valid\n"
     assert not (tmp_path / "state-a").exists()
     shutil.copy(good, bad := tmp_path / "bad.toml")
-    bad.write_text(good.read_text().replace('# key_file = "link.key"', 'key_file = "link.key"'))
+    bad.write_text(re.sub(r"# (certificate|private_key|ca)_file", r"\1_file", good.read_text()))
     refused = run("--config", str(bad), "--check")
-    assert refused.returncode == 2 and "link.key" in refused.stderr
+    assert refused.returncode == 2 and "array-a.key" in refused.stderr

@@ -23,7 +23,6 @@ from tests.support.link_certificates import Authority
 from tests.support.management import local_pairctl, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
 
-KEY = "the first key of the link"
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
 
 
@@ -35,17 +34,17 @@ def private_file(path: Path, text: str) -> Path:
 
 @asynccontextmanager
 async def running(directory: Path, security: str, witness: str = "") -> AsyncIterator[PairOfArrays]:
-    """Run two arrays with the link credentials named in ``security``. With a witness, their pair is stretched."""
+    """Run two arrays with self-signed (``tls``), ``ca`` or no certificates. With a witness, their pair is stretched."""
     arrays = PairOfArrays(directory, (PairSpec("db", stretched=bool(witness)),), witnesses=(witness, witness))
     authority = Authority(directory)
     for array, other in ((arrays.a, "b"), (arrays.b, "a")):
-        lines = f'key_file = "{private_file(directory / "key", KEY)}"\n' if "key" in security else ""
-        if "tls" in security:
+        lines = ""
+        if security == "tls":
             made = generate_certificate(SERIALS[array.site])
             lines += f'certificate_file = "{private_file(directory / f"{array.site}.crt", made.certificate)}"\n'
             lines += f'private_key_file = "{private_file(directory / f"{array.site}.key", made.private_key)}"\n'
             lines += f'ca_file = "{other}.crt"\n'
-        elif "ca" in security:
+        elif security == "ca":
             lines += authority.issue(array.site, SERIALS[array.site]).toml()
         array.config.write_text(array.config.read_text().replace("[remote_copy]\n", "[remote_copy]\n" + lines))
     try:
@@ -105,7 +104,7 @@ async def set_witness(array: ArrayUnderTest, *urls: str, **settings: str) -> Jso
 @pytest.mark.slow
 async def test_commands_do_not_disturb_hosts(tmp_path: Path, witnesses: tuple[WitnessProcess, WitnessProcess]) -> None:
     old, new = witnesses
-    async with running(tmp_path, "key tls", old.direct_url) as arrays:
+    async with running(tmp_path, "tls", old.direct_url) as arrays:
         a, b, address = arrays.a, arrays.b, f"127.0.0.2:{free_port()}"
         async with hosts_write(arrays):
             assert (await local_pairctl(b.state, "link", "rekey")).status == 0
@@ -122,19 +121,16 @@ async def test_commands_do_not_disturb_hosts(tmp_path: Path, witnesses: tuple[Wi
         await wait_until(lambda: "won the tiebreak at the witness" in b.log, within=60, what="the takeover")
 
 
-@pytest.mark.parametrize("security", ["key", pytest.param("tls", marks=pytest.mark.slow)])
-async def test_rekey_revokes_the_old_credentials(security: str, tmp_path: Path) -> None:
-    async with running(tmp_path, security) as arrays:
+async def test_rekey_revokes_the_old_credentials(tmp_path: Path) -> None:
+    async with running(tmp_path, "tls") as arrays:
         a, b = arrays.a, arrays.b
         for array in (a, b):
             await manage(array.state, "link rekey")
-        assert [len(list(array.state.glob("secrets/*"))) for array in (a, b)] == [1 if security == "key" else 3] * 2
+        assert [len(list(array.state.glob("secrets/*"))) for array in (a, b)] == [3, 3]
         await manage(a.state, "link reconnect")
-        if security == "key":
-            (a.state / "config.d" / "link.toml").unlink()
-        else:  # the old certificate, but trust in the peer's new one
-            lines = f'[remote_copy]\nca_file = "{(await link_settings(a))["ca_file"]}"\n'
-            (a.state / "config.d" / "link.toml").write_text(lines)
+        # The old certificate, but trust in the peer's new one.
+        lines = f'[remote_copy]\nca_file = "{(await link_settings(a))["ca_file"]}"\n'
+        (a.state / "config.d" / "link.toml").write_text(lines)
         await manage(a.state, "reload")
         with pytest.raises(UserError, match="test connection failed, so the link was left as it is"):
             await manage(b.state, "link reconnect")
@@ -145,7 +141,7 @@ async def test_refused_commands_change_nothing(
     tmp_path: Path, witnesses: tuple[WitnessProcess, WitnessProcess]
 ) -> None:
     one, other = (witness.direct_url for witness in witnesses)
-    async with running(tmp_path, "key ca") as arrays:
+    async with running(tmp_path, "ca") as arrays:
         a, b = arrays.a, arrays.b
         before = [await manage(array.state, "config show") for array in (a, b)]
         move = partial(manage, a.state, "link move", name=SERIALS["b"])
@@ -154,7 +150,7 @@ async def test_refused_commands_change_nothing(
                 "is in use; choose another port": partial(
                     move, name=SERIALS["a"], address=f"127.0.0.1:{taken.getsockname()[1]}"
                 ),
-                "from your own CA.*--key-only": partial(manage, b.state, "link rekey"),
+                "from your own CA.*pairctl reload": partial(manage, b.state, "link rekey"),
                 "the sites are 30095 and 30096": partial(move, name="rome", address="127.0.0.1"),
                 "not an address of the machine": partial(move, address="198.51.100.77"),
                 "is the link address of array 30095": partial(move, address=before[0]["remote_copy"]["listen"]),
@@ -170,12 +166,12 @@ async def test_refused_commands_change_nothing(
         assert [await manage(array.state, "config show") for array in (a, b)] == before
         assert not [*a.state.glob("secrets/*"), *b.state.glob("secrets/*")]
         assert "link certificate of array 30096 expires" in (await local_pairctl(a.state, "health")).output
-        assert (await manage(b.state, "link rekey", key_only=True))["certificates"] is False
-        kept = private_file(tmp_path / "kept", Path((await link_settings(a))["key_file"]).read_text())
-        (a.state / "config.d" / "local.toml").write_text(f'[remote_copy]\nkey_file = "{kept}"\n')
+        (a.state / "config.d" / "local.toml").write_text(
+            f'[remote_copy]\npeer = "{before[0]["remote_copy"]["peer"]}"\n'
+        )
         await manage(a.state, "reload")
-        with pytest.raises(UserError, match=r"local\.toml overrides remote_copy\.key_file"):
-            await manage(b.state, "link rekey", key_only=True)
+        with pytest.raises(UserError, match=r"local\.toml overrides remote_copy\.peer"):
+            await move(address=f"127.0.0.2:{free_port()}")
         assert not (await manage(a.state, "link reconnect"))["pending"]
 
 
@@ -208,7 +204,7 @@ async def test_repeating_a_command_after_a_crash_completes_it(
 ) -> None:
     """Kill an array halfway or, with PAIRVOL_ALL_CRASH_POINTS=1, after each reload. Only the last attempt completes."""
     is_witness = command == "witness set"
-    async with running(tmp_path, "key tls", witnesses[0].direct_url if is_witness else "") as arrays:
+    async with running(tmp_path, "tls", witnesses[0].direct_url if is_witness else "") as arrays:
         both = arrays.a, arrays.b
         points = [(site, victim, step) for site in both for victim in both for step in range(1, reloads + 1)]
 
@@ -239,4 +235,4 @@ async def test_repeating_a_command_after_a_crash_completes_it(
         if is_witness:
             await until_protected(0, arrays.a, arrays.b)
         for array in both:
-            assert not {"second_peer", "second_key_file"} & (await link_settings(array)).keys()
+            assert "second_peer" not in await link_settings(array)

@@ -39,11 +39,11 @@ async def bench() -> AsyncIterator[Bench]:
 
 
 @pytest.mark.parametrize(
-    ("host", "is_authenticated", "expected"),
+    ("host", "is_encrypted", "expected"),
     [("192.0.2.2", True, True), ("127.0.0.2", False, True), ("192.0.2.2", False, False)],
 )
-def test_link_is_trusted_if_authenticated_or_on_loopback(host: str, is_authenticated: bool, expected: bool) -> None:
-    link = Mock(is_authenticated=is_authenticated)
+def test_link_is_trusted_if_authenticated_or_on_loopback(host: str, is_encrypted: bool, expected: bool) -> None:
+    link = Mock(is_encrypted=is_encrypted)
     link.connections = {link._connection: host}
     assert vars(LinkTransport)["is_trusted"].fget(link) is expected
 

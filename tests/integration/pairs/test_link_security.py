@@ -1,4 +1,4 @@
-"""The replication link with a shared key and TLS: a pair mirrors, and both arrays report a key mismatch."""
+"""The replication link with TLS: a pair mirrors, and both arrays report a wrong certificate."""
 
 from pathlib import Path
 
@@ -27,20 +27,10 @@ def secured(site: str, directory: Path, port: int, section: str) -> ArrayUnderTe
     return array
 
 
-def key_file(directory: Path, name: str, text: str) -> str:
-    path = directory / name
-    path.touch(mode=0o600)
-    path.write_text(text + "\n")
-    return f'key_file = "{path.name}"\n'
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("security", ["key", "tls", "key tls"])
-async def test_pair_mirrors_over_a_secured_link(security: str, tmp_path: Path) -> None:
+async def test_pair_mirrors_over_a_secured_link(tmp_path: Path) -> None:
     authority, port = Authority(tmp_path), free_port()
-    sections = {site: key_file(tmp_path, "key", "0123456789 abcdef") if "key" in security else "" for site in "ab"}
-    if "tls" in security:
-        sections = {site: sections[site] + authority.issue(site, SERIALS[site]).toml() for site in "ab"}
+    sections = {site: authority.issue(site, SERIALS[site]).toml() for site in "ab"}
     a, b = (secured(site, tmp_path, port, sections[site]) for site in "ab")
     try:
         await b.start()
@@ -57,17 +47,16 @@ async def test_pair_mirrors_over_a_secured_link(security: str, tmp_path: Path) -
         await a.until_linked()
         for array in (a, b):
             assert "Traceback" not in array.log and "can impersonate the peer" not in array.log
-            assert "0123456789" not in array.log
     finally:
         await a.stop()
         await b.stop()
 
 
-async def test_key_mismatch_is_reported_by_both_arrays(tmp_path: Path) -> None:
-    port = free_port()
-    a = secured("a", tmp_path, port, key_file(tmp_path, "key-a", "0123456789 abcdef"))
-    b = secured("b", tmp_path, port, key_file(tmp_path, "key-b", "fedcba 9876543210"))
-    reason = "array 30095 does not prove that it has the key of array 30096"
+async def test_certificate_mismatch_is_reported_by_both_arrays(tmp_path: Path) -> None:
+    authority, port = Authority(tmp_path), free_port()
+    a = secured("a", tmp_path, port, authority.issue("a", "30097").toml())
+    b = secured("b", tmp_path, port, authority.issue("b", SERIALS["b"]).toml())
+    reason = "the certificate at the other end is for urn:pairvol:array:30097, not for urn:pairvol:array:30095"
     try:
         await b.start()
         await a.start()

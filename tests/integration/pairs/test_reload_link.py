@@ -1,27 +1,33 @@
-"""A reload that adds the replication link, or changes its address and its key."""
+"""A reload that adds the replication link, or changes its address and its certificates."""
 
 import re
 import socket
 from pathlib import Path
 
 from scripts.harness.configuration import PairSpec
+from scripts.harness.sites import SERIALS
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
+from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays
 from tests.support.pair_reload import reload
 
 MISMATCH = "could not reconnect after an interruption"
 
 
-async def test_reload_adds_the_link_and_then_replaces_the_contents_of_its_key(tmp_path: Path) -> None:
+async def test_reload_adds_the_link_and_then_replaces_the_contents_of_its_certificates(tmp_path: Path) -> None:
     arrays = PairOfArrays(tmp_path, (PairSpec("data"),))
-    a, b, key = arrays.a, arrays.b, tmp_path / "link.key"
-    key.touch(mode=0o600)
-    key.write_text("the first key of the link")
+    a, b = arrays.a, arrays.b
+
+    def issue_certificates() -> list[str]:
+        """Write the files of a new CA over those of the previous one, and return each array's settings."""
+        authority = Authority(tmp_path)
+        return [authority.issue(site, SERIALS[site]).toml() for site in "ab"]
+
     complete = {
-        array: array.config.read_text().replace("[remote_copy]\n", f'[remote_copy]\nkey_file = "{key}"\n')
-        for array in (a, b)
+        array: array.config.read_text().replace("[remote_copy]\n", f"[remote_copy]\n{settings}")
+        for array, settings in zip((a, b), issue_certificates(), strict=True)
     }
     try:
         await arrays.cable.listen(arrays._cable_port or 0)
@@ -39,7 +45,7 @@ async def test_reload_adds_the_link_and_then_replaces_the_contents_of_its_key(tm
         await a.control(0, PairOut.CREATE)
         await arrays.mirroring()
 
-        key.write_text("the second key of the link")
+        issue_certificates()
         assert "not reloaded" in await reload(b, '[[volumes]]\nname = "bad"\nfile = "/missing/bad"\nsize = "1MiB"\n')
         assert "configuration reloaded" in await reload(a)
         await wait_until(lambda: MISMATCH in a.log and MISMATCH in b.log, what="the mismatch in both logs")

@@ -30,7 +30,7 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")
 ADVERTISED_PAIRS = [AdvertisedPair("data", 1, 4 << 20, 512, False, "data").to_json()]
-ACCEPT = Frame(FrameType.AUTHENTICATE)
+ACCEPT = Frame(FrameType.ACCEPT)
 
 
 class LinkClient:
@@ -301,7 +301,7 @@ async def test_peer_identity_is_persisted_before_pair_status_is_sent(
     try:
         async with LinkClient.connection(port) as peer:
             peer.send(hello_of(pairs=ADVERTISED_PAIRS), ACCEPT, status)
-            handshake = [FrameType.HELLO, FrameType.AUTHENTICATE, FrameType.DELAY_PROBE]
+            handshake = [FrameType.HELLO, FrameType.ACCEPT, FrameType.DELAY_PROBE]
             assert [(await peer.receive()).type for _ in handshake] == handshake
             await saving.wait()
             assert not replica.is_connected and not peer.frames

@@ -17,7 +17,8 @@ BASE = tomllib.loads("""
 serial = "30095"
 [remote_copy]
 listen = "192.0.2.1:3262"
-key_env = "KEY"
+[discovery]
+chap_secret_env = "CHAP"
 [witness]
 endpoints = ["http://192.0.2.9"]
 user = "pairvol"
@@ -58,8 +59,6 @@ peer = "192.0.2.2:3262"
 peer_site = "paris"
 peer_serial = "30096"
 wait_for_peer = true
-key_file = "/key"
-second_key_file = "/second"
 second_peer = "192.0.2.3:3262"
 certificate_file = "/c"
 private_key_file = "/k"
@@ -137,8 +136,9 @@ def merged(**drop_in: Any) -> dict[str, Any]:
 
 
 def test_drop_in_replaces_keys_and_the_keys_that_they_exclude() -> None:
-    link = merged(remote_copy={"key_file": "secrets/key"})["remote_copy"]
-    assert link == {"listen": "192.0.2.1:3262", "key_file": "/state/secrets/key"}
+    link = merged(remote_copy={"ca_file": "secrets/ca"})["remote_copy"]
+    assert link == {"listen": "192.0.2.1:3262", "ca_file": "/state/secrets/ca"}
+    assert merged(discovery={"chap_secret_file": "chap"})["discovery"] == {"chap_secret_file": "/state/chap"}
     assert merged(volumes=[{"name": "db", "file": "db.img"}])["volumes"] == [{"name": "db", "file": "db.img"}]
     assert merged(witness={"endpoints": ["http://192.0.2.10"]})["witness"] == {"endpoints": ["http://192.0.2.10"]}
 

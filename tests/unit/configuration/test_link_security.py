@@ -1,11 +1,12 @@
-"""Link key and certificate settings: each error is one line that names the setting and never shows the secret."""
+"""The credentials of the link and the witness: each error is one line that names the setting."""
 
 from pathlib import Path
 
 import pytest
 
 from storage_model.errors import UserError
-from target.configuration.credentials import load_link_security
+from target.configuration.config import parse_config
+from target.configuration.credentials import load_link_tls
 from target.configuration.remote_copy import RemoteCopyConfig, parse_remote_copy
 from tests.support.link_certificates import Authority
 
@@ -18,25 +19,19 @@ def parse(**more: object) -> RemoteCopyConfig:
 
 
 def test_files_are_relative_to_the_configuration() -> None:
-    config = parse(key_file="link.key", **TLS_FILES)
-    assert config.key is not None and config.tls is not None
-    assert config.key.file == "dir/link.key"
+    config = parse(**TLS_FILES)
+    assert config.tls is not None
     assert (config.tls.certificate_file, config.tls.private_key_file) == ("dir/a.pem", "dir/a.key")
     assert config.tls.ca_file == "/etc/ca.pem"
 
 
-def test_link_has_no_key_or_tls_by_default() -> None:
-    security = load_link_security(parse())
-    assert security.key is None and security.tls is None
+def test_link_has_no_tls_by_default() -> None:
+    assert load_link_tls(parse()) is None
 
 
 @pytest.mark.parametrize(
     ("more", "line"),
     [
-        ({"key_file": "f", "key_env": "V"}, "remote_copy.key_file or key_env may be set, but not both"),
-        ({"key_env": "my secret!"}, "remote_copy.key_env must be the name of an environment variable"),
-        ({"key_file": 7}, "remote_copy.key_file = 7 must be text"),
-        ({"key": "secret"}, "remote_copy.key is not a known key"),
         (
             {"certificate_file": "a.pem", "private_key_file": "a.key"},
             "remote_copy.ca_file is missing: TLS needs certificate_file, private_key_file, ca_file",
@@ -53,14 +48,10 @@ def test_invalid_settings_give_the_exact_error(more: dict[str, object], line: st
     assert str(error.value) == f"dir/f.toml: {line}"
 
 
-def test_key_from_the_environment_needs_at_least_16_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("LINK_KEY", "0123456789abcdef")
-    key = load_link_security(parse(key_env="LINK_KEY")).key
-    assert key is not None and key.value == b"0123456789abcdef"
-    monkeypatch.setenv("LINK_KEY", "0123456789abcde")
-    with pytest.raises(UserError, match="LINK_KEY: a link key must have 16 to 255 bytes") as error:
-        load_link_security(parse(key_env="LINK_KEY"))
-    assert "0123456789" not in str(error.value)
+@pytest.mark.parametrize("key", ["key_file", "key_env"])
+def test_shared_key_is_rejected_so_that_the_link_does_not_run_unprotected(key: str) -> None:
+    with pytest.raises(UserError, match=f"remote_copy.{key} is not a known key"):
+        parse(**{key: "LINK_KEY"})
 
 
 def secured(directory: Path, **more: object) -> RemoteCopyConfig:
@@ -70,15 +61,10 @@ def secured(directory: Path, **more: object) -> RemoteCopyConfig:
 def test_files_that_others_can_read_are_refused(tmp_path: Path) -> None:
     certificate, private_key, ca = Authority(tmp_path).issue("a", "30095").paths()
     files = {"certificate_file": certificate, "private_key_file": private_key, "ca_file": ca}
-    assert load_link_security(secured(tmp_path, **files)).tls is not None
+    assert load_link_tls(secured(tmp_path, **files)) is not None
     Path(private_key).chmod(0o644)
     with pytest.raises(UserError, match=r"remote_copy.private_key_file: .* is accessible to other users"):
-        load_link_security(secured(tmp_path, **files))
-    key_file = tmp_path / "link.key"
-    key_file.write_text("correct horse battery staple\n")
-    key_file.chmod(0o640)
-    with pytest.raises(UserError, match=r"remote_copy.key_file: .* is accessible to other users"):
-        load_link_security(secured(tmp_path, key_file="link.key"))
+        load_link_tls(secured(tmp_path, **files))
 
 
 def test_missing_or_invalid_tls_file_gives_a_one_line_error(tmp_path: Path) -> None:
@@ -98,5 +84,20 @@ def test_missing_or_invalid_tls_file_gives_a_one_line_error(tmp_path: Path) -> N
     ]
     for key, value, expected in wrong:
         with pytest.raises(UserError) as error:
-            load_link_security(secured(tmp_path, **{**files, key: value}))
+            load_link_tls(secured(tmp_path, **{**files, key: value}))
         assert expected in str(error.value) and "\n" not in str(error.value), (key, error.value)
+
+
+@pytest.mark.parametrize(
+    ("keys", "problem"),
+    [
+        ('password_file = "f"\npassword_env = "V"', "password_file or password_env may be set, but not both"),
+        ('password_env = "my secret!"', "password_env must be the name of an environment variable"),
+    ],
+)
+def test_invalid_source_of_the_witness_password_is_rejected_without_showing_it(keys: str, problem: str) -> None:
+    link = "".join(f'{key} = "{value}"\n' for key, value in BASE.items())
+    witness = f'endpoints = ["https://192.0.2.9"]\nuser = "pairvol"\n{keys}'
+    with pytest.raises(UserError) as error:
+        parse_config(f'[array]\nserial = "30095"\n[remote_copy]\n{link}[witness]\n{witness}', "f.toml")
+    assert str(error.value) == f"f.toml: witness.{problem}"

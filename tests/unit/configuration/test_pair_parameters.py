@@ -99,8 +99,7 @@ OTHER_KEYS = {
         array.site remote_copy.peer_site remote_copy.wait_for_peer
         array.iqn array.portals array.background_rate array.copy_rate array.allow_faults pairs.copy_rate
         volumes.lun volumes.ldev volumes.ceph_conf volumes.ceph_user volumes.pending
-        remote_copy.listen remote_copy.peer remote_copy.second_peer remote_copy.key_file
-        remote_copy.second_key_env remote_copy.second_key_file remote_copy.key_env remote_copy.certificate_file
+        remote_copy.listen remote_copy.peer remote_copy.second_peer remote_copy.certificate_file
         remote_copy.private_key_file remote_copy.ca_file
     """,
     "the arrays verify at run time that they use the same witness": """

@@ -17,7 +17,9 @@ size = "1MiB"
 listen = "127.0.0.1:0"
 peer = "127.0.0.1:9"
 peer_serial = "30096"
-key_file = "${CREDENTIALS_DIRECTORY}/link"
+certificate_file = "link.crt"
+private_key_file = "${CREDENTIALS_DIRECTORY}/link"
+ca_file = "ca.crt"
 [[access]]
 chap_user = "$CREDENTIALS_DIRECTORY/user"
 chap_secret_file = "$CREDENTIALS_DIRECTORY/chap"
@@ -34,12 +36,15 @@ def test_variable_is_expanded_in_file_keys_only(arguments: list[str], monkeypatc
     directory = r"/run/credentials/array@site\x2da.service"  # systemd escapes instance names with backslashes
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", directory)
     config, _ = load_configuration(arguments)
-    assert config.remote_copy and config.remote_copy.key and config.remote_copy.key.file == f"{directory}/link"
+    assert config.remote_copy and config.remote_copy.tls
+    assert config.remote_copy.tls.private_key_file == f"{directory}/link"
     chap = config.access[0].chap
     assert chap and (chap.user, chap.secret.file) == ("$CREDENTIALS_DIRECTORY/user", f"{directory}/chap")
 
 
 def test_unset_variable_is_an_error_with_key_and_fix(arguments: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CREDENTIALS_DIRECTORY", raising=False)
-    with pytest.raises(UserError, match=r"array\.toml: remote_copy\.key_file = .* is not set; add LoadCredential="):
+    with pytest.raises(
+        UserError, match=r"array\.toml: remote_copy\.private_key_file = .* is not set; add LoadCredential="
+    ):
         load_configuration(arguments)

@@ -229,7 +229,7 @@ def test_unauthenticated_client_gets_no_payload_buffer() -> None:
     assert link.receive_data(bytes(frame.encode()[0]), 0) == [] and link.payload_buffer() is None
     peer = LinkProtocol(Hello(ENDS[0], ENDS[1], ()), 0)
     hello = b"".join(map(bytes, Hello(ENDS[1], ENDS[0], ()).to_frame().encode()))
-    assert len(peer.receive_data(hello + bytes(Frame(FrameType.AUTHENTICATE).encode()[0]), 0)) == 1
+    assert len(peer.receive_data(hello + bytes(Frame(FrameType.ACCEPT).encode()[0]), 0)) == 1
     peer.receive_data(bytes(write_frame(bytes(MEBIBYTE)).encode()[0]), 0)
     space = peer.payload_buffer()
     assert space is not None and len(space) == MEBIBYTE

@@ -10,7 +10,6 @@ from storage_model.protocol.hello_frames import Hello, pairs_frame
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import MediumFailure
 from target.array.peer import Peer
-from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.link.rpc import reject_call
 from target.replication.witness.registers import NoWitness
@@ -46,7 +45,7 @@ async def peer(store: HeldStore) -> AsyncIterator[Peer]:
         "30096",
         config,
         store,
-        LinkSecurity(),
+        None,
         TargetPortGroups([2]),
         TargetPortGroups([1]),
         NoWitness(),

@@ -6,10 +6,7 @@ import pytest
 
 from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
-from storage_model.options.secret import Secret
 from tests.support.link_ends import End, certificates, two_ends
-
-OLD, NEW = Secret(b"the old key of the link"), Secret(b"the new key of the link")
 
 
 async def until_reported(ends: tuple[End, End], text: str) -> None:
@@ -23,31 +20,19 @@ async def until_reported(ends: tuple[End, End], text: str) -> None:
 
 
 @pytest.mark.parametrize("first", [0, 1], ids=["dialer first", "listener first"])
-@pytest.mark.parametrize("setting", ["key", "tls"])
-async def test_mismatch_is_reported_until_both_ends_have_changed(setting: str, first: int, tmp_path: Path) -> None:
-    key, tls = (NEW, (None, None)) if setting == "key" else (None, certificates(tmp_path))
+async def test_mismatch_is_reported_until_both_ends_have_changed(first: int, tmp_path: Path) -> None:
+    tls = certificates(tmp_path)
     async with two_ends() as ends:
         a, b = ends
         address, connection = b.transport.listen_address, a.connection
-        ends[first].transport.reconfigure([address], key, None, tls[first])
+        ends[first].transport.reconfigure([address], tls[first])
         await until_reported(ends, "could not reconnect")
-        ends[1 - first].transport.reconfigure([address], key, None, tls[1 - first])
+        ends[1 - first].transport.reconfigure([address], tls[1 - first])
         await until_reported(ends, "")
         assert a.connection is connection and not a.transport.is_encrypted
         connection.disconnect("link flap")
         await wait_until(lambda: a.transport.is_up, what="the next connection")
-        assert a.transport.is_encrypted == (setting == "tls")
-
-
-async def test_second_key_is_accepted_until_it_is_removed() -> None:
-    async with two_ends() as (a, b):
-        address = b.transport.listen_address
-        b.transport.reconfigure([address], NEW, OLD, None)
-        for key in (NEW, OLD):
-            a.transport.reconfigure([address], key, None, None)
-            assert await a.transport.probe.run() == ""
-        b.transport.reconfigure([address], NEW, None, None)
-        assert "does not prove that it has the key" in await a.transport.probe.run()
+        assert a.transport.is_encrypted
 
 
 async def test_listener_moves_without_closing_the_connection() -> None:
@@ -55,8 +40,8 @@ async def test_listener_moves_without_closing_the_connection() -> None:
         a, b = ends
         old, new, connection = b.transport.listen_address, ("127.0.0.1", free_port()), a.connection
         await b.transport.listen(new)
-        b.transport.reconfigure([old], None, None, None)
+        b.transport.reconfigure([old], None)
         await until_reported(ends, f"127.0.0.1:{old[1]} cannot be reached: Connection refused")
-        a.transport.reconfigure([new], None, None, None)
+        a.transport.reconfigure([new], None)
         await until_reported(ends, "")
         assert a.connection is connection

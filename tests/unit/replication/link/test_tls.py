@@ -1,4 +1,4 @@
-"""Link security over real sockets with a key, TLS or both: which peers are refused, and the reason in both logs."""
+"""Link security over real sockets with TLS: which peers are refused, and the reason in both logs."""
 
 import asyncio
 import contextlib
@@ -10,16 +10,13 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.waiting import wait_until
-from storage_model.options.secret import Secret
 from storage_model.protocol.hello_frames import Hello
-from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
+from storage_model.protocol.link_frames import Frame, FrameType
 from target.replication.link import connection, protocol, transport
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
 from tests.support.link_certificates import Authority
 
-KEY = Secret(b"correct horse battery staple")
-OTHER_KEY = Secret(b"wrong horse battery staple")
 EXPIRED = {"begins": -3, "ends": -2}
 ENDS = "30095", "30096"
 LOG = "pairvol.link"
@@ -28,9 +25,9 @@ LOG = "pairvol.link"
 class End:
     """Link endpoint that answers every request with the request's payload."""
 
-    def __init__(self, serial: str, key: Secret | None = None, tls: LinkTls | None = None) -> None:
+    def __init__(self, serial: str, tls: LinkTls | None = None) -> None:
         hello = Hello(serial, ENDS[serial == ENDS[0]], ())
-        self.transport = LinkTransport(hello, lambda hello: None, self.lost, self.received, key=key, tls=tls)
+        self.transport = LinkTransport(hello, lambda hello: None, self.lost, self.received, tls=tls)
         self.losses = 0
 
     async def lost(self, reason: str) -> None:
@@ -69,10 +66,8 @@ def tls_of(authority: Authority, serial: str | None, **validity: int) -> LinkTls
     return LinkTls.from_files(*authority.issue(f"array-{serial}", serial, **validity).paths())
 
 
-@pytest.mark.parametrize("secured", ["key", "tls", "key and tls"])
-async def test_frames_of_every_size_go_both_ways(secured: str, authority: Authority) -> None:
-    key = KEY if "key" in secured else None
-    a, b = (End(serial, key, tls_of(authority, serial) if "tls" in secured else None) for serial in ENDS)
+async def test_frames_of_every_size_go_both_ways(authority: Authority) -> None:
+    a, b = (End(serial, tls_of(authority, serial)) for serial in ENDS)
     async with connected(a, b):
         await both_up(a, b)
         payloads = [b"", b"x", bytes(65536), bytes(range(256)) * 16384]
@@ -84,48 +79,38 @@ async def test_frames_of_every_size_go_both_ways(secured: str, authority: Author
         assert a.losses == b.losses == 0
 
 
-Setup = Callable[[Authority, Authority], tuple[Secret | None, LinkTls | None]]
+Setup = Callable[[Authority, Authority], LinkTls | None]
 REFUSED: dict[str, tuple[Setup, Setup, str, str]] = {
-    "another key": (
-        lambda mine, _: (KEY, None), lambda mine, _: (OTHER_KEY, None),
-        "refuses the link: array 30095 does not prove", "array 30095 does not prove that it has the key",
-    ),
-    "key at one end": (lambda mine, _: (KEY, None), lambda mine, _: (None, None), "has none", "has none"),
-    "key at the other end": (lambda mine, _: (None, None), lambda mine, _: (KEY, None), "has none", "has none"),
-    "another key in TLS": (
-        lambda mine, _: (KEY, tls_of(mine, "30095")), lambda mine, _: (OTHER_KEY, tls_of(mine, "30096")),
-        "does not prove", "does not prove",
-    ),
     "another authority at the dialling end": (
-        lambda _, other: (None, tls_of(other, "30095")), lambda mine, _: (None, tls_of(mine, "30096")),
+        lambda _, other: tls_of(other, "30095"), lambda mine, _: tls_of(mine, "30096"),
         "TLS: ", "TLS: ",
     ),
     "expired at the dialling end": (
-        lambda mine, _: (None, tls_of(mine, "30095", **EXPIRED)), lambda mine, _: (None, tls_of(mine, "30096")),
+        lambda mine, _: tls_of(mine, "30095", **EXPIRED), lambda mine, _: tls_of(mine, "30096"),
         "TLS: ", "was rejected: certificate has expired",
     ),
     "expired at the listening end": (
-        lambda mine, _: (None, tls_of(mine, "30095")), lambda mine, _: (None, tls_of(mine, "30096", **EXPIRED)),
+        lambda mine, _: tls_of(mine, "30095"), lambda mine, _: tls_of(mine, "30096", **EXPIRED),
         "was rejected: certificate has expired", "TLS: ",
     ),
     "of another array, dialling": (
-        lambda mine, _: (None, tls_of(mine, "30097")), lambda mine, _: (None, tls_of(mine, "30096")),
+        lambda mine, _: tls_of(mine, "30097"), lambda mine, _: tls_of(mine, "30096"),
         "refuses the link: the certificate at the other end is for urn:pairvol:array:30097, not for",
         "the certificate at the other end is for urn:pairvol:array:30097, not for urn:pairvol:array:30095",
     ),
     "of another array, listening": (
-        lambda mine, _: (None, tls_of(mine, "30095")), lambda mine, _: (None, tls_of(mine, "30097")),
+        lambda mine, _: tls_of(mine, "30095"), lambda mine, _: tls_of(mine, "30097"),
         "is for urn:pairvol:array:30097", "is for urn:pairvol:array:30097",
     ),
     "of no array": (
-        lambda mine, _: (None, tls_of(mine, None)), lambda mine, _: (None, tls_of(mine, "30096")),
+        lambda mine, _: tls_of(mine, None), lambda mine, _: tls_of(mine, "30096"),
         "is for no array", "is for no array",
     ),
     "TLS at the listening end only": (
-        lambda mine, _: (None, None), lambda mine, _: (None, tls_of(mine, "30096")), "refused: ", "TLS: ",
+        lambda mine, _: None, lambda mine, _: tls_of(mine, "30096"), "refused: ", "TLS: ",
     ),
     "TLS at the dialling end only": (
-        lambda mine, _: (None, tls_of(mine, "30095")), lambda mine, _: (None, None), "TLS: ", "not a remote-copy frame",
+        lambda mine, _: tls_of(mine, "30095"), lambda mine, _: None, "TLS: ", "not a remote-copy frame",
     ),
 }  # fmt: skip
 
@@ -136,7 +121,7 @@ async def test_wrong_credentials_are_refused_with_the_reason_in_both_logs(
 ) -> None:
     setup_a, setup_b, reason_at_a, reason_at_b = REFUSED[name]
     other = Authority(tmp_path, "another-authority")
-    a, b = End(ENDS[0], *setup_a(authority, other)), End(ENDS[1], *setup_b(authority, other))
+    a, b = End(ENDS[0], setup_a(authority, other)), End(ENDS[1], setup_b(authority, other))
 
     def is_logged(peer: str, reason: str) -> bool:
         lines = [record.getMessage() for record in caplog.records if record.name == LOG]
@@ -149,7 +134,7 @@ async def test_wrong_credentials_are_refused_with_the_reason_in_both_logs(
 
 
 async def test_old_versions_of_tls_are_refused(authority: Authority) -> None:
-    b = End(ENDS[1], None, tls_of(authority, ENDS[1]))
+    b = End(ENDS[1], tls_of(authority, ENDS[1]))
     old = tls_of(authority, ENDS[0]).client_context
     old.minimum_version = ssl.TLSVersion.TLSv1_2
     old.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -171,7 +156,7 @@ async def test_connection_flood_neither_ends_the_link_nor_locks_out_the_peer(
     """Idle clients and clients that send garbage exceed the connection limit, before and after the peer connects."""
     for module in (protocol, connection):
         monkeypatch.setattr(module, "PEER_TIMEOUT_SECONDS", 60.0)  # idle clients must not time out
-    a, b = (End(serial, KEY, tls_of(authority, serial) if with_tls else None) for serial in ENDS)
+    a, b = (End(serial, tls_of(authority, serial) if with_tls else None) for serial in ENDS)
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
     clients = []
     try:
@@ -194,26 +179,25 @@ async def test_connection_flood_neither_ends_the_link_nor_locks_out_the_peer(
         await b.transport.stop()
 
 
-async def test_valid_hello_without_the_key_does_not_replace_the_link() -> None:
-    """On a link without a key it would, because a new connection from the peer replaces the old one."""
-    a, b = End(ENDS[0], KEY), End(ENDS[1], KEY)
+async def test_valid_hello_without_a_certificate_does_not_replace_the_link(authority: Authority) -> None:
+    """On a link without TLS it would, because a new connection from the peer replaces the old one."""
+    a, b = (End(serial, tls_of(authority, serial)) for serial in ENDS)
     async with connected(a, b):
         await both_up(a, b)
-        reader, writer = await asyncio.open_connection("127.0.0.1", b.port)
-        hello = Hello(*ENDS, (), nonce="c3" * 32, required=("key",))
-        for frame in (hello.to_frame(), Frame(FrameType.AUTHENTICATE, payload=bytes(32))):
-            writer.write(b"".join(frame.encode()))
-        received = b""
-        while data := await reader.read(4096):
-            received += data
-        writer.close()
-        kinds = [frame.type for frame in FrameStream().receive_data(received)]
-        assert kinds == [FrameType.HELLO, FrameType.REFUSED]
+        anonymous = ssl.create_default_context(cafile=authority.file)
+        anonymous.check_hostname = False
+        for context in (None, anonymous):
+            reader, writer = await asyncio.open_connection("127.0.0.1", b.port, ssl=context)
+            for frame in (Hello(*ENDS, ()).to_frame(), Frame(FrameType.ACCEPT)):
+                writer.write(b"".join(frame.encode()))
+            with contextlib.suppress(ssl.SSLError, ConnectionError):
+                assert b"30096" not in await reader.read()
+            writer.transport.abort()
         assert a.transport.is_up and b.transport.is_up and a.losses == b.losses == 0
 
 
-async def test_reconnecting_peer_replaces_its_half_open_connection() -> None:
-    a, again, b = End(ENDS[0], KEY), End(ENDS[0], KEY), End(ENDS[1], KEY)
+async def test_reconnecting_peer_replaces_its_half_open_connection(authority: Authority) -> None:
+    a, again, b = (End(serial, tls_of(authority, serial)) for serial in (ENDS[0], *ENDS))
     async with connected(a, b):
         await both_up(a, b)
         old = b.transport._connection
@@ -230,7 +214,7 @@ async def test_reconnecting_peer_replaces_its_half_open_connection() -> None:
 
 
 async def test_handshake_failures_are_rate_limited_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    b = End(ENDS[1], KEY)
+    b = End(ENDS[1])
     with caplog.at_level(logging.WARNING, LOG):
         for number in range(1000):
             b.transport.on_handshake_failed(f"another reason {number}")
@@ -238,13 +222,13 @@ async def test_handshake_failures_are_rate_limited_in_the_log(caplog: pytest.Log
 
 
 @pytest.mark.parametrize(
-    ("host", "key", "warned"),
-    [("127.0.0.1", None, False), ("::1", None, False), ("0.0.0.0", None, True), ("0.0.0.0", KEY, False)],
+    ("host", "with_tls", "warned"),
+    [("127.0.0.1", False, False), ("::1", False, False), ("0.0.0.0", False, True), ("0.0.0.0", True, False)],
 )
 async def test_unauthenticated_link_on_a_public_address_logs_a_warning(
-    host: str, key: Secret | None, warned: bool, caplog: pytest.LogCaptureFixture
+    host: str, with_tls: bool, warned: bool, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
-    b = End(ENDS[1], key)
+    b = End(ENDS[1], tls_of(authority, ENDS[1]) if with_tls else None)
     await b.transport.start((host, 0), ("127.0.0.1", 1))
     await b.transport.stop()
     assert ("can impersonate the peer" in caplog.text) == warned

@@ -16,8 +16,8 @@ from storage_model.pair.timeouts import (
     STRETCHED_PEER_REQUEST_STALL_SECONDS,
     STRETCHED_PEER_TIMEOUT_SECONDS,
 )
-from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
-from storage_model.protocol.link_frames import Answer, Frame, FrameStream, FrameType
+from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello, decode_pairs
+from storage_model.protocol.link_frames import HEADER_LENGTH, Answer, Frame, FrameStream, FrameType
 from storage_model.volume import MediumFailure
 from target.replication.link import protocol
 from target.replication.link.interface import LinkDown
@@ -34,7 +34,7 @@ def wire(frame: Frame) -> bytes:
 
 
 def handshake(hello: Hello) -> bytes:
-    return wire(hello.to_frame()) + wire(Frame(FrameType.AUTHENTICATE))
+    return wire(hello.to_frame()) + wire(Frame(FrameType.ACCEPT))
 
 
 def sent(end: LinkProtocol, now: float = 0.0) -> bytes:
@@ -82,6 +82,12 @@ def test_link_opens_at_neither_end_if_one_direction_drops_large_packets() -> Non
         assert isinstance(event, LinkFailed) and "MTU" in event.reason
 
 
+def test_highest_common_version_is_chosen() -> None:
+    a = LinkProtocol(Hello("30095", "30096", (), (1, 2, 3, 7)), 0)
+    a.receive_data(handshake(Hello("30096", "30095", (), (3, 1, 2, 9))), 0)
+    assert a.version == 3
+
+
 def test_frames_that_come_with_the_hello_are_not_lost() -> None:
     data = handshake(HELLO_B) + wire(Frame(FrameType.PAIR_STATUS, 10))
     assert LinkProtocol(HELLO_A, 0).receive_data(data, 0) == [
@@ -103,6 +109,10 @@ NO_VERSION = (
         (Hello("30096", "30099", ()), "array 30096 expects array 30099, this is array 30095"),
         (Hello("30096", "30095", (), (2, 4)), NO_VERSION.format([2, 4])),
         (Hello("30096", "30095", (), ()), NO_VERSION.format([])),
+        (
+            Hello("30096", "30095", (), required=("key",)),
+            "array 30096 requires features that this array does not support: ['key']",
+        ),
     ],
 )
 def test_refused_hello_gives_the_reason_to_both_ends(hello: Hello, reason: str) -> None:
@@ -132,7 +142,12 @@ def test_peer_with_a_changed_identity_is_refused(known: str | None, accepted: bo
         (wire(Frame(FrameType.ANSWER, request=1)), "ANSWER before HELLO"),
         (wire(Frame(FrameType.HELLO, payload=b"x")), "frame payload is not JSON"),
         (b"GET / HTTP/1.1\r\nHost: 127.0.0.1:3262\r\n\r\n", "not a remote-copy frame"),
-        (wire(HELLO_B.to_frame()) * 2, "HELLO before AUTHENTICATE"),
+        (wire(Frame(FrameType.HELLO, payload=bytes(MAX_HELLO_LENGTH + 1)))[:HEADER_LENGTH], "frame of "),
+        *[
+            (wire(HELLO_B.to_frame()) + wire(Frame(kind)), f"{kind.name} before ACCEPT")
+            for kind in FrameType
+            if kind not in (FrameType.ACCEPT, FrameType.REFUSED)
+        ],
         (handshake(HELLO_B) * 2, "a second HELLO"),
     ],
 )

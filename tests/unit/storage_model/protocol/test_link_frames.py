@@ -16,9 +16,7 @@ from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair
 from storage_model.protocol.link_frames import (
     HEADER_LENGTH,
     MAX_PAYLOAD_LENGTH,
-    TAG_LENGTH,
     Frame,
-    FrameMac,
     FrameStream,
     FrameType,
     WriteFlag,
@@ -121,28 +119,10 @@ def test_a_frame_holds_the_largest_write_of_a_host() -> None:
 # ---- large payloads, received into their own buffer
 
 
-@pytest.fixture(params=["without a tag", "with a tag"])
-def tagged(request: pytest.FixtureRequest) -> bool:
-    return bool(request.param == "with a tag")
-
-
 @pytest.fixture
 def low_large_payload_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("_LARGE_PAYLOAD_BYTES", 8), ("_MIN_DIRECT_RECEIVE_BYTES", 3)):
         monkeypatch.setattr(link_frames, name, value)
-
-
-def tagged_wire(frames: list[Frame], tagged: bool) -> bytes:
-    if not tagged:
-        return wire(*frames)
-    tag = FrameMac(b"key")
-    return b"".join(wire(frame) + tag.next_tag(wire(frame)[:HEADER_LENGTH], frame.payload) for frame in frames)
-
-
-def stream_of(tagged: bool) -> FrameStream:
-    stream = FrameStream()
-    stream.mac = FrameMac(b"key") if tagged else None
-    return stream
 
 
 class Receiver:
@@ -181,12 +161,12 @@ THREE = [
 
 
 @pytest.mark.usefixtures("low_large_payload_threshold")
-def test_large_payload_is_reassembled_from_any_split(tagged: bool) -> None:
-    data = tagged_wire(THREE, tagged)
+def test_large_payload_is_reassembled_from_any_split() -> None:
+    data = wire(*THREE)
     spaces = 0
     for first in range(len(data)):
         for second in range(first, len(data), 7):
-            receiver = Receiver(stream_of(tagged))
+            receiver = Receiver(FrameStream())
             receiver.receive(data[:first], data[first:second], data[second:])
             assert receiver.frames == THREE
             spaces += receiver.spaces
@@ -194,9 +174,9 @@ def test_large_payload_is_reassembled_from_any_split(tagged: bool) -> None:
 
 
 @pytest.mark.usefixtures("low_large_payload_threshold")
-def test_large_payload_is_returned_only_with_its_last_byte(tagged: bool) -> None:
-    data = tagged_wire(THREE[:1], tagged)
-    receiver = Receiver(stream_of(tagged))
+def test_large_payload_is_returned_only_with_its_last_byte() -> None:
+    data = wire(THREE[0])
+    receiver = Receiver(FrameStream())
     for index in range(len(data)):
         assert not receiver.frames
         receiver.receive(data[index : index + 1])
@@ -233,24 +213,15 @@ def test_no_buffer_is_preallocated_before_authentication() -> None:
 
 
 @pytest.mark.usefixtures("low_large_payload_threshold")
-def test_damage_to_a_large_payload_is_detected(tagged: bool) -> None:
-    data = tagged_wire(THREE[:1], tagged)
+def test_damage_to_a_large_payload_is_detected() -> None:
+    data = wire(THREE[0])
     for index in range(HEADER_LENGTH, len(data)):
         damaged = bytearray(data)
         damaged[index] ^= 0x10
-        receiver = Receiver(stream_of(tagged))
-        reason = "payload CRC32C" if index < HEADER_LENGTH + 30 else "MAC verification failed"
-        with pytest.raises(RemoteProtocolError, match=reason):
+        receiver = Receiver(FrameStream())
+        with pytest.raises(RemoteProtocolError, match="payload CRC32C"):
             receiver.receive(bytes(damaged[:40]), bytes(damaged[40:]))
         assert not receiver.frames
-
-
-@pytest.mark.usefixtures("low_large_payload_threshold")
-def test_payload_forged_with_a_valid_crc_fails_the_mac() -> None:
-    forged = wire(Frame(FrameType.WRITE, 1, 2, 3, 4, 30, 0, bytes(30))) + tagged_wire(THREE[:1], True)[-TAG_LENGTH:]
-    receiver = Receiver(stream_of(True))
-    with pytest.raises(RemoteProtocolError, match="MAC verification failed"):
-        receiver.receive(forged[:40], forged[40:])
 
 
 # ---- payload codecs
@@ -285,7 +256,7 @@ _PAIR = """
 {"name": "n", "ldev": 1, "size_bytes": 2, "block_length": 3, "quorum": true, "group": "", "fence": "DATA", "medium": "m"}
 """  # noqa: E501 - as it is on the wire
 _HELLO = """
-{"versions": [1], "serial": "1", "peer": "2", "identity": "3", "nonce": "", "required": [], "counts": [4, 5]}
+{"versions": [1], "serial": "1", "peer": "2", "identity": "3", "required": [], "counts": [4, 5]}
 """
 _GOOD: dict[str, Any] = json.loads(_HELLO) | {"pairs": [json.loads(_PAIR)]}
 
