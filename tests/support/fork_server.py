@@ -7,6 +7,7 @@ and shows the server's command line in /proc; a test for which that matters uses
 """
 
 import asyncio
+import atexit
 import contextlib
 import gc
 import importlib
@@ -175,6 +176,13 @@ def _fork_and_report(reports: int) -> None:
     die_with_parent()
 
 
+def _exit_without_teardown(status: int) -> None:
+    """Exit without freeing the modules, which would copy every page that is shared with the server."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(status)
+
+
 def _serve() -> None:
     _import_programs()
     request, (reports, output, errors) = _fork_for_each_request()
@@ -185,7 +193,12 @@ def _serve() -> None:
     sys.argv[:], environment = json.loads(request)
     os.environ.clear()
     os.environ.update(environment)
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    try:
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    except SystemExit as end:
+        if isinstance(end.code, int):
+            atexit.register(_exit_without_teardown, end.code)  # runs after the threads have been joined
+        raise
 
 
 if __name__ == "__main__":
