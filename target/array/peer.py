@@ -144,7 +144,7 @@ class Peer:
             on_disk_stall=self._on_write_stalled,
             is_dispensable=self._is_dispensable,
             get_generation=lambda: self._generations.generation,
-            get_pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
+            get_pairs=lambda: tuple(map(PairControl.describe, self.controls.values())),
             tls=tls,
         )
         link.add_history = self._add_history
@@ -515,21 +515,3 @@ class Peer:
             await control.receive(frame)
         else:
             self.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.NO_SUCH_PAIR))
-
-
-def _describe_pair(control: PairControl) -> AdvertisedPair:
-    identity, volume = control.replica.identity, control.replica.volume
-    return AdvertisedPair(
-        identity.name,
-        identity.ldev,
-        volume.size_bytes,
-        volume.block_length,
-        identity.is_quorum,
-        control.group.name,
-        identity.fence,
-        identity.volume_id,
-        identity.is_stretched,
-        identity.uses_leases,
-        identity.is_thin,
-        identity.physical_block_length,
-    )

@@ -12,6 +12,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
+from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.protocol.unit_frames import UnitChange
@@ -367,6 +368,24 @@ class PairControl:
         )
 
     # Link events and life cycle
+
+    def describe(self) -> AdvertisedPair:
+        """Return the pair as this array advertises it to the peer."""
+        identity, volume = self.replica.identity, self.replica.volume
+        return AdvertisedPair(
+            identity.name,
+            identity.ldev,
+            volume.size_bytes,
+            volume.block_length,
+            identity.is_quorum,
+            self.group.name,
+            identity.fence,
+            identity.volume_id,
+            identity.is_stretched,
+            identity.uses_leases,
+            identity.is_thin,
+            identity.physical_block_length,
+        )
 
     async def on_link_down(self, reason: str) -> None:
         """Handle a link loss: suspend the pair (¶31), or start the tiebreak if it is failover-ready."""

@@ -7,7 +7,8 @@ from initiator_shim.pairctl.hints import resync_hint
 from storage_model.pair.record import PairEpoch, PairRecord, PairRefused
 from storage_model.pair.request import PairRequest, next_epoch
 from storage_model.pair.states import PairState, PairVerb, Side
-from tests.support.pair_in_memory import SERIALS, Pair
+from tests.support.two_sites.array import SERIALS
+from tests.support.two_sites.pairs import Pair
 
 P, S = SERIALS["a"], SERIALS["b"]
 SOME = ((), (P,), (S,), (P, S))

@@ -19,9 +19,9 @@ from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.task import CopyManagerTask
-from tests.support.pair_in_memory import BLOCK, Pair, Site
-from tests.support.reserving_hosts import CONFLICT, GOOD, PATH_UNAVAILABLE, READ, WRITE, Answer, Host, host
-from tests.support.stretched_in_memory import Registers, Stretched, stretched_pair
+from tests.support.two_sites.array import BLOCK, Site
+from tests.support.two_sites.pairs import Pair, Stretched, stretched_pair
+from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, PATH_UNAVAILABLE, READ, WRITE, Answer, Host, host
 
 PATH_FAILURES = {(2, 0x0400), (2, 0x0403), (2, 0x040B), (2, 0x040C)}
 """The sense codes after which Linux fails a command at once, so that dm-multipath retries it on another path."""
@@ -45,10 +45,10 @@ def cdb_of(row: CommandRow) -> bytes:
 
 
 async def lose_tiebreak(pair: Stretched, winner: Site, loser: Site) -> Site:
-    pair.registers.reach(winner)
+    pair.witness.set_reachable_from(winner)
     pair.wire.cut()
     await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
-    pair.registers.reach(winner, loser)
+    pair.witness.set_reachable_from(winner, loser)
     await wait_until(lambda: loser.replica.state is PairState.PSUE, what="the loser self-fences")
     return loser
 
@@ -65,7 +65,7 @@ async def restart_after_takeover(pair: Stretched, winner: Site, loser: Site) -> 
     """Restart the loser, which still has the pair in PAIR. Its first command arrives during its tiebreak."""
     await loser.crash()
     await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
-    await pair.start_one(loser)
+    await loser.start()
     return loser
 
 
@@ -86,7 +86,7 @@ async def split_and_disconnected_s_vol(pair: Stretched) -> Site:
 
 
 async def isolated_p_vol(pair: Stretched) -> Site:
-    pair.registers.reach()
+    pair.witness.set_reachable_from()
     pair.a.control.group.replicas.set_isolated(True)
     pair.wire.cut()
     return pair.a
@@ -133,7 +133,7 @@ ACTIVE_PASSIVE_CONDITIONS = (rolled_back_p_vol, suspended_s_vol)
 async def test_replica_that_is_not_current_reports_a_path_failure(
     is_stretched: bool, condition: Callable[[Pair], Awaitable[Site]], obstacle: str
 ) -> None:
-    pair = Stretched(Registers()) if is_stretched else Pair(quorum=False)
+    pair = Stretched() if is_stretched else Pair(quorum=False)
     await pair.start()
     await pair.mirror()
     if obstacle == "persistent reservation":
@@ -176,7 +176,7 @@ async def test_conflict_is_held_until_the_replica_is_known_to_be_current(winner:
     async with stretched_pair() as pair:
         holder, client = host(pair.a, "holder", 1), host(pair.b, "client", 2)
         assert (await holder.register(), await holder.reserve()) == (GOOD, GOOD)
-        with pair.wire.slow_from(pair.a):
+        with pair.wire.delay_frames_from(pair.a.name):
             write = asyncio.create_task(client.answer(WRITE, bytes(BLOCK)))
             await pair.quiet()
             assert not write.done()
@@ -186,7 +186,7 @@ async def test_conflict_is_held_until_the_replica_is_known_to_be_current(winner:
 
 async def test_restarted_array_is_ready_only_when_it_has_the_current_keys() -> None:
     async with stretched_pair() as pair:
-        pair.registers.reach(pair.a)
+        pair.witness.set_reachable_from(pair.a)
         await restarted_s_vol(pair)
         assert await host(pair.a, "other", 1).register() is GOOD
         client = host(pair.b, "client", 2)
@@ -200,8 +200,8 @@ async def test_restarted_array_is_ready_only_when_it_has_the_current_keys() -> N
 @pytest.mark.parametrize("cdb", [TEST_UNIT_READY, READ, WRITE])
 async def test_array_without_peer_and_witness_reports_a_path_failure_after_the_hold(cdb: bytes) -> None:
     async with stretched_pair() as pair:
-        pair.registers.reach(pair.b)
+        pair.witness.set_reachable_from(pair.b)
         pair.wire.cut()
         await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover")
-        pair.a.impatient.set()
+        pair.a.times_out.set()
         assert await host(pair.a, "client", 1).answer(cdb, bytes(BLOCK)) == PATH_UNAVAILABLE

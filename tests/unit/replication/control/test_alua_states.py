@@ -1,7 +1,7 @@
 """The ALUA access states that both arrays of a pair report (SPC-4 5.15.2, 6.37)."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from functools import partial
+from dataclasses import replace
 
 import pytest
 
@@ -16,16 +16,21 @@ from storage_model.standards.scsi_target_port_groups import (
 )
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.control.alua_sync import AluaSync
-from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.lun_mask import LunMask
-from tests.support.pair_in_memory import Pair, Site
-from tests.support.reserving_hosts import Host, host
-from tests.support.stretched_in_memory import stretched_pair
+from tests.support.two_sites import reserving_hosts
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.pairs import Pair, stretched_pair
+from tests.support.two_sites.reserving_hosts import Host
 
 REPORT = bytes.fromhex("a30a00000000000010000000")
 STATE_CHANGED = 0x2A06
 TAGS = {"a": 1, "b": 2}
 OPTIMIZED, NON_OPTIMIZED = AccessState(0), AccessState(1)
+
+
+def host(site: Site, name: str, key: int, port: int = 1) -> Host:
+    """Return a host that reports every unit attention."""
+    return replace(reserving_hosts.host(site, name, key, port), retries_on=None)
 
 
 async def copying(pair: Pair) -> None:
@@ -38,7 +43,6 @@ async def copying(pair: Pair) -> None:
 
 def give_each_array_a_port_group(pair: Pair) -> None:
     for site, other in ((pair.a, pair.b), (pair.b, pair.a)):
-        site.replica.hooks.on_access_changed = partial(announce_changes, site.server, site.lu)  # as in a real array
         site.server.port_groups.replace({TAGS[site.name]: OPTIMIZED})
         site.server.peer_port_groups.replace({TAGS[other.name]: OPTIMIZED})
 
@@ -107,10 +111,10 @@ async def test_superseded_replica_becomes_non_optimized_on_reconnect(pair: Pair)
     observer = host(pair.a, "x", 0)
     await pair.b.do(PairVerb.TAKEOVER)
     assert (await reported(pair.a), await reported(pair.b)) == ({1: OPTIMIZED}, {2: OPTIMIZED})
-    assert await observer.hears() == []
+    assert await observer.take_unit_attentions() == []
     await pair.connect()
     assert await both_report(pair, NON_OPTIMIZED, OPTIMIZED)
-    assert await observer.hears() == [STATE_CHANGED]
+    assert await observer.take_unit_attentions() == [STATE_CHANGED]
     await pair.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
     assert await both_report(pair, NON_OPTIMIZED, OPTIMIZED)
@@ -131,12 +135,20 @@ async def test_state_change_raises_one_unit_attention_on_all_but_requesting_nexu
     pair.b.disk.volume.hold("write")
     await send_verb(requester, PairOut.SWAP_RESYNC)
     await pair.until(PairState.COPY)
-    assert [await each.hears() for each in (at_a, at_b, requester)] == [[STATE_CHANGED], [STATE_CHANGED], []]
+    assert [await each.take_unit_attentions() for each in (at_a, at_b, requester)] == [
+        [STATE_CHANGED],
+        [STATE_CHANGED],
+        [],
+    ]
     pair.b.disk.volume.release("write")
     await pair.until(PairState.PAIR)
-    assert [await each.hears() for each in (at_a, at_b, requester)] == [[], [], []], "PAIR is as good as COPY"
+    assert [await each.take_unit_attentions() for each in (at_a, at_b, requester)] == [[], [], []], (
+        "PAIR is as good as COPY"
+    )
     await send_verb(requester, PairOut.SPLIT)
-    assert [await each.hears() for each in (at_a, at_b, requester)] == [[], [], []], "PSUS is as good as PAIR"
+    assert [await each.take_unit_attentions() for each in (at_a, at_b, requester)] == [[], [], []], (
+        "PSUS is as good as PAIR"
+    )
 
 
 @pytest.mark.parametrize("near", [True, False, None])
@@ -149,7 +161,7 @@ async def test_unit_attention_is_raised_exactly_if_the_report_has_changed(near: 
 
         async def resync() -> None:
             await pair.a.do(PairVerb.RESYNC)
-            await pair.armed()
+            await pair.until_failover_ready()
 
         steps: dict[str, Callable[[], Awaitable[object] | None]] = {
             "site of the host": lambda: server.set_lun_mask(client.nexus, LunMask(is_local_host=near)),

@@ -9,14 +9,15 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.protocol.link_frames import FrameType, StateFlag
 from storage_model.protocol.pair_status import StatusFlag
 from target.replication.replica.replica_group import ClosedGates
-from tests.support.group_in_memory import Group
-from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
+from tests.support.two_sites.array import Site, no_delay
+from tests.support.two_sites.link import answers_proposal, is_type
+from tests.support.two_sites.pairs import Group, Pair, refusal
 
 
 def enable_auto_resync(*sites: Site) -> None:
     """Enable automatic resync without backoff. Call again after a restart, which creates a new group."""
     for site in sites:
-        site.control.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+        site.array.enable_auto_resync(no_delay)
 
 
 async def mirroring(*, quorum: bool = False, fence: FenceLevel = FenceLevel.NEVER) -> Pair:
@@ -38,7 +39,7 @@ async def test_pair_resyncs_after_link_flap() -> None:
     assert await pair.a.write(3, "meanwhile")
     await pair.connect()
     await pair.until(PairState.PAIR)
-    assert await pair.b.medium(3) == "meanwhile"
+    assert pair.b.stored(3) == "meanwhile"
     assert not pair.b.replica.record.ahead
     await pair.stop()
 
@@ -67,7 +68,7 @@ async def test_released_quorum_pair_is_armed_after_resync() -> None:
     await pair.b.control.on_release(pair.b.nexus())
     await pair.connect()
     await pair.until(PairState.PSUS)
-    assert pair.b.owner is None and await pair.a.medium(3) == "at B"
+    assert pair.b.owner is None and pair.a.stored(3) == "at B"
     await pair.stop()
 
 
@@ -120,13 +121,15 @@ async def test_s_vol_is_marked_stale_before_unmirrored_write_completes() -> None
     pair = await mirroring()
     a, b = pair.a, pair.b
     b.disk.volume.fail("write")
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     assert await a.write(3, "only at A")
     assert b.replica.record.ahead == b.disk.record.ahead == (a.serial,)
-    notified = [frame for frame in pair.wire.carried if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE]
+    notified = [
+        frame for frame in pair.wire.delivered if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE
+    ]
     assert len(notified) == 1
     assert await a.write(4, "and more")
-    assert len([frame for frame in pair.wire.carried if frame.type is FrameType.STATE]) == 1, "once"
+    assert len([frame for frame in pair.wire.delivered if frame.type is FrameType.STATE]) == 1, "once"
     b.disk.volume.repair()
     await pair.stop()
 
@@ -158,7 +161,7 @@ async def test_equal_copies_are_no_split_brain_after_a_crash() -> None:
     assert len(a.replica.dirty)
     await pair.connect()
     await pair.until(PairState.PAIR)
-    assert b.replica.role is PairRole.P_VOL and await a.medium(3) == "both"
+    assert b.replica.role is PairRole.P_VOL and a.stored(3) == "both"
     assert not b.control.status().flags & (StatusFlag.SPLIT_BRAIN | StatusFlag.PEER_SUPERSEDED)
     await pair.stop()
 
@@ -181,7 +184,7 @@ async def test_writes_held_only_by_superseded_replica_are_not_overwritten(split:
         await a.crash()
         await a.start()
         enable_auto_resync(a)
-    assert await a.medium(3) == "only at A"
+    assert a.stored(3) == "only at A"
     await pair.stop()
 
 
@@ -189,7 +192,7 @@ async def test_group_resyncs_in_one_epoch_except_for_split_pairs() -> None:
     group = Group()
     await group.start()
     for site in (group.a, group.b):
-        site.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+        site.enable_auto_resync(no_delay)
     await group.mirror()
     before = group.a.epochs
     group.wire.cut()
@@ -215,7 +218,7 @@ async def test_resync_is_retried_while_volume_is_busy() -> None:
         slept.append(seconds)
         await resume.wait()
 
-    pair.a.control.group.enable_auto_resync(sleep)
+    pair.a.array.enable_auto_resync(sleep)
     pair.b.replica.hooks.is_busy = lambda: not resume.is_set()
     await cut(pair)
     await pair.connect()
@@ -237,7 +240,9 @@ async def test_claim_withdrawn_while_in_doubt_does_not_block_resync() -> None:
     await a.control.withdraw(a.nexus())
     await pair.quiet()
     await pair.wire.connect()
-    pair.wire.cut_at(lambda frame: frame.type is FrameType.PAIR_STATUS and frame.pair == a.ldev, delivered=False)
+    pair.wire.cut_at(
+        lambda frame: frame.type is FrameType.PAIR_STATUS and frame.pair == a.identity.ldev, delivered=False
+    )
     await pair.quiet()
     assert b.owner == a.nexus() and a.owner is None
     await pair.connect()

@@ -8,7 +8,8 @@ import pytest
 
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
-from tests.support.pair_in_memory import Pair, is_type, refusal
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Pair, refusal
 
 
 @pytest.fixture
@@ -68,11 +69,11 @@ async def test_change_is_pending_while_vote_is_being_saved(pair: Pair, slow: str
     """Operations that are forbidden on a paired volume must not start during this time either."""
     site = {"a": pair.a, "b": pair.b}[slow]
     assert not site.control.is_change_pending
-    site.disk.running.clear()
+    site.state_dir.running.clear()
     creating = asyncio.create_task(pair.a.do(PairVerb.CREATE))
     await pair.quiet()
     assert site.replica.role is PairRole.SMPL and site.control.is_change_pending
-    site.disk.running.set()
+    site.state_dir.running.set()
     await creating
     await pair.until(PairState.PAIR)
     assert not site.control.is_change_pending

@@ -17,7 +17,9 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import MediumFailure, NotReady
 from target.replication.control.votes import Votes
 from target.replication.replica.replica import Replica
-from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.link import answers_proposal, is_type
+from tests.support.two_sites.pairs import Pair, refusal
 
 
 @pytest.fixture
@@ -131,11 +133,11 @@ async def test_new_claim_after_withdrawal_owns_volume_only_if_it_succeeds(pair: 
     assert await refusal(pair.b.claim()) is Refusal.NO_VOTE
     await pair.b.control.withdraw(pair.b.nexus())
     await pair.quiet()
-    pair.b.disk.running.clear()  # delay B's vote, so that the new claim finds the pair unchanged
+    pair.b.state_dir.running.clear()  # delay B's vote, so that the new claim finds the pair unchanged
     await pair.wire.connect()
     again = asyncio.create_task(refusal(pair.b.claim()))
     await pair.quiet()
-    pair.b.disk.running.set()
+    pair.b.state_dir.running.set()
     outcome = await again
     await pair.quiet()
     if outcome is not None:  # the host gets RESERVATION CONFLICT, and its shim withdraws the claim
@@ -162,14 +164,14 @@ async def test_claim_fails_while_owners_release_is_being_committed(pair: Pair) -
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
-    for disk in (pair.a.disk, pair.b.disk):
+    for state_dir in (pair.a.state_dir, pair.b.state_dir):
         pair.a.replica.saving.withdraw_claim(pair.a.nexus())
         await pair.a.replica.save_withdrawn()  # so that only the vote waits for the disk
-        disk.running.clear()
+        state_dir.running.clear()
         releasing = asyncio.create_task(pair.a.control.on_release(pair.a.nexus()))
         await pair.quiet()
         assert await refusal(pair.a.claim()) is not None
-        disk.running.set()
+        state_dir.running.set()
         await releasing
         await pair.quiet()
         assert pair.a.owner is None
@@ -179,23 +181,23 @@ async def test_claim_fails_while_owners_release_is_being_committed(pair: Pair) -
 
 async def test_claim_waits_only_for_saves_of_withdrawals(pair: Pair) -> None:
     replica, nexus = pair.a.replica, pair.a.nexus()
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     vote = {"quorum0": replace(replica.record.committed, epoch=replica.record.committed.epoch + 1)}
     voting = asyncio.create_task(pair.a.control.group.votes.prepare(vote))
     await pair.quiet()
     await asyncio.wait_for(replica.save_withdrawn(), 30)
     replica.saving.withdraw_claim(nexus)
     withdrawing = asyncio.create_task(replica.save_withdrawn())
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     await voting
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     await pair.quiet()
     # Simulate a new claim while the withdrawal is still being saved.
     replica.saving.withdrawn_claims.pop(nexus)
     claiming = asyncio.create_task(replica.save_withdrawn())
     await pair.quiet()
     assert not claiming.done()
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     await asyncio.gather(withdrawing, claiming)
     assert replica.record.withdrawn == ()
 
@@ -255,7 +257,7 @@ async def test_only_owner_can_claim_while_disconnected(pair: Pair) -> None:
     assert await refusal(pair.b.claim()) is not None
     await pair.until(PairState.PAIR)
     assert pair.b.owner == pair.a.nexus()
-    assert await pair.b.medium(3) == "still the owner"
+    assert pair.b.stored(3) == "still the owner"
 
 
 async def test_release_after_in_doubt_claim_of_owner_is_applied_on_reconnect(pair: Pair) -> None:
@@ -277,10 +279,10 @@ async def test_claim_withdrawn_while_queued_is_not_committed(pair: Pair) -> None
     async with pair.a.replica.change_lock:
         claiming = asyncio.create_task(refusal(pair.b.claim()))
         await pair.quiet()
-        pair.b.impatient.set()
+        pair.b.times_out.set()
         assert await claiming is Refusal.NO_VOTE
         await pair.b.control.withdraw(pair.b.nexus())
-        pair.a.impatient.set()
+        pair.a.times_out.set()
         await pair.quiet()
     await pair.quiet()
     assert pair.a.replica.state is PairState.PSUS and not pair.a.replica.is_in_doubt
@@ -288,14 +290,14 @@ async def test_claim_withdrawn_while_queued_is_not_committed(pair: Pair) -> None
 
 async def test_timed_out_forwarded_claim_is_released_after_commit(pair: Pair) -> None:
     await pair.arm()
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     claiming = asyncio.create_task(refusal(pair.b.claim()))
     await pair.quiet()
-    pair.b.impatient.set()
+    pair.b.times_out.set()
     assert await claiming is Refusal.NO_VOTE
     await pair.b.control.withdraw(pair.b.nexus())
-    pair.b.impatient.clear()
-    pair.a.disk.running.set()
+    pair.b.times_out.clear()
+    pair.a.state_dir.running.set()
     await pair.quiet()
     assert pair.a.owner is None and pair.b.owner is None
     assert pair.a.replica.record.committed.epoch == pair.b.replica.record.committed.epoch
@@ -304,16 +306,16 @@ async def test_timed_out_forwarded_claim_is_released_after_commit(pair: Pair) ->
 @pytest.mark.parametrize("slow", ["a", "b"])
 async def test_timeout_cancels_queued_request_but_not_started_vote(pair: Pair, slow: str) -> None:
     await pair.arm()
-    disk = {"a": pair.a.disk, "b": pair.b.disk}[slow]
-    disk.running.clear()
+    state_dir = pair.site(slow).state_dir
+    state_dir.running.clear()
     voting = asyncio.create_task(refusal(pair.a.claim()))
     await pair.quiet()
     waiting = asyncio.create_task(refusal(pair.a.claim("other")))
     await pair.quiet()
-    pair.a.impatient.set()
+    pair.a.times_out.set()
     assert await waiting is Refusal.NO_VOTE
     assert await voting is Refusal.NO_VOTE
-    disk.running.set()
+    state_dir.running.set()
     await pair.until(PairState.PAIR)
     assert pair.a.owner == pair.b.owner == pair.a.nexus()
 
@@ -391,17 +393,17 @@ async def test_rejected_proposal_leaves_leader_in_doubt(pair: Pair, monkeypatch:
 
 async def test_vote_is_durable_before_it_is_sent(pair: Pair) -> None:
     await pair.arm()
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     claiming = asyncio.create_task(refusal(pair.a.claim()))
-    before = len(pair.wire.carried)
+    before = len(pair.wire.delivered)
     await pair.quiet()
-    assert len(pair.wire.carried) == before  # A has not saved its vote, so it has sent no frame
-    pair.b.disk.running.clear()
-    pair.a.disk.running.set()
+    assert len(pair.wire.delivered) == before  # A has not saved its vote, so it has sent no frame
+    pair.b.state_dir.running.clear()
+    pair.a.state_dir.running.set()
     await pair.quiet()
-    assert [frame.type for frame in pair.wire.carried[before:]] == [FrameType.PROPOSE]  # B has not saved: no ANSWER
+    assert [frame.type for frame in pair.wire.delivered[before:]] == [FrameType.PROPOSE]  # B has not saved: no ANSWER
     assert not claiming.done()
-    pair.b.disk.running.set()
+    pair.b.state_dir.running.set()
     assert await claiming is None
 
 
@@ -420,12 +422,12 @@ async def test_second_vote_while_in_doubt_is_not_persisted(pair: Pair) -> None:
 @pytest.mark.parametrize("failing", ["a", "b"])
 async def test_vote_that_cannot_be_saved_is_not_sent(pair: Pair, failing: str) -> None:
     await pair.arm()
-    disk = {"a": pair.a.disk, "b": pair.b.disk}[failing]
-    disk.fails = MediumFailure("full")
+    state_dir = pair.site(failing).state_dir
+    state_dir.error = MediumFailure("full")
     with pytest.raises((MediumFailure, PairRefused)):
         await asyncio.wait_for(pair.a.claim(), 5)
     await pair.quiet()
-    disk.fails = None
+    state_dir.error = None
     pair.wire.errors.clear()
     for site in (pair.a, pair.b):
         assert site.replica.saving.pending_epoch is None
@@ -440,14 +442,14 @@ async def test_vote_that_cannot_be_saved_is_not_sent(pair: Pair, failing: str) -
 async def test_commit_that_cannot_be_saved_stays_in_doubt(pair: Pair) -> None:
     """The agreement register must not be ahead of the persisted record, or the epoch would never be applied."""
     await pair.arm()
-    pair.b.disk.running.clear()
+    pair.b.state_dir.running.clear()
     claiming = asyncio.create_task(pair.a.claim())
     await pair.quiet()
-    pair.a.disk.fails = MediumFailure("full")
-    pair.b.disk.running.set()
+    pair.a.state_dir.error = MediumFailure("full")
+    pair.b.state_dir.running.set()
     with pytest.raises(MediumFailure):
         await asyncio.wait_for(claiming, 5)
-    pair.a.disk.fails = None
+    pair.a.state_dir.error = None
     assert pair.a.replica.is_in_doubt
     pair.wire.cut()
     await pair.quiet()
@@ -463,21 +465,21 @@ async def test_suspension_saved_only_after_reconnect_is_reported_to_peer(pair: P
     """
     await pair.arm()
     b = pair.b
-    b.disk.running.clear()
+    b.state_dir.running.clear()
     claim = asyncio.create_task(refusal((pair.a if winner == "a" else b).claim()))
     await pair.quiet()
     pair.wire.cut()
     await pair.quiet()
-    b.disk.running.set()
+    b.state_dir.running.set()
     epoch = pair.a.replica.record.committed.epoch
     for _ in range(20):
         if b.disk.record.committed.epoch > epoch:
             break
         await asyncio.sleep(0)
-    b.disk.running.clear()
+    b.state_dir.running.clear()
     await pair.connect()
     assert b.replica.state is PairState.COPY, "suspended, but that is not durable yet"
-    b.disk.running.set()
+    b.state_dir.running.set()
     await claim
     await pair.until(PairState.PSUE)
 
@@ -490,9 +492,9 @@ async def test_timed_out_withdrawal_takes_effect_later(pair: Pair) -> None:
     async with pair.a.replica.change_lock:
         withdrawal = asyncio.create_task(pair.a.control.withdraw(pair.a.nexus()))
         await pair.quiet()
-        pair.a.impatient.set()
+        pair.a.times_out.set()
         await withdrawal
-        pair.a.impatient.clear()
+        pair.a.times_out.clear()
         assert pair.a.owner == pair.a.nexus()
     await pair.until(PairState.PSUS)
     assert pair.a.owner is pair.b.owner is None
@@ -512,14 +514,14 @@ async def test_withdrawal_takes_effect_if_peer_is_already_suspended(pair: Pair) 
 async def test_doubt_after_failed_metadata_save_is_resolved_by_next_request(pair: Pair) -> None:
     """The link stays up, so no reconnect would repeat the proposal (simulator seed 13)."""
     await pair.arm()
-    pair.b.disk.running.clear()
+    pair.b.state_dir.running.clear()
     resyncing = asyncio.create_task(pair.a.do(PairVerb.RESYNC))
     await pair.quiet()
-    pair.a.disk.fails = MediumFailure("full")
-    pair.b.disk.running.set()
+    pair.a.state_dir.error = MediumFailure("full")
+    pair.b.state_dir.running.set()
     with pytest.raises(MediumFailure):
         await asyncio.wait_for(resyncing, 5)
-    pair.a.disk.fails = None
+    pair.a.state_dir.error = None
     assert pair.a.replica.is_in_doubt and pair.b.replica.state is PairState.COPY
     assert await refusal(pair.a.do(PairVerb.RESYNC)) is Refusal.COPYING
     await pair.until(PairState.PAIR)
@@ -533,13 +535,13 @@ async def test_failed_copy_suspends_pair_even_if_metadata_cannot_be_saved(pair: 
     pair.b.disk.volume.hold("write")
     assert await refusal(pair.b.claim()) is None
     await pair.b.disk.volume.until_held("write")
-    pair.b.disk.fails = MediumFailure("full")
+    pair.b.state_dir.error = MediumFailure("full")
     pair.b.disk.volume.fail("write", MediumFailure("full"))
     pair.b.disk.volume.release()
     await pair.quiet()
     pair.b.disk.volume.repair()
     assert pair.b.replica.state is PairState.PSUE
-    pair.b.disk.fails = None
+    pair.b.state_dir.error = None
     await pair.recover()
     assert await pair.b.read(5) == "only at A"
 
@@ -582,17 +584,17 @@ async def test_read_at_former_p_vol_waits_until_swap_is_saved(pair: Pair) -> Non
     await pair.until(PairState.PSUS)
     assert await pair.b.write(5, "at B")
     swapping = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
-    await pair.proposed()
-    pair.b.disk.running.clear()
+    await pair.until_proposed()
+    pair.b.state_dir.running.clear()
     await pair.quiet()
-    pair.a.disk.running.clear()
-    pair.b.disk.running.set()
+    pair.a.state_dir.running.clear()
+    pair.b.state_dir.running.set()
     await pair.quiet()
     assert pair.b.replica.role is PairRole.P_VOL is pair.a.replica.role
     reading = asyncio.create_task(pair.a.read(5))
     await pair.quiet()
     assert not reading.done()
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     with pytest.raises(CheckCondition):
         await reading
     await swapping

@@ -14,7 +14,9 @@ from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
 from target.replication.replica.save_state import MAX_WITHDRAWN_CLAIMS
-from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.link import answers_proposal, is_type
+from tests.support.two_sites.pairs import Pair, refusal
 
 
 @pytest.fixture
@@ -85,24 +87,24 @@ async def test_successful_claim_after_release_survives_crash(pair: Pair, in_doub
 async def test_claim_waits_until_withdrawal_is_durably_cleared(pair: Pair) -> None:
     await disconnect_owner(pair)
     await pair.a.control.on_release(pair.a.nexus())
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     claiming = asyncio.create_task(refusal(pair.a.claim()))
     await pair.quiet()
     assert not claiming.done()
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     assert await claiming is None
     assert pair.a.disk.record.withdrawn == ()
 
 
 async def test_claim_during_save_of_withdrawal_survives_crash(pair: Pair) -> None:
     await disconnect_owner(pair)
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     releasing = asyncio.create_task(pair.a.control.on_release(pair.a.nexus()))
     await pair.quiet()
     claiming = asyncio.create_task(refusal(pair.a.claim()))
     await pair.quiet()
     assert not claiming.done()
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     assert await claiming is None
     await releasing
     await restart(pair.a)
@@ -112,11 +114,11 @@ async def test_claim_during_save_of_withdrawal_survives_crash(pair: Pair) -> Non
 
 async def test_withdrawal_is_durable_before_it_is_confirmed(pair: Pair) -> None:
     await pair.arm()
-    pair.b.disk.running.clear()
+    pair.b.state_dir.running.clear()
     withdrawing = asyncio.create_task(pair.b.control.withdraw(pair.b.nexus()))
     await pair.quiet()
     assert not withdrawing.done()
-    pair.b.disk.running.set()
+    pair.b.state_dir.running.set()
     await withdrawing
     assert pair.b.disk.record.withdrawn == (pair.b.nexus(),)
     saved = len(pair.b.disk.records)
@@ -128,9 +130,9 @@ async def test_withdrawal_that_cannot_be_saved_holds_in_memory(pair: Pair) -> No
     await pair.arm()
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(pair.b.claim()) is Refusal.NO_VOTE
-    pair.b.disk.fails = MediumFailure("full")
+    pair.b.state_dir.error = MediumFailure("full")
     await pair.b.control.withdraw(pair.b.nexus())
-    pair.b.disk.fails = None
+    pair.b.state_dir.error = None
     await pair.connect()
     assert pair.a.owner is None and pair.b.owner is None
 
@@ -159,9 +161,9 @@ async def test_withdrawal_is_saved_again_after_cancelled_save_cleared_it(
 
 async def test_repeated_withdrawal_retries_failed_save(pair: Pair) -> None:
     nexus = pair.b.nexus()
-    pair.b.disk.fails = MediumFailure("full")
+    pair.b.state_dir.error = MediumFailure("full")
     await pair.b.control.withdraw(nexus)
-    pair.b.disk.fails = None
+    pair.b.state_dir.error = None
     await pair.b.control.withdraw(nexus)
     assert pair.b.disk.record.withdrawn == (nexus,)
 

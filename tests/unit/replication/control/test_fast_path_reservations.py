@@ -11,9 +11,11 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
-from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.plain_write import execute_batched
-from tests.support.reserving_hosts import (
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.hosts import reserve, write
+from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.reserving_hosts import (
     EXCLUSIVE_ACCESS,
     GOOD,
     PREEMPT_AND_ABORT,
@@ -22,7 +24,6 @@ from tests.support.reserving_hosts import (
     Host,
     host,
 )
-from tests.support.stretched_in_memory import Registers, Stretched, reserve, write
 
 SITES = pytest.mark.parametrize("name", ["a", "b"])
 
@@ -30,7 +31,7 @@ SITES = pytest.mark.parametrize("name", ["a", "b"])
 @pytest.fixture
 async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
     monkeypatch.setattr(DiskWatchdog, "tick", lambda self: None)  # a stall lasts until the test ends it
-    pair = Stretched(Registers())
+    pair = Stretched()
     for site in (pair.a, pair.b):
         site.disk.volume.enable_fast_path()
     await pair.start()
@@ -52,7 +53,7 @@ def start_write(writer: Host) -> "asyncio.Task[TaskOutcome]":
 
 
 async def texts(pair: Stretched) -> set[str]:
-    return {await site.medium(0) for site in (pair.a, pair.b)}
+    return {site.stored(0) for site in (pair.a, pair.b)}
 
 
 def can_write(writer: Host) -> bool | None:
@@ -82,7 +83,7 @@ async def test_scsi2_reservation_admits_only_its_holder_to_the_fast_path(pair: S
 
 async def test_neither_holder_uses_the_fast_path_while_a_preemption_is_in_doubt(pair: Stretched) -> None:
     holder, rival = await register(pair.a, pair.a)
-    with pair.wire.slow_from(pair.b, lambda: pair.a.lu.reservation.in_doubt is not None):
+    with pair.wire.delay_frames_from(pair.b.name, lambda: pair.a.lu.reservation.in_doubt is not None):
         preempting = asyncio.create_task(rival.preempt(holder))
         await pair.quiet()
         assert (can_write(holder), can_write(rival)) == (None, None)
@@ -141,7 +142,7 @@ async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_pree
         disk.hold("write")
     writing = start_write(holder)
     await pair.quiet()
-    pair.registers.reach(pair.a)
+    pair.witness.set_reachable_from(pair.a)
     pair.wire.cut()
     preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
     await wait_until(lambda: pair.a.lu.reservation.persistent.holder == rival.nexus, what="the preemption")
@@ -150,9 +151,9 @@ async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_pree
     pair.a.replica.range_lock.release(blocker)
     disk.release("write")
     assert await preempting is GOOD
-    at_completion = await pair.a.medium(0)
+    at_completion = pair.a.stored(0)
     assert (await writing).status is not GOOD
-    assert await pair.a.medium(0) == at_completion
+    assert pair.a.stored(0) == at_completion
 
 
 @SITES
@@ -160,13 +161,13 @@ async def test_preempt_and_abort_waits_for_all_pieces_of_a_long_forwarded_write(
     holder, rival = await register(pair.b, getattr(pair, name))
     window, count = SendWindow(), 3 * MIN_WINDOW_BYTES // BLOCK
     window.piece_bytes = MIN_WINDOW_BYTES
-    pair.b.end.scheduler.set_window(window)
+    pair.b.array.link.scheduler.set_window(window)
     blocker = await pair.a.replica.range_lock.acquire_exclusive(0, BLOCK)  # only the first piece waits
     writing = asyncio.create_task(holder.run(bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count))
     await pair.quiet()
     preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
     await pair.quiet()
-    assert await pair.b.medium(count - 1) == "new" and not preempting.done()
+    assert pair.b.stored(count - 1) == "new" and not preempting.done()
     pair.a.replica.range_lock.release(blocker)
     assert await preempting is GOOD
     assert await texts(pair) == {"new"}

@@ -9,8 +9,8 @@ from storage_model.pair.states import PairVerb, Refusal
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
 from target.replication.control.first_contact import FirstContact, Hold
 from target.replication.witness.registers import NoWitness
-from tests.support.pair_in_memory import Pair, refusal
-from tests.support.stretched_in_memory import sleep
+from tests.support.two_sites.array import sleep
+from tests.support.two_sites.pairs import Pair, refusal
 
 
 class Keys(NoWitness):

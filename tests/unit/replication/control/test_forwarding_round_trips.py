@@ -11,8 +11,9 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.resync.copy_task import CopyTask
 from target.scsi.unit.task import ScsiTask
-from tests.support.pair_in_memory import BLOCK, block
-from tests.support.stretched_in_memory import Registers, Stretched, write
+from tests.support.two_sites.array import BLOCK, block
+from tests.support.two_sites.hosts import write
+from tests.support.two_sites.pairs import Stretched
 
 LONG_BLOCKS = 5 * MIN_WINDOW_BYTES // BLOCK + 1
 WRITES = {
@@ -25,14 +26,14 @@ WRITES = {
 @pytest.fixture(params=[True, False], ids=["page cache", "worker threads"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Stretched]:
     """Two connected arrays whose volumes are not paired yet."""
-    pair = Stretched(Registers())
+    pair = Stretched()
     for site in (pair.a, pair.b):
         if request.param:
             site.disk.volume.enable_fast_path()
     await pair.start()
     window = SendWindow()
     window.piece_bytes, window.free_bytes = MIN_WINDOW_BYTES, 1 << 30
-    pair.b.end.scheduler.set_window(window)
+    pair.b.array.link.scheduler.set_window(window)
     yield pair
     await pair.stop()
 
@@ -40,17 +41,17 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Stretched]:
 async def execute_in_one_round_trip(pair: Stretched, cdb: str, data: bytes = b"") -> list[Frame]:
     """Execute a command at B, which may send no frame once it has received one. Return the frames of both arrays."""
     await pair.quiet()
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     running = asyncio.ensure_future(pair.b.server.execute(ScsiTask(pair.b.nexus(), 0, 1, bytes.fromhex(cdb), data)))
-    with pair.wire.slow_from(pair.a):
+    with pair.wire.delay_frames_from(pair.a.name):
         await pair.quiet()
         assert not running.done()
-    with pair.wire.slow_from(pair.b):
+    with pair.wire.delay_frames_from(pair.b.name):
         await pair.quiet()
         assert running.done(), "the command needs a second round trip"
     assert (running.result().status, running.result().transfer_length_bytes) == (ScsiStatus.GOOD, len(data))
     await pair.quiet()
-    return pair.wire.carried
+    return pair.wire.delivered
 
 
 async def failover_ready(pair: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -108,4 +109,4 @@ async def test_read_modify_write_takes_one_round_trip(pair: Stretched, cdb: str,
     await pair.lose_witness()  # otherwise the P-VOL's read needs a confirmation, which is another round trip
     assert await write(pair.a, 0, "a")
     await execute_in_one_round_trip(pair, cdb, data)
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "c"
+    assert pair.a.stored(0) == pair.b.stored(0) == "c"

@@ -14,9 +14,10 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
-from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.plain_write import submit_write
-from tests.support.stretched_in_memory import Stretched, execute, stretched_pair
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.hosts import execute
+from tests.support.two_sites.pairs import Stretched, stretched_pair
 
 WRITE_BLOCK_0 = "2a000000000000000100"
 
@@ -33,19 +34,19 @@ async def queue_write(site: Site, text: str) -> "asyncio.Task[TaskOutcome]":
     """Fill the link in the direction away from ``site``, and start a write that waits for it."""
     window = SendWindow()
     window.free_bytes = 0
-    site.end.scheduler.set_window(window)
+    site.array.link.scheduler.set_window(window)
     task = ScsiTask(site.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block(text))
     write = asyncio.create_task(site.server.execute(task))
-    await wait_until(lambda: site.end.scheduler.is_congested, what="a waiting write")
+    await wait_until(lambda: site.array.link.scheduler.is_congested, what="a waiting write")
     return write
 
 
 async def test_split_does_not_wait_for_a_queued_write_and_does_not_fail_it(pair: Stretched) -> None:
     write = await queue_write(pair.a, "new")
     await pair.a.do(PairVerb.SPLIT)
-    pair.a.end.scheduler.set_window(None)
+    pair.a.array.link.scheduler.set_window(None)
     assert (await write).status is ScsiStatus.GOOD
-    assert (await pair.a.medium(0), await pair.b.medium(0)) == ("new", "old")
+    assert (pair.a.stored(0), pair.b.stored(0)) == ("new", "old")
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
@@ -54,7 +55,7 @@ async def test_abort_ends_a_queued_write_without_waiting_for_the_link(pair: Stre
     write = await queue_write(site, "new")
     await asyncio.wait_for(site.server.manage_tasks(site.nexus(), TaskFunction.ABORT_TASK, 0, 7), 10)
     await write
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "old"
+    assert pair.a.stored(0) == pair.b.stored(0) == "old"
 
 
 @pytest.mark.parametrize(
@@ -72,22 +73,22 @@ async def test_long_queued_write_is_forwarded_only_if_its_host_replies_to_a_ping
     assert at_a is not None and at_b is not None
     at_a.on_disconnected()  # expires all earlier heartbeats
     at_b.last_received = at_a.next_sequence()
-    pair.b.end.scheduler.set_window(None)
+    pair.b.array.link.scheduler.set_window(None)
     assert (await write).status is status
-    assert await pair.a.medium(0) == data
+    assert pair.a.stored(0) == data
 
 
 @pytest.mark.parametrize(("name", "kind"), [("a", FrameType.WRITE), ("b", FrameType.FORWARD_WRITES)])
 async def test_long_write_crosses_a_slow_link_in_pieces(pair: Stretched, name: str, kind: FrameType) -> None:
     site, window = getattr(pair, name), SendWindow()
     window.piece_bytes = MIN_WINDOW_BYTES
-    site.end.scheduler.set_window(window)
+    site.array.link.scheduler.set_window(window)
     count = 2 * MIN_WINDOW_BYTES // BLOCK + 1
     data = b"".join(block(str(number)) for number in range(count))
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     outcome = await execute(site, f"2a000000000300{count:04x}00", data)
     assert (outcome.status, outcome.transfer_length_bytes) == (ScsiStatus.GOOD, len(data))
-    assert sum(frame.type is kind for frame in pair.wire.carried) == 3
+    assert sum(frame.type is kind for frame in pair.wire.delivered) == 3
     for each in (pair.a, pair.b):
         assert bytes(await each.disk.volume.read(3 * BLOCK, len(data))) == data
 
@@ -95,7 +96,7 @@ async def test_long_write_crosses_a_slow_link_in_pieces(pair: Stretched, name: s
 async def test_forwarded_write_that_an_arbiter_change_overtakes_does_not_fail(
     pair: Stretched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    receive = pair.a.receive
+    receive = pair.a.array.receive
 
     async def receive_after_arbiter_change(frame: Frame) -> None:
         if frame.type is FrameType.FORWARD_WRITES:
@@ -103,19 +104,19 @@ async def test_forwarded_write_that_an_arbiter_change_overtakes_does_not_fail(
             await pair.lose_witness()
         await receive(frame)
 
-    monkeypatch.setattr(pair.a, "receive", receive_after_arbiter_change)
+    monkeypatch.setattr(pair.a.array, "receive", receive_after_arbiter_change)
     task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block("new"))
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "new"
+    assert pair.a.stored(0) == pair.b.stored(0) == "new"
 
 
 async def test_partly_forwarded_write_does_not_report_a_unit_attention(
     pair: Stretched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A unit attention means that the command was not executed."""
-    window, receive = SendWindow(), pair.a.receive
+    window, receive = SendWindow(), pair.a.array.receive
     window.piece_bytes = MIN_WINDOW_BYTES
-    pair.b.end.scheduler.set_window(window)
+    pair.b.array.link.scheduler.set_window(window)
     pair.b.server.nexus_established(pair.b.nexus())
     await execute(pair.b, WRITE_BLOCK_0, block("old"))
 
@@ -124,7 +125,7 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
             pair.b.lu.unit_attentions.establish(AscAscq.MODE_PARAMETERS_CHANGED)
         await receive(frame)
 
-    monkeypatch.setattr(pair.a, "receive", receive_and_raise_attention)
+    monkeypatch.setattr(pair.a.array, "receive", receive_and_raise_attention)
     count = 2 * MIN_WINDOW_BYTES // BLOCK
     task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count)
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
@@ -133,7 +134,7 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
 async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_to_a_ping(
     pair: Stretched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    receive, at_a, at_b = pair.a.receive, pair.a.replica.peer.heartbeat, pair.b.replica.peer.heartbeat
+    receive, at_a, at_b = pair.a.array.receive, pair.a.replica.peer.heartbeat, pair.b.replica.peer.heartbeat
 
     async def ping_nexus(nexus: ITNexus) -> bool:
         return True
@@ -147,7 +148,7 @@ async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_
         await receive(frame)
 
     pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
-    monkeypatch.setattr(pair.a, "receive", receive_late)
+    monkeypatch.setattr(pair.a.array, "receive", receive_late)
     task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block("new"))
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
 
@@ -158,11 +159,11 @@ async def test_write_that_leaves_the_fast_path_does_not_keep_its_share_of_the_li
 ) -> None:
     site, window = getattr(pair, name), SendWindow()
     window.free_bytes = BLOCK
-    site.end.scheduler.set_window(window)
+    site.array.link.scheduler.set_window(window)
     for fast_path in (site.control.pair.p_vol, site.control.pair.s_vol.forwarded_writes):
         monkeypatch.setattr(fast_path, "submit_writes", lambda *_, **__: False)
     assert submit_write(site.volume, 0, block("new")) is None
-    assert site.end.scheduler.try_admit(BLOCK)
+    assert site.array.link.scheduler.try_admit(BLOCK)
 
 
 @pytest.mark.parametrize(("refusals", "status"), [(1, ScsiStatus.GOOD), (99, ScsiStatus.CHECK_CONDITION)])
@@ -172,12 +173,12 @@ async def test_long_write_with_a_refused_piece_is_sent_again_and_never_gets_busy
     """BUSY would mean that nothing was written."""
     window, receive, at_a, at_b = (
         SendWindow(),
-        pair.a.receive,
+        pair.a.array.receive,
         pair.a.replica.peer.heartbeat,
         pair.b.replica.peer.heartbeat,
     )
     window.piece_bytes = MIN_WINDOW_BYTES
-    pair.b.end.scheduler.set_window(window)
+    pair.b.array.link.scheduler.set_window(window)
     is_refused = iter([False, True] * refusals)
 
     async def ping_nexus(nexus: ITNexus) -> bool:
@@ -190,8 +191,8 @@ async def test_long_write_with_a_refused_piece_is_sent_again_and_never_gets_busy
         await receive(frame)
 
     pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
-    monkeypatch.setattr(pair.a, "receive", expire_second_piece)
+    monkeypatch.setattr(pair.a.array, "receive", expire_second_piece)
     count = 2 * MIN_WINDOW_BYTES // BLOCK
     task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count)
     assert (await pair.b.server.execute(task)).status is status
-    assert [await pair.b.medium(lba) for lba in (0, count - 1)] == ["new", "new" if refusals == 1 else ""]
+    assert [pair.b.stored(lba) for lba in (0, count - 1)] == ["new", "new" if refusals == 1 else ""]

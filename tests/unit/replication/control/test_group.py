@@ -11,8 +11,9 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal
 from storage_model.volume import MediumFailure
-from tests.support.group_in_memory import Group, answers_group_proposal, runs_out
-from tests.support.pair_in_memory import Site, is_type, refusal
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.link import answers_proposal, is_type, runs_out
+from tests.support.two_sites.pairs import Group, refusal
 
 PAIRS = ("data", "index", "log")
 
@@ -45,7 +46,9 @@ async def test_group_split_advances_every_pair_by_one_epoch_in_one_transaction(g
     await group.until(PairState.PSUS)
     assert group.a.epochs == group.b.epochs == {pair: epoch + 1 for pair, epoch in before.items()}
     committed = [
-        set(each) for each in group.b.transactions if {record.state for record in each.values()} == {PairState.PSUS}
+        set(each)
+        for each in group.b.state_dir.transactions
+        if {record.state for record in each.values()} == {PairState.PSUS}
     ]
     assert committed == [set(PAIRS)], "one transaction has them all"
     await group.a.do(PairVerb.RESYNC)
@@ -64,7 +67,7 @@ async def test_takeover_of_a_group_swaps_all_its_pairs(group: Group, suspended: 
     for pair, member in group.b.members.items():
         assert await member.read(3) == pair
         assert await member.write(4, "after")
-        assert await group.a.members[pair].medium(4) == "after"
+        assert group.a.members[pair].stored(4) == "after"
 
 
 async def test_request_rejected_by_one_pair_is_rejected_for_all(group: Group) -> None:
@@ -122,7 +125,7 @@ async def test_swap_is_rejected_if_both_replicas_of_any_pair_were_written(group:
     assert {role for role, _ in group.a.states} == {PairRole.P_VOL}
     await group.b.do(PairVerb.SWAP_RECOVER, good_side=Side.S_VOL)
     await group.until(PairState.PAIR)
-    assert await group.a.members["log"].medium(1) == "S-VOL"
+    assert group.a.members["log"].stored(1) == "S-VOL"
 
 
 async def test_two_takeovers_at_once_have_one_winner(group: Group) -> None:
@@ -140,7 +143,7 @@ async def test_two_takeovers_at_once_have_one_winner(group: Group) -> None:
 @pytest.mark.parametrize("lost", ["proposal", "answer"])
 async def test_in_doubt_group_swap_commits_on_reconnect(group: Group, lost: str, crashed: str | None) -> None:
     await group.suspend()
-    trap = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_group_proposal(group)
+    trap = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_proposal(group.wire)
     group.wire.cut_at(trap, delivered=False)
     assert await refusal(group.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
     await group.quiet()
@@ -163,7 +166,7 @@ async def test_late_proposal_for_one_pair_does_not_resolve_group_doubt(group: Gr
     A proposal for an epoch below the one that it reports, which pairvol never sends, must not resolve the doubt either.
     """
     await group.suspend()
-    group.wire.cut_at(answers_group_proposal(group), delivered=False)
+    group.wire.cut_at(answers_proposal(group.wire), delivered=False)
     assert await refusal(group.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
     await group.quiet()
     before = {name: member.replica.record for name, member in group.a.members.items()}
@@ -171,7 +174,7 @@ async def test_late_proposal_for_one_pair_does_not_resolve_group_doubt(group: Gr
     committed = there.replica.record.committed
     assert all(record.prepared is not None and record.committed.epoch < committed.epoch for record in before.values())
     bitmaps = {"data": there.control.pair.resync.compress_bitmap()}
-    group.a.members["data"].replica.peer.pair = there.offer
+    group.a.members["data"].replica.peer.pair = there.control.describe()
     following = (
         replace(committed, epoch=committed.epoch + 1) if proposed == "the next epoch" else before["data"].committed
     )
@@ -200,11 +203,11 @@ async def test_leader_that_failed_to_save_commit_recovers_while_group_vote_is_pe
         await here[pair].do(PairVerb.CREATE, remote_p_vol=True)
     creating = asyncio.create_task(here["log"].do(PairVerb.CREATE, remote_p_vol=True))
     await until_p_vol(there["log"])
-    here["log"].disk.fails = MediumFailure("full")
+    here["log"].state_dir.error = MediumFailure("full")
     with pytest.raises(MediumFailure):
         await creating
     await group.quiet()
-    here["log"].disk.fails = None
+    here["log"].state_dir.error = None
     assert group.a.in_doubt and group.b.states == {(PairRole.P_VOL, PairState.PSUE)}
     assert await refusal(group.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.NO_VOTE
     assert await refusal(here["log"].do(PairVerb.CREATE, remote_p_vol=True)) is not Refusal.IN_DOUBT
@@ -219,10 +222,10 @@ async def test_leader_that_failed_to_save_commit_recovers_while_group_vote_is_pe
 async def test_crash_at_any_point_of_takeover_keeps_group_atomic(group: Group, crashed: str, turns: int) -> None:
     await group.mirror()
     site = {"a": group.a, "b": group.b}[crashed]
-    outcome = await group.crash_amid(site, PairVerb.SWAP_RESYNC, turns)
+    outcome = await group.crash_during(site, PairVerb.SWAP_RESYNC, turns)
     for each in (group.a, group.b):
         assert len({member.disk.record.committed.epoch for member in each.members.values()}) == 1, "I9"
-        each.impatient.clear()
+        each.times_out.clear()
     await site.start()
     await group.connect()
     assert not group.a.in_doubt and not group.b.in_doubt
@@ -248,12 +251,12 @@ async def test_transaction_that_fails_changes_no_pair(group: Group, failing: str
     await group.suspend()
     before = group.a.epochs
     site = {"a": group.a, "b": group.b}[failing]
-    site.fails = MediumFailure("the metadata cannot be written")
+    site.state_dir.error = MediumFailure("the metadata cannot be written")
     with pytest.raises((PairRefused, MediumFailure)):
         await asyncio.wait_for(group.b.do(PairVerb.SWAP_RESYNC), 5)
     await group.quiet()
     assert group.a.epochs == group.b.epochs == before
-    site.fails = None
+    site.state_dir.error = None
     group.wire.errors.clear()  # the array that could not reply has dropped the link
     await group.connect()
     if failing == "a":
@@ -268,7 +271,7 @@ async def test_request_that_times_out_while_queued_changes_nothing(group: Group)
     async with group.a.members["log"].replica.change_lock:
         request = asyncio.create_task(refusal(group.a.do(PairVerb.RESYNC)))
         await group.quiet()
-        group.a.impatient.set()
+        group.a.times_out.set()
         assert await request is Refusal.NO_VOTE
     await group.quiet()
     assert group.a.epochs == before and not group.a.in_doubt
@@ -280,9 +283,9 @@ async def test_partial_status_batch_survives_a_reload_but_not_a_reconnection(gro
     group.wire.cut()
     await group.quiet()
     frames_before = iter(range(len(PAIRS) - 1))
-    with group.wire.slow_from(group.a, once=lambda: next(frames_before, None) is None):
+    with group.wire.delay_frames_from(group.a.name, once=lambda: next(frames_before, None) is None):
         await group.connect()
-        group.b.group.on_link_up(group.a.offers(), PAIRS if is_reload else None)
+        group.b.group.on_link_up(group.a.advertised_pairs(), PAIRS if is_reload else None)
         await group.quiet()
     await group.quiet()
     assert [member.replica.is_connected for member in group.b.members.values()] == [is_reload, is_reload, True]
@@ -297,12 +300,12 @@ async def test_forced_takeover_is_one_transaction_at_each_array(group: Group) ->
     await group.quiet()
     await group.b.do(PairVerb.TAKEOVER)
     assert group.b.states == {(PairRole.P_VOL, PairState.PSUE)}
-    assert set(group.b.transactions[-1]) == set(PAIRS)
-    written = len(group.a.transactions)
+    assert set(group.b.state_dir.transactions[-1]) == set(PAIRS)
+    written = len(group.a.state_dir.transactions)
     await group.connect()
     group.check_p_vols(group.b)
     group.check_one_side()
-    assert set(group.a.transactions[written]) == set(PAIRS)
+    assert set(group.a.state_dir.transactions[written]) == set(PAIRS)
     await group.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await group.until(PairState.PAIR)
 
@@ -350,7 +353,8 @@ async def test_takeover_at_both_arrays_is_split_brain_despite_different_epochs(w
     await group.until(PairState.SMPL)
     await group.a.do(PairVerb.CREATE)
     await group.until(PairState.PAIR)
-    await group.wire.stop()  # skips the I1 check: two forced takeovers give an epoch two values
+    group.has_split_brain = True  # two forced takeovers give an epoch two values
+    await group.stop()
 
 
 # Atomic suspension
@@ -373,7 +377,7 @@ async def test_a_fault_of_one_pair_suspends_all_before_its_write_is_acknowledged
     assert group.a.states == {(PairRole.P_VOL, PairState.PSUE)}, "before the write is acknowledged"
     await log.write(2, "second, which the host orders behind the first")
     await group.quiet()
-    assert await group.b.members["log"].medium(2) == ""
+    assert group.b.members["log"].stored(2) == ""
 
 
 async def test_s_vols_hold_a_prefix_of_dependent_writes_after_link_loss(group: Group) -> None:
@@ -386,9 +390,7 @@ async def test_s_vols_hold_a_prefix_of_dependent_writes_after_link_loss(group: G
         for number in range(30):
             assert await members[number % 3].write(number, f"{cut_after}/{number}")
         await group.quiet()
-        arrived = [
-            await group.b.members[PAIRS[number % 3]].medium(number) == f"{cut_after}/{number}" for number in range(30)
-        ]
+        arrived = [group.b.members[PAIRS[number % 3]].stored(number) == f"{cut_after}/{number}" for number in range(30)]
         assert arrived == sorted(arrived, reverse=True), "the S-VOLs have a prefix of what was acknowledged"
         group.wire.cut()
         await group.quiet()
@@ -400,9 +402,9 @@ async def test_s_vols_hold_a_prefix_of_dependent_writes_after_link_loss(group: G
 async def test_restart_suspends_group_in_one_transaction(group: Group) -> None:
     await group.mirror()
     await group.a.crash()
-    written = len(group.a.transactions)
+    written = len(group.a.state_dir.transactions)
     await group.a.start()
-    assert [set(records) for records in group.a.transactions[written:]] == [set(PAIRS)]
+    assert [set(records) for records in group.a.state_dir.transactions[written:]] == [set(PAIRS)]
     await group.connect()
     assert {state for site in (group.a, group.b) for _, state in site.states} == {PairState.PSUE}
 
@@ -420,7 +422,7 @@ async def test_claim_of_the_quorum_volume_takes_the_group_over(with_quorum: Grou
     await group.until(PairState.PAIR)
     group.check_p_vols(group.b)
     assert quorum.owner == quorum.nexus()
-    assert {len(records) for records in group.b.transactions if "quorum" in records} >= {3}
+    assert {len(records) for records in group.b.state_dir.transactions if "quorum" in records} >= {3}
     assert all(group.b.members[pair].owner is None for pair in ("data", "log"))
     assert await quorum.write(1, "owner")
 
@@ -452,7 +454,7 @@ async def test_withdrawn_claim_in_doubt_owns_nothing(with_quorum: Group, lost: s
     await group.mirror()
     await group.a.members["quorum"].do(PairVerb.SPLIT)
     await group.quiet()
-    trap = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_group_proposal(group)
+    trap = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_proposal(group.wire)
     group.wire.cut_at(trap, delivered=False)
     quorum = group.b.members["quorum"]
     assert await refusal(quorum.claim()) is Refusal.NO_VOTE
@@ -469,10 +471,10 @@ async def test_group_with_different_members_at_peer_stays_disconnected(group: Gr
     await group.mirror()
     group.wire.cut()
     await group.quiet()
-    advertised = group.b.offers()
+    advertised = group.b.advertised_pairs()
     advertised["log"] = replace(advertised["log"], group="")
     group.wire.up = True
-    group.a.link_opened(advertised)
+    group.a.on_link_up(advertised)
     await group.quiet()
     assert not any(member.replica.is_connected for member in group.a.members.values())
     assert await refusal(group.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.NOT_CONFIGURED

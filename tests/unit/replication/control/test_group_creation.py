@@ -10,9 +10,9 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
-from tests.support.group_in_memory import Group, answers_group_proposal, runs_out
-from tests.support.pair_in_memory import is_type, refusal
-from tests.support.reserving_hosts import GOOD, host
+from tests.support.two_sites.link import answers_proposal, is_type, runs_out
+from tests.support.two_sites.pairs import Group, refusal
+from tests.support.two_sites.reserving_hosts import GOOD, host
 
 PAIRS = {"data": False, "log": False, "quorum": True}
 SMPL = {(PairRole.SMPL, PairState.SMPL)}
@@ -55,19 +55,21 @@ async def check_all_or_none(group: Group) -> None:
 async def test_create_and_delete_take_one_transaction_each(group: Group, at: str, remote: bool) -> None:
     site = {"a": group.a, "b": group.b}[at]
     for member in site.members.values():
-        await member.write(1, f"{at} {member.pair_name}")
+        await member.write(1, f"{at} {member.identity.name}")
     await site.do(PairVerb.CREATE, "log", remote_p_vol=remote)
     await group.until(PairState.PAIR)
     group.check_p_vols(group.b if (at == "b") is not remote else group.a)
     assert group.a.epochs == group.b.epochs == dict.fromkeys(PAIRS, 1)
     for pair, member in group.a.members.items():
-        assert await member.medium(1) == await group.b.members[pair].medium(1) == ("" if remote else f"{at} {pair}")
+        assert member.stored(1) == group.b.members[pair].stored(1) == ("" if remote else f"{at} {pair}")
     other = group.b if site is group.a else group.a
     await other.do(PairVerb.DELETE, "quorum")
     await group.until(PairState.SMPL)
     assert group.a.epochs == group.b.epochs == dict.fromkeys(PAIRS, 2)
     for each in (group.a, group.b):
-        transactions = [[r for r in records.values() if r.state is r.committed.state] for records in each.transactions]
+        transactions = [
+            [r for r in records.values() if r.state is r.committed.state] for records in each.state_dir.transactions
+        ]
         committed = [records for records in transactions if records and not any(r.prepared for r in records)]
         assert [len(records) for records in committed] == [len(PAIRS)] * 2
         assert not any(len(member.replica.dirty) for member in each.members.values())
@@ -111,12 +113,12 @@ async def test_create_is_rejected_if_one_volume_cannot_be_paired(
     group.wire.cut()
     await group.quiet()
     assert await refused() is Refusal.PEER_UNREACHABLE
-    offers = {each: each.offers() for each in (group.a, group.b)}
-    for offered in offers.values():
+    advertised = {each: each.advertised_pairs() for each in (group.a, group.b)}
+    for offered in advertised.values():
         offered["log"] = replace(offered["log"], size_bytes=512)  # each array sees a mismatched size at its peer
     group.wire.up = True
-    group.a.link_opened(offers[group.b])
-    group.b.link_opened(offers[group.a])
+    group.a.on_link_up(advertised[group.b])
+    group.b.on_link_up(advertised[group.a])
     await group.quiet()
     assert await refused() is Refusal.VOLUMES_DIFFER
     assert "pair log: local and peer volumes do not match: " in caplog.text and " here, 512 at array " in caplog.text
@@ -142,7 +144,10 @@ async def test_delete_is_rejected_if_one_pair_is_in_use(group: Group) -> None:
     await group.b.do(PairVerb.DELETE, force=True)
     await group.until(PairState.SMPL)
     for site in (group.a, group.b):
-        assert not site.members["log"].reservations.is_in_use and not site.members["log"].disk.reservations.is_in_use
+        assert (
+            not site.members["log"].control.reservations.is_in_use
+            and not site.members["log"].disk.reservations.is_in_use
+        )
 
 
 async def test_group_delete_is_rejected_with_p_vols_at_both_arrays(group: Group) -> None:
@@ -164,7 +169,7 @@ async def test_in_doubt_change_commits_on_reconnect(
 ) -> None:
     await before(group, verb)
     epoch = group.a.epochs["log"] + 1
-    trap = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_group_proposal(group)
+    trap = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_proposal(group.wire)
     group.wire.cut_at(trap, delivered=False)
     assert await refusal(group.b.do(verb)) is Refusal.NO_VOTE
     await group.quiet()
@@ -187,10 +192,10 @@ async def test_crash_at_any_point_changes_all_pairs_or_none(
 ) -> None:
     await before(group, verb)
     site = {"a": group.a, "b": group.b}[crashed]
-    outcome = await group.crash_amid(site, verb, turns)
+    outcome = await group.crash_during(site, verb, turns)
     for each in (group.a, group.b):
         assert len({member.disk.record.committed for member in each.members.values()}) == 1, "I9"
-        each.impatient.clear()
+        each.times_out.clear()
     await site.start()
     await group.connect()
     if outcome is None:
@@ -215,12 +220,12 @@ async def test_transaction_that_fails_changes_no_pair(group: Group, verb: PairVe
     await before(group, verb)
     epochs = group.a.epochs
     site = {"a": group.a, "b": group.b}[failing]
-    site.fails = MediumFailure("the metadata cannot be written")
+    site.state_dir.error = MediumFailure("the metadata cannot be written")
     with pytest.raises((PairRefused, MediumFailure)):
         await asyncio.wait_for(group.b.do(verb), 5)
     await group.quiet()
     assert group.a.epochs == group.b.epochs == epochs
-    site.fails = None
+    site.state_dir.error = None
     group.wire.errors.clear()  # the array that could not reply has dropped the link
     await group.connect()
     await check_all_or_none(group)
@@ -237,10 +242,10 @@ async def test_forced_delete_while_disconnected_is_atomic_at_both_arrays(group: 
     await group.quiet()
     assert await refusal(site.do(PairVerb.DELETE)) is Refusal.PEER_UNREACHABLE
     await site.do(PairVerb.DELETE, force=True)
-    assert site.states == SMPL and set(site.transactions[-1]) == set(PAIRS)
-    seen = len(other.transactions)
+    assert site.states == SMPL and set(site.state_dir.transactions[-1]) == set(PAIRS)
+    seen = len(other.state_dir.transactions)
     await group.connect()
-    assert other.states == SMPL and set(other.transactions[seen]) == set(PAIRS), "one transaction at the peer"
+    assert other.states == SMPL and set(other.state_dir.transactions[seen]) == set(PAIRS), "one transaction at the peer"
     await check_all_or_none(group)
 
 
@@ -258,4 +263,5 @@ async def test_split_brain_is_undone_by_deleting_one_side() -> None:
     await group.quiet()
     assert group.a.states == group.b.states == SMPL
     await check_all_or_none(group)
-    await group.wire.stop()  # skips the I1 check: two forced takeovers gave epoch 2 two values
+    group.has_split_brain = True  # two forced takeovers gave epoch 2 two values
+    await group.stop()

@@ -2,55 +2,31 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 
 import pytest
 
 from scripts.harness.waiting import wait_until
-from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
+from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.pair.tiebreak import Protection
-from target.replication.failover.monitor import enable_failover
-from target.replication.link.heartbeat import Heartbeat
-from tests.support.group_in_memory import GROUP, Group, GroupSite
-from tests.support.pair_in_memory import Site, refusal
-from tests.support.stretched_in_memory import Registers, read, sleep, try_on, write
+from tests.support.two_sites.array import Array, Site
+from tests.support.two_sites.hosts import read, write, write_with_retry
+from tests.support.two_sites.pairs import GROUP, Group, refusal
 
 OLD = ("data", "log")
 
 
-class StretchedSite(GroupSite):
-    registers: Registers
-
-    async def start(self) -> None:
-        for member in self.members.values():
-            member.identity = replace(member.identity, is_stretched=True)
-        await super().start()
-
-    def prepare(self) -> None:
-        heartbeat = Heartbeat(asyncio.get_running_loop().time)
-        heartbeat.last_received = heartbeat.next_sequence()
-        self.group.enable_auto_resync(sleep)
-        enable_failover(self.group, self.registers.seen_by(self.members["log"]), heartbeat, sleep)
-
-
 class GrowingGroup(Group):
-    kind_of_site = StretchedSite
-
-    def configure(self, site: GroupSite) -> Site:
-        """Attach the pair "extra" at one array, as a reload does. Its name sorts between the others'."""
-        member = site.members["extra"] = Site(site.name, FenceLevel.NEVER, False, pair="extra", group=GROUP, ldev=50)
-        member.identity, member.wire = replace(member.identity, is_stretched=True), self.wire
-        member.load(site.end, site.group)
-        return member
-
     async def configure_both(self) -> tuple[Site, Site]:
-        new = self.configure(self.a), self.configure(self.b)
-        self.a.group.on_link_up(self.b.offers(), ["extra"])
-        self.b.group.on_link_up(self.a.offers(), ["extra"])
+        """Attach the pair "extra" at both arrays, as a reload does. Its name sorts between the others'."""
+        new = self.configure("extra", GROUP, stretched=True)
+        for member in new:
+            await member.array.attach(member)
+        for array in self.arrays:
+            array.group.on_link_up(array.peer.advertised_pairs(), ["extra"])
         await wait_until(lambda: all(each.replica.is_connected for each in new), what="the new pair to connect")
         return new
 
-    async def until_joined(self, p_vols: GroupSite) -> None:
+    async def until_joined(self, p_vols: Array) -> None:
         def is_joined() -> bool:
             replicas = [each.replica for site in (self.a, self.b) for each in site.members.values()]
             epochs = [each.record.committed for each in replicas]
@@ -70,14 +46,13 @@ class GrowingGroup(Group):
         await self.a.crash()
         async with asyncio.timeout(20):
             for pair in OLD:
-                await try_on(self, self.b.members[pair], 1, "alone")
+                await write_with_retry(self, self.b.members[pair], 1, "alone")
                 assert await read(self.b.members[pair], 0) == "old"
 
 
 @pytest.fixture
 async def group() -> AsyncIterator[GrowingGroup]:
-    StretchedSite.registers = Registers()
-    group = GrowingGroup(dict.fromkeys(OLD, False))
+    group = GrowingGroup(dict.fromkeys(OLD, False), stretched=True)
     await group.start()
     await group.a.do(PairVerb.CREATE)
     await group.until_joined(group.a)
@@ -103,7 +78,8 @@ async def test_new_pair_joins_and_leaves_without_a_change_of_the_members(group: 
 
 @pytest.mark.parametrize("site", ["a", "b"])
 async def test_group_reconnects_and_fails_over_with_a_pair_at_one_array(group: GrowingGroup, site: str) -> None:
-    group.configure(getattr(group, site))
+    array = getattr(group, site)
+    await array.attach(array.configure("extra", GROUP, quorum=False, stretched=True))
     await group.fail_over()
     await group.a.start()
     await group.connect()

@@ -3,22 +3,24 @@
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from unittest.mock import AsyncMock
 
 import pytest
 
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
-from tests.support.group_in_memory import Group
-from tests.support.pair_in_memory import Site, is_type, refusal
-from tests.support.reserving_hosts import (
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Group, refusal
+from tests.support.two_sites.reserving_hosts import (
     CLEAR,
     GOOD,
     IN_DOUBT,
     NO_VOTE,
     Host,
-    check_entries,
-    equal_tables,
+    agreed_reservations,
+    check_reservation_updates,
     host,
 )
 
@@ -35,7 +37,7 @@ class Volume:
     @classmethod
     def of(cls, group: Group, pair: str) -> "Volume":
         a, b = group.a.members[pair], group.b.members[pair]
-        return cls(a, b, host(a, "a", 0xA), host(b, "b", 0xB))
+        return cls(a, b, host(a, f"{pair}-a", 0xA), host(b, f"{pair}-b", 0xB))
 
     async def holds(self, holder: Host) -> None:
         for each in (self.at_a, self.at_b):
@@ -62,7 +64,7 @@ async def group() -> AsyncIterator[Group]:
 async def data(group: Group) -> AsyncIterator[Volume]:
     volume = Volume.of(group, "data")
     yield volume
-    check_entries(volume)
+    check_reservation_updates(volume)
 
 
 @pytest.mark.parametrize("grouped", [False, True], ids=["RESERVE", "claim for the group"])
@@ -74,7 +76,7 @@ async def test_claim_conflicts_only_with_registrations_of_quorum_volume(
     await data.holds(data.at_a)
     registered = host(quorum, "x", 0xE)
     assert await registered.register() is GOOD
-    epochs, table = group.a.epochs, equal_tables(data)
+    epochs, table = group.a.epochs, agreed_reservations(data)
 
     async def claim() -> int:
         return await quorum.do(PairVerb.SWAP_RESYNC, claim=quorum.nexus(), group=grouped)
@@ -86,8 +88,8 @@ async def test_claim_conflicts_only_with_registrations_of_quorum_volume(
     await group.until(PairState.PAIR)
     group.check_p_vols(group.b)
     assert quorum.owner == quorum.nexus()
-    assert equal_tables(data) == table
-    assert data.at_a.let_in and not data.at_b.let_in
+    assert agreed_reservations(data) == table
+    assert data.at_a.has_access and not data.at_b.has_access
     assert await data.at_b.preempt(data.at_a) is GOOD  # only the quorum volume has an owner
     assert await registered.register() is not GOOD
 
@@ -96,28 +98,30 @@ async def test_group_swap_keeps_reservations(group: Group, data: Volume) -> None
     log = Volume.of(group, "log")
     await data.holds(data.at_a)
     await log.holds(log.at_b)
-    before = equal_tables(data), equal_tables(log)
+    before = agreed_reservations(data), agreed_reservations(log)
     await group.b.do(PairVerb.SWAP_RESYNC)
     await group.until(PairState.PAIR)
     group.check_p_vols(group.b)
-    assert (equal_tables(data), equal_tables(log)) == before
+    assert (agreed_reservations(data), agreed_reservations(log)) == before
     assert await data.at_b.preempt(data.at_a) is GOOD  # B is now the leader
-    equal_tables(data)
+    agreed_reservations(data)
 
 
-async def test_in_doubt_update_is_resolved_before_group_swap(group: Group, data: Volume) -> None:
+async def test_in_doubt_update_is_resolved_before_group_swap(
+    group: Group, data: Volume, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An array must have no update in doubt when it stops being the leader."""
-    data.b.disk.fails = MediumFailure("the metadata's disk is full")
+    monkeypatch.setattr(group.b.store, "save_pair_reservation", AsyncMock(side_effect=MediumFailure("disk full")))
     assert await data.at_a.register() == NO_VOTE
     before = group.a.epochs
     assert await refusal(group.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
     assert group.a.epochs == before and not group.a.in_doubt and not group.b.in_doubt
-    data.b.disk.fails = None
+    monkeypatch.undo()
     await group.b.do(PairVerb.SWAP_RESYNC)
     await group.until(PairState.PAIR)
     group.check_p_vols(group.b)
     assert await data.at_b.keys() == await data.at_a.keys() == (1, [0xA])
-    equal_tables(data)
+    agreed_reservations(data)
 
 
 @pytest.mark.parametrize("delivered", [False, True])
@@ -125,10 +129,10 @@ async def test_in_doubt_update_is_resolved_on_reconnect(group: Group, data: Volu
     await data.holds(data.at_a)
     group.wire.cut_at(is_type(FrameType.RESERVATION), delivered=delivered)
     assert await data.at_b.preempt(data.at_a) == NO_VOTE
-    assert data.a.reservations.record.prepared is not None
+    assert data.a.control.reservations.record.prepared is not None
     await group.connect()
-    assert equal_tables(data).generation == 3
-    assert data.at_b.let_in and not data.at_a.let_in
+    assert agreed_reservations(data).generation == 3
+    assert data.at_b.has_access and not data.at_a.has_access
 
 
 @pytest.mark.parametrize("at", ["a", "b"])
@@ -149,9 +153,9 @@ async def test_reservations_of_array_that_forced_takeover_prevail(group: Group, 
     assert await mine.keys() == ((3, [0xA]) if at == "a" else (2, [0xA, 0xB]))
     assert await host(mine.site, "x", 0xE).register() is GOOD  # committed standalone
     await group.connect()
-    assert len(equal_tables(data).registrations) == (2 if at == "a" else 3)
+    assert len(agreed_reservations(data).registrations) == (2 if at == "a" else 3)
     assert await data.at_a.out(CLEAR) is GOOD  # committed by both arrays again
-    equal_tables(data)
+    agreed_reservations(data)
 
 
 async def test_forced_takeover_with_claim_conflicts_with_registrations(group: Group) -> None:
@@ -178,19 +182,19 @@ async def test_register_at_any_point_of_reconnect_leaves_equal_state(group: Grou
     answer = await data.at_b.register()
     assert answer in (GOOD, NO_VOTE)
     await group.quiet()
-    assert len(equal_tables(data).registrations) == (answer is GOOD)
+    assert len(agreed_reservations(data).registrations) == (answer is GOOD)
 
 
 @pytest.mark.parametrize("crashed", ["a", "b"])
 async def test_group_reservations_survive_crash(group: Group, data: Volume, crashed: str) -> None:
     await data.holds(data.at_b)
-    before = equal_tables(data)
+    before = agreed_reservations(data)
     site = {"a": group.a, "b": group.b}[crashed]
     await site.crash()
     await site.start()
     data.log_in()
     await group.connect()
-    assert equal_tables(data) == before
-    assert data.at_b.let_in and not data.at_a.let_in
+    assert agreed_reservations(data) == before
+    assert data.at_b.has_access and not data.at_a.has_access
     assert await data.at_a.preempt(data.at_b) is GOOD
-    equal_tables(data)
+    agreed_reservations(data)

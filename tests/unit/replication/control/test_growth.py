@@ -10,8 +10,10 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.standards.scsi_sense import AscAscq
-from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, answers_proposal, block, is_type, refusal
-from tests.support.stretched_in_memory import Stretched, read, reserve, stretched_pair, write
+from tests.support.two_sites.array import BLOCK, REGIONS, Site, block
+from tests.support.two_sites.hosts import read, reserve, write
+from tests.support.two_sites.link import answers_proposal, is_type
+from tests.support.two_sites.pairs import Pair, Stretched, refusal, stretched_pair
 
 OLD = REGIONS * REGION_BYTES
 NEW = OLD + 40 * REGION_BYTES + BLOCK
@@ -61,14 +63,14 @@ async def test_pair_grows_to_its_smaller_volume_and_stays_failover_ready(stretch
     assert served(first) == served(second) == OLD
     assert await write(first, 1, "one") and await read(second, 1) == "one"
     assert await reserve(second)
-    stretched.wire.carried.clear()
+    stretched.wire.delivered.clear()
     await second.grow(NEW)
     await until_served(stretched, NEW)
-    assert not any(frame.type is FrameType.WRITE for frame in stretched.wire.carried)
+    assert not any(frame.type is FrameType.WRITE for frame in stretched.wire.delivered)
     for site in (first, second):
         assert site.lu.unit_attentions.take(site.nexus()) == AscAscq.CAPACITY_DATA_HAS_CHANGED
     assert not await write(first, LAST, "conflict")
-    assert await write(second, LAST, "last") and await first.medium(LAST) == "last"
+    assert await write(second, LAST, "last") and first.stored(LAST) == "last"
     kept = {(each.state, each.committed.arbiter) for each in stretched.a.disk.records[records:]}
     assert kept == {(PairState.PAIR, arbiter)}
 
@@ -84,7 +86,7 @@ async def test_old_content_of_the_added_range_is_equal_before_hosts_see_it(stret
     b.disk.volume.release("write")
     await until_served(stretched, NEW)
     assert await are_equal(stretched) and await read(b, OLD // BLOCK) == "kept"
-    sent = [frame for frame in stretched.wire.carried if frame.flags & WriteFlag.GROWTH]
+    sent = [frame for frame in stretched.wire.delivered if frame.flags & WriteFlag.GROWTH]
     assert sum(len(frame.payload) for frame in sent if frame.type is FrameType.WRITE) == REGION_BYTES
 
 
@@ -104,9 +106,9 @@ async def test_growth_overtaken_by_another_epoch_is_retried_without_a_warning(
     pair: Pair, caplog: pytest.LogCaptureFixture
 ) -> None:
     await pair.mirror()
-    with pair.wire.slow_from(pair.b, once=lambda: pair.b.replica.state is PairState.PSUS):
+    with pair.wire.delay_frames_from(pair.b.name, once=lambda: pair.b.replica.state is PairState.PSUS):
         splitting = asyncio.create_task(pair.a.do(PairVerb.SPLIT))
-        await pair.proposed()
+        await pair.until_proposed()
         await grow_both(pair)
         await pair.quiet()
     await splitting
@@ -130,24 +132,24 @@ async def test_size_never_decreases_when_an_array_dies_during_growth(
     await dead.crash()
     await wait_until(lambda: survivor.replica.is_standalone and not survivor.replica.is_in_doubt, what="the takeover")
     assert served(survivor) >= seen and await write(survivor, seen // BLOCK - 1, "alone")
-    await stretched.start_one(dead)
+    await dead.start()
     await stretched.connect()
     await until_served(stretched, NEW)
-    await stretched.armed()
+    await stretched.until_failover_ready()
     assert await are_equal(stretched) and await read(dead, seen // BLOCK - 1) == "alone"
 
 
 async def test_write_forwarded_to_the_added_range_waits_for_the_leaders_commit(stretched: Stretched) -> None:
     a, b = stretched.a, stretched.b
     await grow_both(stretched)
-    await stretched.proposed()
-    a.disk.running.clear()
+    await stretched.until_proposed()
+    a.state_dir.running.clear()
     await wait_until(lambda: served(b) == NEW, what="the commit at the S-VOL")
     writing = asyncio.create_task(write(b, LAST, "early"))
     await stretched.quiet()
     assert served(a) == OLD
-    a.disk.running.set()
-    assert await writing and await a.medium(LAST) == "early"
+    a.state_dir.running.set()
+    assert await writing and a.stored(LAST) == "early"
 
 
 async def test_armed_quorum_pair_grows_and_stays_split(pair: Pair) -> None:

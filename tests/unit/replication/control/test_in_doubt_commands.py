@@ -11,9 +11,11 @@ from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.task import OUTCOME_UNKNOWN
-from tests.support.pair_in_memory import Condition, Pair, Site, block, is_type
-from tests.support.reserving_hosts import GOOD, PREEMPT_AND_ABORT, WRITE, Answer, Host, host
-from tests.support.stretched_in_memory import Stretched, stretched_pair, write
+from tests.support.two_sites.array import Site, block
+from tests.support.two_sites.hosts import write
+from tests.support.two_sites.link import Condition, is_type
+from tests.support.two_sites.pairs import Pair, Stretched, stretched_pair
+from tests.support.two_sites.reserving_hosts import GOOD, PREEMPT_AND_ABORT, WRITE, Answer, Host, host
 
 COMPARE_AND_WRITE = bytes.fromhex("89 00 0000000000000000 000000 01 0000")
 ORWRITE = bytes.fromhex("8b 00 0000000000000000 00000001 0000")
@@ -36,7 +38,7 @@ async def unregister(client: Host, victim: Host) -> Answer:
 
 
 async def has_taken_effect(site: Site) -> bool:
-    return await site.medium(0) == "c" or len(site.lu.reservation.persistent.registrations) == 1
+    return site.stored(0) == "c" or len(site.lu.reservation.persistent.registrations) == 1
 
 
 def is_frame_number(number: int) -> Condition:
@@ -48,12 +50,12 @@ async def end_partition(pair: Stretched, ending: str) -> Site:
     """Reconnect the arrays, or let array ``ending`` win the tiebreak. Return the array whose state counts."""
     if ending == "flap":
         await pair.connect()
-        await pair.armed()
+        await pair.until_failover_ready()
         return pair.a
     winner: Site = getattr(pair, ending)
-    pair.registers.reach(winner)
+    pair.witness.set_reachable_from(winner)
     await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
-    pair.registers.reach(pair.a, pair.b)
+    pair.witness.set_reachable_from(pair.a, pair.b)
     return winner
 
 
@@ -106,12 +108,14 @@ async def test_compare_and_write_that_the_fence_level_leaves_unmirrored_has_no_s
 async def test_compare_and_write_with_the_data_of_another_one_is_not_mistaken_for_it() -> None:
     async with stretched_pair() as pair:
         assert await write(pair.a, 0, "a")
-        pair.wire.carried.clear()
+        pair.wire.delivered.clear()
         clients = host(pair.b, "one", 1), host(pair.b, "two", 2)
-        with pair.wire.slow_from(pair.b, once=lambda: any(each.type is FrameType.WRITE for each in pair.wire.carried)):
+        with pair.wire.delay_frames_from(
+            pair.b.name, once=lambda: any(each.type is FrameType.WRITE for each in pair.wire.delivered)
+        ):
             both = asyncio.gather(*(compare_and_write(client, client) for client in clients))
             await pair.quiet()
-            assert await pair.b.medium(0) == "c"
+            assert pair.b.stored(0) == "c"
             pair.wire.cut()
         await end_partition(pair, "b")
         assert list(await both).count(GOOD) <= 1 and ScsiStatus.BUSY not in await both
@@ -121,4 +125,4 @@ async def test_forwarded_write_that_may_have_been_executed_does_not_get_busy() -
     async with stretched_pair() as pair:
         pair.wire.cut_at(is_type(FrameType.FORWARDED), delivered=False)
         assert await host(pair.b, "client", 1).answer(WRITE, block("a")) == (2, 0x040A)
-        assert await pair.a.medium(0) == "a"
+        assert pair.a.stored(0) == "a"

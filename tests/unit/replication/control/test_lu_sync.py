@@ -10,8 +10,10 @@ from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_mode import CONTROL_SWP, ModePage
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
-from tests.support.pair_in_memory import BLOCK, Pair, Site, is_type
-from tests.support.reserving_hosts import UNIT_ATTENTION, WRITE, Host, host
+from tests.support.two_sites.array import BLOCK, Site
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Pair
+from tests.support.two_sites.reserving_hosts import UNIT_ATTENTION, WRITE, Host, host
 
 PARAMETERS_CHANGED, RESET, BUS_RESET = 0x2A01, 0x2903, 0x2902
 PROTECTED, STOPPED = (7, 0x2702), (2, 0x0402)
@@ -67,7 +69,11 @@ async def test_write_protection_holds_at_both_arrays(pair: Pair, where: str) -> 
     setter, beside, there = host(sites[0], "setter", 0), host(sites[0], "beside", 0), host(sites[1], "there", 0)
     await protect(setter)
     assert protected(pair) == (True, True), "before the answer"
-    assert [await each.hears() for each in (setter, beside, there)] == [[], [PARAMETERS_CHANGED], [PARAMETERS_CHANGED]]
+    assert [await each.take_unit_attentions() for each in (setter, beside, there)] == [
+        [],
+        [PARAMETERS_CHANGED],
+        [PARAMETERS_CHANGED],
+    ]
     assert await host(pair.a, "writer", 0).answer(WRITE, bytes(BLOCK)) == PROTECTED
     await pair.a.do(PairVerb.SPLIT)
     await pair.b.do(PairVerb.SWAP_RESYNC)
@@ -191,7 +197,7 @@ async def test_reset_takes_effect_at_both_arrays(
     epoch = pair.a.replica.record.committed.epoch
     await reset(sites[0], function)
     assert sites[1].lu.reservation.holder is None
-    assert await there.hears() == [condition]
+    assert await there.take_unit_attentions() == [condition]
     assert protected(pair) == (False, False) and pair.a.lu.is_started and pair.b.lu.is_started
     assert pair.a.replica.record.committed.epoch == epoch
 
@@ -222,7 +228,7 @@ async def test_reset_completes_if_peer_does_not_reply(pair: Pair) -> None:
     await pair.mirror()
     reading = asyncio.create_task(host(pair.b, "reader", 0).answer(bytes.fromhex("28000000000000010000")))
     await pair.quiet()
-    pair.a.impatient.set()
+    pair.a.times_out.set()
     await asyncio.wait_for(reset(pair.a), 5)
     pair.b.disk.volume.release("read")
     await reading

@@ -16,7 +16,8 @@ from storage_model.errors import CheckCondition
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
 from storage_model.volume import VolumeError
-from tests.support.pair_in_memory import Pair, Site
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.pairs import Pair
 
 STEPS = 30
 LBAS = (0, 1, 200, 900)
@@ -161,10 +162,10 @@ class Race:
 
     async def time_out(self) -> None:
         site = self.site()
-        site.impatient.set()
+        site.times_out.set()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        site.impatient.clear()
+        site.times_out.clear()
 
     async def crash(self) -> None:
         site = self.site()
@@ -190,13 +191,13 @@ class Race:
         await self.reconnect()
         await pair.quiet()
         for site in (pair.a, pair.b):
-            site.impatient.set()
+            site.times_out.set()
         await pair.quiet()
         for task in self.tasks:
             assert task.done()
             await task
         for site in (pair.a, pair.b):
-            site.impatient.clear()
+            site.times_out.clear()
         await pair.quiet()
         a, b = pair.a.replica, pair.b.replica
         assert a.record.committed == b.record.committed, self.history
@@ -210,7 +211,7 @@ class Race:
         for lba in LBAS:
             value = await pair.p_vol.read(lba)
             assert value in self.possible[lba], f"I4: {value!r}, not one of {self.possible[lba]}: {self.history}"
-            assert await pair.a.medium(lba) == await pair.b.medium(lba) == value
+            assert pair.a.stored(lba) == pair.b.stored(lba) == value
         await pair.stop()
 
 

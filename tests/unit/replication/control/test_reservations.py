@@ -14,8 +14,9 @@ from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_cdb import PersistentReserveOut
 from storage_model.standards.scsi_persistent_reservation import BasicParameters, MoveParameters, TransportId
 from storage_model.volume import MediumFailure
-from tests.support.pair_in_memory import Pair, is_type, refusal
-from tests.support.reserving_hosts import (
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Pair, refusal
+from tests.support.two_sites.reserving_hosts import (
     CLEAR,
     CONFLICT,
     EXCLUSIVE_ACCESS,
@@ -32,10 +33,10 @@ from tests.support.reserving_hosts import (
     WRITE,
     WRITE_EXCLUSIVE_REGISTRANTS_ONLY,
     Host,
-    check_entries,
-    equal_tables,
+    agreed_reservations,
+    check_reservation_updates,
     host,
-    table,
+    reservation_state,
     watch,
 )
 
@@ -54,7 +55,7 @@ class Setting:
         """Crash and restart one array and log its host in again. The link stays down."""
         site = self.pair.a if name == "a" else self.pair.b
         await site.crash()
-        site.disk.running.set()
+        site.state_dir.running.set()
         await site.start()
         (self.a if name == "a" else self.b).log_in()
 
@@ -71,7 +72,7 @@ async def at() -> AsyncIterator[Setting]:
     await pair.mirror()
     yield Setting(pair, host(pair.a, "a", 0xA), host(pair.b, "b", 0xB))
     await pair.stop()
-    check_entries(pair)
+    check_reservation_updates(pair)
 
 
 # Shared reservation state
@@ -90,7 +91,7 @@ async def test_reservation_made_at_one_array_is_enforced_at_both(at: Setting, fi
     assert await other.register() is GOOD
     assert await other.reserve() is CONFLICT
     assert await other.keys() == await holder.keys() == (2, [0xA, 0xB])
-    assert equal_tables(at.pair).generation == 2
+    assert agreed_reservations(at.pair).generation == 2
 
 
 async def test_same_initiator_port_at_both_arrays_is_two_nexuses(at: Setting) -> None:
@@ -100,9 +101,9 @@ async def test_same_initiator_port_at_both_arrays_is_two_nexuses(at: Setting) ->
     assert await paths[0].reserve() is GOOD
     assert [await path.answer(READ) for path in paths] == [GOOD, CONFLICT]
     assert await paths[1].out(RELEASE, kind=EXCLUSIVE_ACCESS) is CONFLICT
-    assert [nexus.target_port for nexus in equal_tables(at.pair).registrations] == [1]
+    assert [nexus.target_port for nexus in agreed_reservations(at.pair).registrations] == [1]
     assert await paths[1].register() is GOOD
-    assert sorted(nexus.target_port for nexus in equal_tables(at.pair).registrations) == [
+    assert sorted(nexus.target_port for nexus in agreed_reservations(at.pair).registrations) == [
         1,
         SECOND_ARRAY_PORT_OFFSET + 1,
     ]
@@ -115,7 +116,7 @@ async def test_all_tg_pt_registers_only_ports_of_receiving_array(at: Setting) ->
     for site in (at.pair.a, at.pair.b):
         site.server.port_groups.replace(dict.fromkeys((1, 2), site.server.port_groups.state(1)))
     assert await at.b.out(REGISTER, 0xB, key=0, all_ports=True) is GOOD
-    ports = sorted(nexus.target_port for nexus in equal_tables(at.pair).registrations)
+    ports = sorted(nexus.target_port for nexus in agreed_reservations(at.pair).registrations)
     assert ports == [SECOND_ARRAY_PORT_OFFSET + 1, SECOND_ARRAY_PORT_OFFSET + 2]
 
 
@@ -130,9 +131,9 @@ async def test_spec_i_pt_and_register_and_move_accept_initiator_port_ids(at: Set
     assert await friend.answer(READ) is CONFLICT
     data = MoveParameters(0xB, 0xF, 1, port.encode()).encode()
     assert await at.b.answer(bytes((0x5F, 7, 0, 0, 0)) + len(data).to_bytes(4, "big"), data) is GOOD
-    assert (friend.let_in, at.b.let_in) == (True, False)
+    assert (friend.has_access, at.b.has_access) == (True, False)
     assert await at.a.answer(READ) is CONFLICT
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 async def test_invalid_pr_out_at_s_vol_returns_sense_data(at: Setting) -> None:
@@ -150,10 +151,10 @@ async def test_preempted_host_gets_unit_attention_at_its_own_array(at: Setting, 
     await at.holds(victim)
     assert await winner.preempt(victim) is GOOD
     assert await victim.answer(READ) is CONFLICT  # the conflict takes precedence over the unit attention
-    assert await victim.hears() == [0x2A05]
-    assert await winner.hears() == []
+    assert await victim.take_unit_attentions() == [0x2A05]
+    assert await winner.take_unit_attentions() == []
     assert await winner.answer(READ) is GOOD
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 async def test_release_and_clear_raise_unit_attentions_at_peer(at: Setting) -> None:
@@ -161,10 +162,10 @@ async def test_release_and_clear_raise_unit_attentions_at_peer(at: Setting) -> N
     assert await at.a.out(RELEASE, kind=EXCLUSIVE_ACCESS) is GOOD
     assert await at.a.reserve(WRITE_EXCLUSIVE_REGISTRANTS_ONLY) is GOOD
     assert await at.a.out(RELEASE, kind=WRITE_EXCLUSIVE_REGISTRANTS_ONLY) is GOOD
-    assert await at.b.hears() == [0x2A04]
+    assert await at.b.take_unit_attentions() == [0x2A04]
     assert await at.b.out(CLEAR) is GOOD
-    assert await at.a.hears() == [0x2A03]
-    assert not equal_tables(at.pair).registrations
+    assert await at.a.take_unit_attentions() == [0x2A03]
+    assert not agreed_reservations(at.pair).registrations
 
 
 @pytest.mark.parametrize("through", ["a", "b"])
@@ -179,11 +180,11 @@ async def test_preempt_and_abort_waits_for_the_victims_writes_at_the_other_array
     await at.pair.a.disk.volume.until_held("write")
     preempting = asyncio.create_task(winner.preempt(at.a, action=PREEMPT_AND_ABORT))
     await at.pair.quiet()
-    assert not at.a.let_in and not preempting.done()
+    assert not at.a.has_access and not preempting.done()
     at.pair.a.disk.volume.release("write")
     assert await preempting is GOOD
     assert write.done()
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 async def test_preempt_and_abort_does_not_wait_for_the_disk_of_a_suspended_s_vol(at: Setting) -> None:
@@ -195,7 +196,7 @@ async def test_preempt_and_abort_does_not_wait_for_the_disk_of_a_suspended_s_vol
     at.pair.wire.cut()
     assert await write is GOOD
     await at.pair.connect()
-    assert await at.b.preempt(at.a, action=PREEMPT_AND_ABORT) is GOOD and not at.a.let_in
+    assert await at.b.preempt(at.a, action=PREEMPT_AND_ABORT) is GOOD and not at.a.has_access
     resync = asyncio.create_task(at.pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL))
     await at.pair.quiet()
     assert at.pair.b.replica.state is PairState.PSUE
@@ -210,7 +211,7 @@ async def test_preempt_and_abort_at_the_p_vol_waits_for_commands_at_the_s_vol(at
     await at.pair.quiet()
     preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
     await at.pair.quiet()
-    assert not at.b.let_in and not preempting.done()
+    assert not at.b.has_access and not preempting.done()
     at.pair.b.disk.volume.release("read")
     assert await preempting is GOOD
     assert read.done()
@@ -219,31 +220,31 @@ async def test_preempt_and_abort_at_the_p_vol_waits_for_commands_at_the_s_vol(at
 async def test_preempt_and_abort_whose_own_session_ends_does_not_wait_for_itself(at: Setting) -> None:
     """A deadlock would block the nexus forever, because a login waits for the commands of the previous session."""
     await at.holds(at.b)
-    at.pair.b.disk.running.clear()  # stall B's vote
+    at.pair.b.state_dir.running.clear()  # stall B's vote
     preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
     await at.pair.quiet()
     ending = asyncio.create_task(at.a.site.server.nexus_lost(at.a.nexus))
     await at.pair.quiet()
     assert not preempting.done() and not ending.done()
-    at.pair.b.disk.running.set()
+    at.pair.b.state_dir.running.set()
     async with asyncio.timeout(5):
         await asyncio.gather(preempting, ending)
-    assert {entry.key for entry in equal_tables(at.pair).registrations.values()} == {0xA}
+    assert {entry.key for entry in agreed_reservations(at.pair).registrations.values()} == {0xA}
 
 
 async def test_queued_pr_out_of_preempted_host_is_aborted(at: Setting) -> None:
     """B's REGISTER AND IGNORE EXISTING KEY reaches A before the preemption commits, and must not run after it."""
     await at.holds(at.b)
-    at.pair.a.disk.running.clear()
+    at.pair.a.state_dir.running.clear()
     preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
     await at.pair.quiet()
     late = asyncio.create_task(at.b.out(REGISTER_AND_IGNORE, 0xBB))
     await at.pair.quiet()
     assert not preempting.done() and not late.done()
-    at.pair.a.disk.running.set()
+    at.pair.a.state_dir.running.set()
     assert await preempting is GOOD
     await late  # aborted, so its status is never sent
-    assert {entry.key for entry in equal_tables(at.pair).registrations.values()} == {0xA}
+    assert {entry.key for entry in agreed_reservations(at.pair).registrations.values()} == {0xA}
 
 
 async def test_pr_out_sent_after_preemption_is_not_aborted(at: Setting) -> None:
@@ -251,18 +252,18 @@ async def test_pr_out_sent_after_preemption_is_not_aborted(at: Setting) -> None:
     await at.holds(at.b)
     preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
     for _ in range(400):  # the array needs only a few loop iterations
-        if not at.b.let_in:
+        if not at.b.has_access:
             break
         await asyncio.sleep(0)
-    at.pair.a.disk.running.clear()
-    assert await at.b.hears() == [0x2A05]
+    at.pair.a.state_dir.running.clear()
+    assert await at.b.take_unit_attentions() == [0x2A05]
     registering = asyncio.create_task(at.b.out(REGISTER_AND_IGNORE, 0xBB))
     await at.pair.quiet()
     assert not preempting.done() and not registering.done()
-    at.pair.a.disk.running.set()
+    at.pair.a.state_dir.running.set()
     assert await preempting is GOOD
     assert await registering is GOOD
-    assert {entry.key for entry in equal_tables(at.pair).registrations.values()} == {0xA, 0xBB}
+    assert {entry.key for entry in agreed_reservations(at.pair).registrations.values()} == {0xA, 0xBB}
 
 
 # Without the peer's vote
@@ -292,11 +293,11 @@ async def test_disconnected_p_vol_commits_reservation_changes_standalone(at: Set
         await at.pair.a.do(PairVerb.SPLIT)
     at.pair.wire.cut()
     assert await at.a.preempt(at.b, action=PREEMPT_AND_ABORT) is GOOD
-    assert at.a.let_in and await at.a.keys() == (3, [0xA])
+    assert at.a.has_access and await at.a.keys() == (3, [0xA])
     assert await host(at.pair.a, "x", 0xE).register() is GOOD
     await at.pair.connect()
-    assert {entry.key for entry in equal_tables(at.pair).registrations.values()} == {0xA, 0xE}
-    assert not at.b.let_in and await at.b.hears() == [0x2A05]
+    assert {entry.key for entry in agreed_reservations(at.pair).registrations.values()} == {0xA, 0xE}
+    assert not at.b.has_access and await at.b.take_unit_attentions() == [0x2A05]
 
 
 async def test_p_vol_blocked_by_fence_level_rejects_changes_until_takeover(at: Setting) -> None:
@@ -327,22 +328,22 @@ async def test_link_loss_at_any_frame_of_preempt_never_admits_two_hosts(
     await at.pair.quiet()
     assert answer is GOOD or winner == "b"  # the P-VOL's array accepts writes, so it must be able to fence too
     if answer is GOOD:
-        assert first.let_in and not second.let_in
+        assert first.has_access and not second.has_access
     else:
         assert answer in (NO_VOTE, UNREACHABLE)
-    if at.pair.a.reservations.record.prepared is not None:
-        assert not at.a.let_in  # A admits neither the old nor the new holder while in doubt
+    if at.pair.a.control.reservations.record.prepared is not None:
+        assert not at.a.has_access  # A admits neither the old nor the new holder while in doubt
         # The P-VOL's array commits standalone; the preempted host gets a unit attention.
         reader = host(at.pair.a, "reader", 0xE)
         assert await reader.keys() == (3, [first.key])
     await at.pair.connect()
-    equal_tables(at.pair)
-    assert answer is not GOOD or first.let_in
-    if first.let_in:
-        assert await second.hears() == [0x2A05]
+    agreed_reservations(at.pair)
+    assert answer is not GOOD or first.has_access
+    if first.has_access:
+        assert await second.take_unit_attentions() == [0x2A05]
     else:
         assert await first.preempt(second) is GOOD
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
     watching.cancel()
     with pytest.raises(asyncio.CancelledError):
         await watching
@@ -362,32 +363,32 @@ async def test_crash_at_any_point_of_preempt_leaves_one_holder(
         await asyncio.sleep(0)
     good = preempting.done() and preempting.result() is GOOD
     await at.restart(crashed)
-    assert at.a.let_in + at.b.let_in <= 1
+    assert at.a.has_access + at.b.has_access <= 1
     await at.pair.connect()
-    assert at.a.let_in + at.b.let_in == 1
-    assert first.let_in or not good
-    equal_tables(at.pair)
+    assert at.a.has_access + at.b.has_access == 1
+    assert first.has_access or not good
+    agreed_reservations(at.pair)
     preempting.cancel()
 
 
 async def test_update_that_peer_cannot_save_stays_in_doubt(at: Setting) -> None:
-    at.pair.b.disk.fails = MediumFailure("the metadata's disk is full")
+    at.pair.b.state_dir.error = MediumFailure("the metadata's disk is full")
     assert await at.a.register() == NO_VOTE
     assert await at.b.keys() == (0, [])
     assert await at.a.keys() == NO_VOTE
-    at.pair.b.disk.fails = None
+    at.pair.b.state_dir.error = None
     assert await at.a.keys() == (1, [0xA])
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 async def test_leader_that_cannot_save_its_vote_sends_no_proposal(at: Setting) -> None:
-    at.pair.a.disk.fails = MediumFailure("the metadata's disk is full")
+    at.pair.a.state_dir.error = MediumFailure("the metadata's disk is full")
     assert await at.a.register() == (4, 0x4400)
     assert await at.b.register() == (4, 0x4400)
-    at.pair.a.disk.fails = None
-    assert at.pair.b.disk.entries == []
+    at.pair.a.state_dir.error = None
+    assert at.pair.b.disk.reservation_records == []
     assert await at.b.register() is GOOD
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 @pytest.mark.slow
@@ -431,8 +432,8 @@ async def test_repeated_preempts_with_link_loss_and_crashes_leave_one_holder(at:
     watching.cancel()
     wire.cut()
     await pair.connect()
-    equal_tables(pair)
-    assert at.a.let_in + at.b.let_in == 1
+    agreed_reservations(pair)
+    assert at.a.has_access + at.b.has_access == 1
 
 
 # Pair state changes
@@ -440,10 +441,10 @@ async def test_repeated_preempts_with_link_loss_and_crashes_leave_one_holder(at:
 
 async def test_split_swap_and_restart_keep_reservations(at: Setting) -> None:
     await at.holds(at.a)
-    before = equal_tables(at.pair)
+    before = agreed_reservations(at.pair)
     await at.pair.a.do(PairVerb.SPLIT)
     await at.pair.until(PairState.PSUS)
-    assert equal_tables(at.pair) == before
+    assert agreed_reservations(at.pair) == before
     third = host(at.pair.b, "third", 0xC)
     assert await third.register() is GOOD  # a suspended pair still shares its reservation state
     await at.pair.b.do(PairVerb.SWAP_RESYNC)
@@ -451,11 +452,11 @@ async def test_split_swap_and_restart_keep_reservations(at: Setting) -> None:
     for name in "ab":
         await at.restart(name)
         await at.pair.connect()
-    after = equal_tables(at.pair)
+    after = agreed_reservations(at.pair)
     assert after.holder == before.holder and after.generation == before.generation + 1
     assert await at.b.preempt(at.a) is GOOD  # B is now the leader, and the restart left the pair in PSUE
-    assert not at.a.let_in and await at.a.answer(READ) == PATH_UNAVAILABLE
-    equal_tables(at.pair)
+    assert not at.a.has_access and await at.a.answer(READ) == PATH_UNAVAILABLE
+    agreed_reservations(at.pair)
 
 
 async def test_forced_delete_clears_reservations(at: Setting) -> None:
@@ -464,12 +465,12 @@ async def test_forced_delete_clears_reservations(at: Setting) -> None:
     await at.pair.a.do(PairVerb.DELETE, force=True)
     await at.pair.quiet()
     for each in (at.a, at.b):
-        assert await each.hears() == [0x2A03]
+        assert await each.take_unit_attentions() == [0x2A03]
         assert each.site.disk.reservations.committed.number == 0
         assert await each.register() == (5, 0x8001)
     await at.pair.a.do(PairVerb.CREATE)
     await at.pair.until(PairState.PAIR)
-    assert not equal_tables(at.pair).registrations
+    assert not agreed_reservations(at.pair).registrations
     assert await at.b.register() is GOOD
 
 
@@ -479,10 +480,10 @@ async def test_reservations_of_pair_deleted_while_disconnected_do_not_return(at:
     await at.pair.quiet()
     await at.pair.a.do(PairVerb.DELETE, force=True)
     await at.pair.connect()
-    assert not table(at.pair.a).registrations and not table(at.pair.b).registrations
+    assert not reservation_state(at.pair.a).registrations and not reservation_state(at.pair.b).registrations
     await at.pair.a.do(PairVerb.CREATE)
     await at.pair.until(PairState.PAIR)
-    assert not equal_tables(at.pair).registrations
+    assert not agreed_reservations(at.pair).registrations
 
 
 @pytest.mark.parametrize("doubt", [False, True])
@@ -496,12 +497,12 @@ async def test_new_p_vol_commits_standalone_after_forced_takeover(at: Setting, d
     await at.pair.quiet()
     await at.pair.b.do(PairVerb.TAKEOVER)
     assert await at.b.preempt(at.a) is GOOD
-    assert at.b.let_in
+    assert at.b.has_access
     await at.pair.connect()
-    assert not at.a.let_in and await at.a.hears() == [0x2A05]
-    equal_tables(at.pair)
+    assert not at.a.has_access and await at.a.take_unit_attentions() == [0x2A05]
+    agreed_reservations(at.pair)
     assert await at.a.register() is GOOD  # committed by both arrays again
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 async def test_takeover_at_p_vol_commits_in_doubt_update(at: Setting) -> None:
@@ -516,7 +517,7 @@ async def test_takeover_at_p_vol_commits_in_doubt_update(at: Setting) -> None:
     await at.pair.a.do(PairVerb.TAKEOVER)
     assert await at.a.keys() == (3, [0xA])
     await at.pair.connect()
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 async def test_updates_at_superseded_replica_are_discarded(at: Setting) -> None:
@@ -528,7 +529,7 @@ async def test_updates_at_superseded_replica_are_discarded(at: Setting) -> None:
     assert await at.b.out(CLEAR) is GOOD
     assert await host(at.pair.a, "x", 0xE).register() is GOOD  # A is unaware of the takeover
     await at.pair.connect()
-    assert not equal_tables(at.pair).registrations
+    assert not agreed_reservations(at.pair).registrations
 
 
 @pytest.mark.parametrize("turns", range(40))
@@ -544,8 +545,8 @@ async def test_register_during_reconnect_reaches_superseded_replica(at: Setting,
         await asyncio.sleep(0)
     assert await at.b.register() is GOOD
     await at.pair.quiet()
-    assert [entry.key for entry in equal_tables(at.pair).registrations.values()] == [0xB]
-    assert await at.a.hears() == [0x2A05]
+    assert [entry.key for entry in agreed_reservations(at.pair).registrations.values()] == [0xB]
+    assert await at.a.take_unit_attentions() == [0x2A05]
     assert await at.a.register() is GOOD
     assert await at.b.keys() == await at.a.keys()
 
@@ -560,7 +561,7 @@ async def quorum() -> AsyncIterator[Setting]:
     await pair.arm()
     yield Setting(pair, host(pair.a, "host-a", 0xA), host(pair.b, "host-b", 0xB))
     await pair.stop()
-    check_entries(pair)
+    check_reservation_updates(pair)
 
 
 async def test_an_owner_and_registrations_exclude_each_other(quorum: Setting) -> None:
@@ -592,7 +593,7 @@ async def test_exactly_one_of_concurrent_claim_and_registration_succeeds(
     succeeded = (await claiming is None, registered is GOOD)
     await quorum.pair.quiet()
     assert sorted(succeeded) == [False, True]
-    assert bool(equal_tables(quorum.pair).registrations) is succeeded[1]
+    assert bool(agreed_reservations(quorum.pair).registrations) is succeeded[1]
     assert (quorum.pair.a.replica.record.committed.owner is not None) is succeeded[0]
 
 
@@ -606,7 +607,7 @@ async def test_scsi2_reserve_at_one_array_blocks_registrations_at_both(at: Setti
         assert await mine.answer(RELEASE_6) is GOOD
     assert await at.b.register() is GOOD
     assert await at.a.answer(RESERVE_6) is CONFLICT
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 async def test_scsi2_reserve_conflicts_at_leader_while_registration_is_in_doubt(at: Setting) -> None:
@@ -619,7 +620,7 @@ async def test_scsi2_reserve_conflicts_at_leader_while_registration_is_in_doubt(
     other = host(at.pair.b, "other", 0xD)
     assert await other.answer(RESERVE_6) is GOOD
     await at.pair.connect()
-    assert not equal_tables(at.pair).registrations
+    assert not agreed_reservations(at.pair).registrations
     assert await at.a.register() is CONFLICT
 
 
@@ -628,7 +629,7 @@ async def test_scsi2_reserve_conflicts_at_leader_while_registration_is_in_doubt(
 
 @pytest.mark.parametrize("kind", [FrameType.RESERVE_OUT, FrameType.RESERVATION])
 async def test_malformed_payload_drops_link(at: Setting, kind: FrameType) -> None:
-    at.pair.wire.carry(at.pair.b, Frame(kind, at.pair.a.ldev, payload=b"{}"))
+    at.pair.wire.send("b", Frame(kind, at.pair.a.identity.ldev, payload=b"{}"))
     await at.pair.quiet()
     (error,) = at.pair.wire.errors
     assert "not a reservation" in str(error)
@@ -637,23 +638,25 @@ async def test_malformed_payload_drops_link(at: Setting, kind: FrameType) -> Non
 
 async def test_update_from_another_epoch_is_rejected(at: Setting) -> None:
     assert await at.a.register() is GOOD
-    (first,) = [frame for frame in at.pair.wire.carried if frame.type is FrameType.RESERVATION]
+    (first,) = [frame for frame in at.pair.wire.delivered if frame.type is FrameType.RESERVATION]
     assert await at.a.out(CLEAR) is GOOD
-    reply = await at.pair.a.end.request(Frame(FrameType.RESERVATION, at.pair.b.ldev, epoch=9, payload=first.payload))
+    reply = await at.pair.a.array.link.request(
+        Frame(FrameType.RESERVATION, at.pair.b.identity.ldev, epoch=9, payload=first.payload)
+    )
     assert reply.flags == LinkAnswer.REFUSED
-    assert not equal_tables(at.pair).registrations
+    assert not agreed_reservations(at.pair).registrations
 
 
 async def test_requests_beyond_forwarding_limit_are_queued_and_succeed(at: Setting) -> None:
     hosts = [host(at.pair.b, f"h{number}", 0x100 + number) for number in range(40)]
     answers = await asyncio.gather(*(each.register() for each in hosts))
     assert set(answers) == {GOOD}
-    assert len(equal_tables(at.pair).registrations) == 40
+    assert len(agreed_reservations(at.pair).registrations) == 40
 
 
 async def test_forwarded_request_with_receivers_own_nexus_drops_link(at: Setting) -> None:
     request = PrOutRequest(at.a.nexus, 1, PersistentReserveOut.REGISTER, 0, bytes(24), (1,), port_offset=0)
-    at.pair.wire.carry(at.pair.b, Frame(FrameType.RESERVE_OUT, at.pair.a.ldev, payload=request.encode().encode()))
+    at.pair.wire.send("b", Frame(FrameType.RESERVE_OUT, at.pair.a.identity.ldev, payload=request.encode().encode()))
     await at.pair.quiet()
     (error,) = at.pair.wire.errors
     assert "I_T nexus of the receiving array" in str(error)

@@ -1,6 +1,5 @@
 """An automatic resync waits until the peer's disk works, and backs off across connections."""
 
-import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -9,11 +8,12 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.pair.timeouts import RESYNC_STABLE_SECONDS
 from storage_model.protocol.link_frames import FrameType
-from tests.support.pair_in_memory import Pair
+from tests.support.two_sites.array import sleep
+from tests.support.two_sites.pairs import Pair
 
 
 class Timer:
-    """A clock that a test sets, and a sleep function that records its delays and returns at once."""
+    """A clock that a test sets, and a sleep function that records its delays and returns almost at once."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -21,7 +21,7 @@ class Timer:
 
     async def sleep(self, seconds: float) -> None:
         self.delays.append(seconds)
-        await asyncio.sleep(0)
+        await sleep(seconds / 1000)
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def timer() -> Timer:
 async def pair(request: pytest.FixtureRequest, timer: Timer) -> AsyncIterator[Pair]:
     pair = Pair(getattr(request, "param", FenceLevel.NEVER), quorum=False)
     await pair.start()
-    pair.a.control.group.enable_auto_resync(timer.sleep)
+    pair.a.array.enable_auto_resync(timer.sleep)
     pair.a.replica.peer.clock = lambda: timer.now
     await pair.mirror()
     yield pair
@@ -70,13 +70,13 @@ async def test_writes_stay_unreplicated_until_the_peers_disk_completes_a_write(p
     await pair.until(PairState.PSUE)
     assert await pair.a.write(3, "alone")
     pair.b.disk.volume.fail("write")
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     await pair.connect()
     await wait_until(lambda: len(timer.delays) >= 3, what="several failed probes")
-    assert not any(frame.type is FrameType.PROPOSE for frame in pair.wire.carried)
+    assert not any(frame.type is FrameType.PROPOSE for frame in pair.wire.delivered)
     pair.b.disk.volume.repair()
     await pair.until(PairState.PAIR)
-    assert await pair.b.medium(3) == "alone"
+    assert pair.b.stored(3) == "alone"
 
 
 async def test_probe_does_not_change_the_s_vol(pair: Pair) -> None:
@@ -87,5 +87,5 @@ async def test_probe_does_not_change_the_s_vol(pair: Pair) -> None:
     await pair.wire.connect()
     pair.wire.cut_at(lambda frame: frame.type is FrameType.PROPOSE, delivered=False)
     await wait_until(lambda: not pair.wire.up, what="the resync's proposal")
-    assert any(frame.type is FrameType.DISK_PROBE for frame in pair.wire.carried)
-    assert await pair.b.medium(3) == "mirrored"
+    assert any(frame.type is FrameType.DISK_PROBE for frame in pair.wire.delivered)
+    assert pair.b.stored(3) == "mirrored"

@@ -3,7 +3,7 @@
 import asyncio
 import re
 import struct
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -12,6 +12,7 @@ import pytest
 from initiator_shim.pairctl import __main__
 from initiator_shim.pairctl.display import PairUnit
 from initiator_shim.pairctl.exit_codes import EX_VOLCUR, OK
+from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRecord, commit_epoch
 from storage_model.pair.replacement import with_empty_peer
@@ -23,93 +24,52 @@ from storage_model.protocol.pair_status import ImageState, ImageStatus, PairStat
 from storage_model.snapshot import SnapshotKind
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
-from target.replication.control.group import PairGroup
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyControl
 from target.replication.resync.images import describe_inconsistency
 from target.scsi.commands import provisioning
 from target.scsi.unit.task import ScsiTask
-from target.snapshots.array_snapshots import ArraySnapshots
-from tests.support.group_in_memory import GROUP, Group, GroupSite, _Transactions
 from tests.support.health import health_text, suggested_commands
-from tests.support.pair_in_memory import BLOCK, End, refusal
-from tests.support.reserving_hosts import host
-from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
+from tests.support.two_sites.array import BLOCK, Array, no_delay
+from tests.support.two_sites.pairs import GROUP, Group, refusal
+from tests.support.two_sites.reserving_hosts import host
 
 PAIRS = ("data", "log")
 LBAS = [region * REGION_BYTES // BLOCK for region in range(0, 12, 2)]
 
 
-class ImageSite(GroupSite):
-    """An array whose volumes have snapshots. Their catalog and side files survive a crash."""
+async def fill(array: Array, text: str) -> None:
+    for member in array.members.values():
+        for lba in LBAS:
+            await member.write(lba, text)
 
-    def __init__(self, *arguments: object) -> None:
-        super().__init__(*arguments)  # type: ignore[arg-type]  # those of GroupSite
-        power = Power(0)
-        self.catalog = FakeCatalog(power)
-        self.side_files = {pair: FakeSideFiles(power) for pair in self.members}
-        for pair, member in self.members.items():
-            member.identity = replace(member.identity, volume_name=pair, volume_id=f"{pair} at {self.name}")
 
-    async def start(self) -> None:
-        self.end = End(self)
-        self._start += 1
-        self.snapshots = ArraySnapshots(self.catalog, lambda: 1000.0, lambda _: asyncio.sleep(0))
-        self.group = PairGroup(GROUP, _Transactions(self, self._start), self.wait)
-        self.group.enable_resync_images(self.snapshots)
-        for pair, member in self.members.items():
-            member.wire, backing = self.wire, member.disk.volume
-            filtered = await self.snapshots.attach(pair, backing, self.side_files[pair])
-            member.disk.volume = filtered  # type: ignore[assignment]  # only the replica uses it
-            member.load(self.end, self.group)
-            member.disk.volume = backing
-        for member in self.members.values():
-            await member.control.start()
+def contents(array: Array) -> set[str]:
+    return {member.stored(lba) for member in array.members.values() for lba in LBAS}
 
-    async def end_tasks(self) -> None:
-        await super().end_tasks()
-        for pair in self.members:
-            await self.snapshots.detach(pair)
 
-    async def restart(self) -> None:
-        await self.crash()
-        await self.start()
+def image_states(array: Array) -> dict[str, ImageState | None]:
+    found = {pair: member.control.status().image for pair, member in array.members.items()}
+    return {pair: None if image is None else image.state for pair, image in found.items()}
 
-    async def fill(self, text: str) -> None:
-        for member in self.members.values():
-            for lba in LBAS:
-                await member.write(lba, text)
 
-    async def contents(self) -> set[str]:
-        return {await member.medium(lba) for member in self.members.values() for lba in LBAS}
-
-    @property
-    def images(self) -> dict[str, ImageState | None]:
-        found = {pair: member.control.status().image for pair, member in self.members.items()}
-        return {pair: None if image is None else image.state for pair, image in found.items()}
-
-    @property
-    def numbers(self) -> set[int]:
-        """The numbers of the snapshots in the catalog."""
-        return {number for number, _ in self.catalog.records}
+def snapshot_numbers(array: Array) -> set[int]:
+    return {number for number, _ in array.catalog.records}
 
 
 class Sites(Group):
-    kind_of_site = ImageSite
-    a: ImageSite
-    b: ImageSite
+    def __init__(self, pairs: Mapping[str, bool]) -> None:
+        super().__init__(pairs)
+        for member in self.members:
+            member.identity = replace(member.identity, volume_id=f"{member.identity.name} at {member.name}")
 
-    async def quiet(self) -> None:
-        for _ in range(1200):
-            await asyncio.sleep(0)
-
-    async def interrupt(self, site: ImageSite, verb: PairVerb, copied: int = 5, **fields: object) -> None:
+    async def interrupt(self, site: Array, verb: PairVerb, copied: int = 5, **fields: object) -> None:
         """Start a resync of the group, and cut the link after ``copied`` regions have been transferred."""
         self.wire.cut_at(after_transfers(copied), delivered=False)
         await site.do(verb, **fields)  # type: ignore[arg-type]  # the fields of a request
         await self.until(PairState.PSUE)
 
-    async def take_over(self, site: ImageSite, *, force: bool = False) -> None:
+    async def take_over(self, site: Array, *, force: bool = False) -> None:
         await site.do(PairVerb.TAKEOVER, force=force)
         await self.quiet()
 
@@ -129,9 +89,9 @@ async def sites() -> AsyncIterator[Sites]:
     sites = Sites(dict.fromkeys(PAIRS, False))
     await sites.start()
     await sites.mirror()
-    await sites.a.fill("old")
+    await fill(sites.a, "old")
     await sites.a.do(PairVerb.SPLIT)
-    await sites.a.fill("new")
+    await fill(sites.a, "new")
     yield sites
     await sites.stop()
 
@@ -140,18 +100,18 @@ async def sites() -> AsyncIterator[Sites]:
 async def interrupted(sites: Sites) -> Sites:
     """The group after the loss of the link during its resync to B."""
     await sites.interrupt(sites.a, PairVerb.RESYNC)
-    assert await sites.b.contents() == {"old", "new"}
+    assert contents(sites.b) == {"old", "new"}
     return sites
 
 
 async def test_first_copy_takes_no_image_and_pair_releases_that_of_a_resync(sites: Sites) -> None:
     assert not any(each.image for member in sites.b.members.values() for each in member.disk.records)
     await sites.a.do(PairVerb.RESYNC)
-    assert (sites.a.images, sites.b.images) == (both(None), both(ImageState.RESTORABLE))
+    assert (image_states(sites.a), image_states(sites.b)) == (both(None), both(ImageState.RESTORABLE))
     assert {(each.number, each.kind) for each in sites.b.catalog.records.values()} == {(1, SnapshotKind.RESYNC)}
     await sites.until(PairState.PAIR)
-    assert (sites.b.images, sites.b.numbers) == (both(None), set())
-    assert not any(each.files for each in sites.b.side_files.values())
+    assert (image_states(sites.b), snapshot_numbers(sites.b)) == (both(None), set())
+    assert not any(each.disk.side_files.files for each in sites.b.members.values())
 
 
 @pytest.mark.parametrize("is_for_group", [True, False])
@@ -160,16 +120,16 @@ async def test_takeover_restores_the_whole_group_under_new_wwids(interrupted: Si
     wwids = {member.replica.wwid for member in b.members.values()}
     await (b if is_for_group else b.members["log"]).do(PairVerb.TAKEOVER)
     await interrupted.quiet()
-    assert await b.contents() == {"old"}
+    assert contents(b) == {"old"}
     assert wwids.isdisjoint(member.replica.wwid for member in b.members.values())
-    assert (b.images, b.numbers) == (both(None), set())
-    await b.fill("later")
+    assert (image_states(b), snapshot_numbers(b)) == (both(None), set())
+    await fill(b, "later")
 
 
 async def test_incomplete_takeover_keeps_the_mixed_data(interrupted: Sites) -> None:
     await interrupted.take_over(interrupted.b, force=True)
-    assert await interrupted.b.contents() == {"old", "new"}
-    assert (interrupted.b.images, interrupted.b.numbers) == (both(None), set())
+    assert contents(interrupted.b) == {"old", "new"}
+    assert (image_states(interrupted.b), snapshot_numbers(interrupted.b)) == (both(None), set())
 
 
 @pytest.mark.parametrize(("good", "expected"), [(Side.P_VOL, "old"), (Side.S_VOL, "new")])
@@ -185,47 +145,47 @@ async def test_returning_source_is_a_split_brain_although_its_bitmap_is_clean(
     await sites.until(PairState.PSUE)
     assert not any(member.replica.dirty.bitmap for member in sites.a.members.values())
     await sites.take_over(sites.b)
-    sites.b.group.enable_auto_resync(lambda _: asyncio.sleep(0))
+    sites.b.enable_auto_resync(no_delay)
     await sites.connect()
     statuses = [member.control.status() for site in (sites.a, sites.b) for member in site.members.values()]
     assert all(StatusFlag.SPLIT_BRAIN in each.flags and each.state is PairState.PSUE for each in statuses)
     await sites.b.do(PairVerb.RECOVER, good_side=good)
-    assert (sites.a if good is Side.P_VOL else sites.b).images == both(ImageState.RESTORABLE)
+    assert image_states(sites.a if good is Side.P_VOL else sites.b) == both(ImageState.RESTORABLE)
     await sites.until(PairState.PAIR)
-    assert await sites.a.contents() == await sites.b.contents() == {expected}
+    assert contents(sites.a) == contents(sites.b) == {expected}
 
 
 async def test_restarted_resync_keeps_the_first_image(interrupted: Sites) -> None:
     await interrupted.b.restart()
-    await interrupted.a.fill("newer")
+    await fill(interrupted.a, "newer")
     await interrupted.connect()
     await interrupted.interrupt(interrupted.a, PairVerb.RECOVER, good_side=Side.P_VOL)
-    assert "newer" in await interrupted.b.contents()
+    assert "newer" in contents(interrupted.b)
     await interrupted.take_over(interrupted.b)
-    assert await interrupted.b.contents() == {"old"}
+    assert contents(interrupted.b) == {"old"}
 
 
 async def test_p_vol_that_fetches_is_restored(sites: Sites) -> None:
     await sites.interrupt(sites.b, PairVerb.SWAP_RESYNC)
-    assert await sites.b.contents() == {"old", "new"}
+    assert contents(sites.b) == {"old", "new"}
     assert sites.b.states == {(PairRole.P_VOL, PairState.PSUE)}
     await sites.take_over(sites.b)
-    assert await sites.b.contents() == {"old"}
+    assert contents(sites.b) == {"old"}
     await sites.connect()
     await sites.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await sites.until(PairState.PAIR)
-    assert await sites.a.contents() == {"old"}
+    assert contents(sites.a) == {"old"}
 
 
 async def test_pairs_that_are_resynced_one_by_one_share_one_image(sites: Sites) -> None:
     await sites.a.members["data"].do(PairVerb.RESYNC)
     await sites.quiet()
-    assert sites.b.images == both(ImageState.KEPT)
+    assert image_states(sites.b) == both(ImageState.KEPT)
     sites.wire.cut_at(after_transfers(2), delivered=False)
     await sites.a.members["log"].do(PairVerb.RESYNC)
     await sites.until(PairState.PSUE)
     await sites.take_over(sites.b)
-    assert await sites.b.contents() == {"old"}
+    assert contents(sites.b) == {"old"}
 
 
 async def test_kept_image_is_replaced_if_its_replica_has_reached_pair_since(sites: Sites) -> None:
@@ -237,7 +197,7 @@ async def test_kept_image_is_replaced_if_its_replica_has_reached_pair_since(site
     sites.wire.cut_at(after_transfers(0), delivered=False)
     await data.do(PairVerb.RESYNC)
     await sites.quiet()
-    assert sites.b.images == {"data": ImageState.RESTORABLE, "log": None}
+    assert image_states(sites.b) == {"data": ImageState.RESTORABLE, "log": None}
     await sites.b.members["data"].do(PairVerb.TAKEOVER)
     await sites.quiet()
     assert await sites.b.members["data"].read(0) == "new"
@@ -251,26 +211,27 @@ async def test_replica_that_is_taken_over_to_serve_hosts_leaves_the_image(sites:
     await sites.b.members["data"].do(PairVerb.TAKEOVER)
     await sites.quiet()
     assert await sites.b.members["data"].read(0) == "new"
-    assert sites.b.images == {"data": None, "log": ImageState.KEPT}
+    assert image_states(sites.b) == {"data": None, "log": ImageState.KEPT}
     assert list(sites.b.catalog.records) == [(1, "log")]
 
 
 async def test_snapshot_from_a_crash_before_the_commit_is_deleted(sites: Sites) -> None:
-    sites.b.running.clear()
     request = asyncio.create_task(refusal(sites.a.do(PairVerb.RESYNC)))
+    await wait_until(lambda: sites.b.catalog.records, what="the snapshot", interval=0)
+    sites.b.state_dir.running.clear()
     await sites.quiet()
-    assert sites.b.numbers == {1}
+    assert snapshot_numbers(sites.b) == {1} and not any(each.disk.record.image for each in sites.b.members.values())
     await sites.b.crash()
-    sites.b.running.set()
+    sites.b.state_dir.running.set()
     await sites.b.start()
     assert await request is Refusal.NO_VOTE
     await sites.quiet()
-    assert sites.b.numbers == set()
+    assert snapshot_numbers(sites.b) == set()
 
 
 @pytest.mark.parametrize("is_full_at_first", [True, False])
 async def test_resync_continues_without_space_and_takes_no_second_image(sites: Sites, is_full_at_first: bool) -> None:
-    files = sites.b.side_files["log"]
+    files = sites.b.members["log"].disk.side_files
     files.is_full = is_full_at_first
     sites.wire.cut_at(after_transfers(9), delivered=False)
     await sites.a.do(PairVerb.RESYNC)
@@ -283,21 +244,21 @@ async def test_resync_continues_without_space_and_takes_no_second_image(sites: S
     assert await refusal(sites.b.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await sites.connect()
     await sites.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
-    assert (sites.b.images, sites.b.numbers) == (both(ImageState.DROPPED), set())
+    assert (image_states(sites.b), snapshot_numbers(sites.b)) == (both(ImageState.DROPPED), set())
     await sites.until(PairState.PAIR)
-    assert (sites.b.images, await sites.b.contents()) == (both(None), {"new"})
+    assert (image_states(sites.b), contents(sites.b)) == (both(None), {"new"})
 
 
 async def test_commit_does_not_wait_for_a_stalled_side_file(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     resumed = asyncio.Event()
-    monkeypatch.setattr(sites.b.side_files["log"], "check_space", lambda _: resumed.wait())
-    sites.b.impatient.set()
+    monkeypatch.setattr(sites.b.members["log"].disk.side_files, "check_space", lambda _: resumed.wait())
+    sites.b.times_out.set()
     await sites.a.do(PairVerb.RESYNC)
-    assert sites.b.images == both(ImageState.DROPPED)
+    assert image_states(sites.b) == both(ImageState.DROPPED)
     await sites.until(PairState.PAIR)
     resumed.set()
     await sites.quiet()
-    assert sites.b.numbers == set()
+    assert snapshot_numbers(sites.b) == set()
 
 
 async def test_image_of_a_disk_that_has_lost_writes_is_dropped(interrupted: Sites) -> None:
@@ -305,7 +266,7 @@ async def test_image_of_a_disk_that_has_lost_writes_is_dropped(interrupted: Site
     await b.members["log"].replica.save_lost_writes([b.serial])
     assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await interrupted.quiet()
-    assert (b.images, b.numbers) == (both(ImageState.DROPPED), set())
+    assert (image_states(b), snapshot_numbers(b)) == (both(ImageState.DROPPED), set())
 
 
 async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(interrupted: Sites) -> None:
@@ -315,7 +276,7 @@ async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(int
     assert data.disk.volume.held("write") and any(map(any, data.disk.pages.values()))
     await b.restart()
     await interrupted.connect()
-    assert b.images == both(ImageState.RESTORING)
+    assert image_states(b) == both(ImageState.RESTORING)
     assert all(each.chain.is_pinned for each in b.snapshots.volumes.values())
     for member in b.members.values():
         assert not member.control.allows_all_access and describe_inconsistency(member.replica)
@@ -324,7 +285,7 @@ async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(int
     assert await refusal(b.do(PairVerb.RECOVER, good_side=Side.S_VOL, force=True)) is Refusal.RESTORING
     data.disk.volume.release("write")
     await interrupted.quiet()
-    assert await b.contents() == {"old"}
+    assert contents(b) == {"old"}
     assert await data.read(0) == "old"
     assert not any(each.chain.is_pinned for each in b.snapshots.volumes.values())
 
@@ -333,19 +294,19 @@ async def test_failed_restore_is_repeated_by_another_takeover(interrupted: Sites
     b, data = interrupted.b, interrupted.b.members["data"]
     data.disk.volume.fail("write")
     await interrupted.take_over(b)
-    assert b.images == both(ImageState.RESTORE_FAILED)
+    assert image_states(b) == both(ImageState.RESTORE_FAILED)
     assert await refusal(b.do(PairVerb.DELETE)) is Refusal.RESTORING
     data.disk.volume.repair()
     await interrupted.take_over(b)
-    assert (await b.contents(), await data.read(0)) == ({"old"}, "old")
+    assert (contents(b), await data.read(0)) == ({"old"}, "old")
 
 
 async def test_damaged_image_changes_no_volume_and_needs_incomplete(interrupted: Sites) -> None:
-    b, file = interrupted.b, interrupted.b.side_files["log"].files[1]
+    b, file = interrupted.b, interrupted.b.members["log"].disk.side_files.files[1]
     await file.write(2 * REGION_BYTES, b"damage".ljust(BLOCK))
     await interrupted.take_over(b)
-    assert (b.images, await b.contents()) == (both(ImageState.LOST), {"old", "new"})
-    assert await b.members["data"].medium(0) == "new"
+    assert (image_states(b), contents(b)) == (both(ImageState.LOST), {"old", "new"})
+    assert b.members["data"].stored(0) == "new"
     assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await interrupted.take_over(b, force=True)
     assert await b.members["data"].read(0) == "new"
@@ -400,7 +361,7 @@ async def test_image_survives_the_encoding_of_the_status(interrupted: Sites) -> 
     assert PairStatus.decode(failed.encode()) == failed
 
 
-def time_out_images(site: ImageSite, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+def time_out_images(site: Array, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Stall the side files of ``site``. Return the list that receives the seconds for which a commit waits for them."""
     waits: list[float] = []
 
@@ -408,7 +369,7 @@ def time_out_images(site: ImageSite, monkeypatch: pytest.MonkeyPatch) -> list[fl
         waits.append(seconds)
         raise TimeoutError
 
-    for files in site.side_files.values():
+    for files in (member.disk.side_files for member in site.members.values()):
         monkeypatch.setattr(files, "check_space", lambda _: asyncio.Event().wait())
     monkeypatch.setattr(site.group.replicas.images, "_wait_for", time_out)
     return waits
@@ -418,7 +379,7 @@ async def test_images_of_joining_pairs_share_one_timeout(sites: Sites, monkeypat
     waits = time_out_images(sites.b, monkeypatch)
     monkeypatch.setattr(Replica, "is_member", property(lambda replica: replica.identity.serial == sites.a.serial))
     await sites.a.do(PairVerb.RESYNC)
-    assert (waits, sites.b.images) == ([RESYNC_IMAGE_TIMEOUT_SECONDS], both(ImageState.DROPPED))
+    assert (waits, image_states(sites.b)) == ([RESYNC_IMAGE_TIMEOUT_SECONDS], both(ImageState.DROPPED))
 
 
 async def test_slow_image_leaves_time_for_the_reserve_of_a_quorum_disk(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -433,7 +394,7 @@ async def test_slow_image_leaves_time_for_the_reserve_of_a_quorum_disk(monkeypat
 
 def list_unmaps(sites: Sites) -> list[int]:
     """Return the lengths in regions of the unmaps that have crossed the link, except for those of one region."""
-    unmaps = [each for each in sites.wire.carried if each.type is FrameType.WRITE and each.flags & WriteFlag.ZEROS]
+    unmaps = [each for each in sites.wire.delivered if each.type is FrameType.WRITE and each.flags & WriteFlag.ZEROS]
     return [each.length_bytes // REGION_BYTES for each in unmaps if each.length_bytes > REGION_BYTES]
 
 
@@ -444,7 +405,7 @@ def make_unmap(sites: Sites) -> ScsiTask:
 
 
 async def unmap_all(sites: Sites) -> list[int]:
-    sites.wire.carried.clear()
+    sites.wire.delivered.clear()
     outcome = await sites.a.members["data"].server.execute(make_unmap(sites))
     assert outcome.status == ScsiStatus.GOOD
     return list_unmaps(sites)
@@ -485,14 +446,14 @@ async def test_aborted_unmap_does_not_erase_a_later_write(short_unmaps: None, si
     await sites.a.do(PairVerb.RESYNC)
     await sites.until(PairState.PAIR)
     data, task = sites.a.members["data"], make_unmap(sites)
-    with sites.wire.slow_from(sites.b):
+    with sites.wire.delay_frames_from(sites.b.name):
         unmapping = asyncio.create_task(data.server.execute(task))
         await sites.quiet()
         task.is_aborted = True
         writing = asyncio.create_task(data.write(LBAS[-1], "later"))
         await sites.quiet()
     await asyncio.gather(unmapping, writing)
-    assert [await site.members["data"].medium(LBAS[-1]) for site in (sites.a, sites.b)] == ["later", "later"]
+    assert [site.members["data"].stored(LBAS[-1]) for site in (sites.a, sites.b)] == ["later", "later"]
 
 
 async def test_unmap_that_a_resync_interrupts_continues_in_pieces(short_unmaps: None, sites: Sites) -> None:

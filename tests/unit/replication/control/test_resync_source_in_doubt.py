@@ -7,8 +7,8 @@ import pytest
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import NotReady
-from tests.support.group_in_memory import Group, answers_group_proposal
-from tests.support.pair_in_memory import Pair, answers_proposal, is_type, refusal
+from tests.support.two_sites.link import answers_proposal, is_type
+from tests.support.two_sites.pairs import Group, Pair, refusal
 
 
 @pytest.mark.parametrize("lost", ["proposal", "answer"])
@@ -44,7 +44,7 @@ async def test_all_p_vols_of_group_reject_writes_while_resync_is_in_doubt() -> N
     group = Group()
     await group.start()
     await group.suspend()
-    group.wire.cut_at(answers_group_proposal(group), delivered=False)
+    group.wire.cut_at(answers_proposal(group.wire), delivered=False)
     assert await refusal(group.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.NO_VOTE
     for member in group.a.members.values():
         with pytest.raises(NotReady):
@@ -58,14 +58,14 @@ async def test_swap_committed_on_closed_connection_does_not_copy_before_next_han
     await pair.start()
     await pair.arm()
     assert await pair.a.write(0, "alone")
-    pair.b.disk.running.clear()
+    pair.b.state_dir.running.clear()
     swapping = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RESYNC)))
-    await pair.proposed()
+    await pair.until_proposed()
     await pair.quiet()
     pair.wire.cut()
     await pair.quiet()
     await pair.connect()
-    pair.b.disk.running.set()
+    pair.b.state_dir.running.set()
     await swapping
     await pair.quiet()
     assert {pair.a.replica.state, pair.b.replica.state} == {PairState.PSUE}

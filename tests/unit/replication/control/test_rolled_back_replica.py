@@ -9,7 +9,8 @@ from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
-from tests.support.pair_in_memory import Pair, Site, refusal
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.pairs import Pair, refusal
 
 
 async def restored(site: Site, pair: Pair, *, detected_by: str) -> None:
@@ -37,13 +38,13 @@ async def test_rolled_back_s_vol_gets_full_copy(detected_by: str) -> None:
     await pair.start()
     await pair.mirror()
     await restored(pair.b, pair, detected_by=detected_by)
-    assert await pair.b.medium(1) == ""
+    assert pair.b.stored(1) == ""
     assert pair.a.control.status().flags & StatusFlag.PEER_ROLLED_BACK
     assert pair.b.control.status().flags & StatusFlag.ROLLED_BACK
     assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.ROLLED_BACK
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
-    assert await pair.b.medium(1) == "new"
+    assert pair.b.stored(1) == "new"
     assert not pair.a.replica.record.rolled_back and not pair.b.replica.record.rolled_back
     await pair.stop()
 
@@ -61,7 +62,7 @@ async def test_rolled_back_p_vol_rejects_io_until_resynced_from_s_vol(detected_b
     assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.ROLLED_BACK
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
     await pair.until(PairState.PAIR)
-    assert await pair.a.read(1) == "new" == await pair.b.medium(1)
+    assert await pair.a.read(1) == "new" == pair.b.stored(1)
     await pair.stop()
 
 
@@ -72,7 +73,7 @@ async def test_forced_resync_from_rolled_back_replica_is_accepted() -> None:
     await restored(pair.a, pair, detected_by="b")
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.until(PairState.PAIR)
-    assert await pair.a.read(1) == "" == await pair.b.medium(1)
+    assert await pair.a.read(1) == "" == pair.b.stored(1)
     await pair.stop()
 
 

@@ -6,8 +6,8 @@ import re
 import pytest
 
 from storage_model.pair.states import PairState, PairVerb
-from tests.support.pair_in_memory import Pair
-from tests.support.stretched_in_memory import reserve, stretched_pair, write
+from tests.support.two_sites.hosts import reserve, write
+from tests.support.two_sites.pairs import Pair, stretched_pair
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,10 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from tests.support.pair_in_memory import Site, is_type, refusal
-from tests.support.reserving_hosts import (
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Stretched, refusal, stretched_pair
+from tests.support.two_sites.reserving_hosts import (
     CONFLICT,
     GOOD,
     READ,
@@ -21,11 +23,10 @@ from tests.support.reserving_hosts import (
     WRITE,
     Answer,
     Host,
-    check_entries,
-    equal_tables,
+    agreed_reservations,
+    check_reservation_updates,
     host,
 )
-from tests.support.stretched_in_memory import Stretched, stretched_pair
 
 RESERVE, RELEASE = bytes.fromhex("160000000000"), bytes.fromhex("170000000000")
 RESERVE_10, RELEASE_10 = bytes.fromhex("56000000000000000000"), bytes.fromhex("57000000000000000000")
@@ -68,12 +69,12 @@ class Setting:
         for site in sites:
             await site.crash()
         for site in sites:
-            await self.pair.start_one(site)
+            await site.start()
             for each in self.hosts:
                 if each.site is site:
                     each.log_in()
         await self.pair.connect()
-        await self.pair.armed()
+        await self.pair.until_failover_ready()
 
 
 @pytest_asyncio.fixture
@@ -81,7 +82,7 @@ async def at() -> AsyncIterator[Setting]:
     async with stretched_pair() as pair:
         sites = (pair.a, pair.a, pair.b, pair.b)
         yield Setting(pair, [host(site, f"host-{number}", number + 1) for number, site in enumerate(sites)])
-        check_entries(pair)
+        check_reservation_updates(pair)
 
 
 A, A2, B, B2 = range(4)
@@ -108,7 +109,7 @@ async def test_exactly_one_of_two_concurrent_reserves_succeeds(at: Setting) -> N
     answers = await asyncio.gather(execute(at.hosts[A], RESERVE), execute(at.hosts[B], RESERVE))
     assert set(answers) == {GOOD, CONFLICT}
     assert await at.holder() == (A, B)[answers.index(GOOD)]
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 @EITHER
@@ -134,7 +135,7 @@ async def test_reset_at_either_array_releases_reservation(
 async def test_late_release_does_not_affect_later_reserve(at: Setting, mine: int, other: int) -> None:
     """After a reset, a host may reserve the unit again while the peer is still releasing the old reservation."""
     assert await execute(at.hosts[mine], RESERVE) is GOOD
-    before = at.pair.a.reservations.record.scsi2_reserve_update
+    before = at.pair.a.control.reservations.record.scsi2_reserve_update
     assert before is not None
     assert await execute(at.hosts[mine], RESERVE) is GOOD
     for site in (at.pair.a, at.pair.b):
@@ -147,7 +148,7 @@ async def test_late_release_does_not_affect_later_reserve(at: Setting, mine: int
 async def test_reserve_and_registrations_exclude_each_other(at: Setting, mine: int, other: int) -> None:
     assert await execute(at.hosts[mine], RESERVE) is GOOD
     for each in at.hosts:
-        await each.hears()
+        await each.take_unit_attentions()
         assert await each.register() is CONFLICT and await execute(each, READ_KEYS) is CONFLICT, "the holder, too"
     assert await execute(at.hosts[mine], RELEASE) is GOOD
     assert await at.hosts[other].register() is GOOD
@@ -177,7 +178,7 @@ async def test_holder_at_fenced_array_loses_reservation_and_gets_unit_attention(
     at: Setting, mine: int, other: int
 ) -> None:
     """The holder's session survives the partition, but its array loses the tiebreak."""
-    at.pair.registers.reach(at.hosts[other].site)
+    at.pair.witness.set_reachable_from(at.hosts[other].site)
     assert await execute(at.hosts[mine], RESERVE) is GOOD
     at.pair.wire.cut()
 
@@ -185,13 +186,13 @@ async def test_holder_at_fenced_array_loses_reservation_and_gets_unit_attention(
         return await execute(at.hosts[other], RESERVE) is GOOD
 
     await wait_until(reserves, what="the other host's RESERVE")
-    at.pair.registers.reach(at.pair.a, at.pair.b)
+    at.pair.witness.set_reachable_from(at.pair.a, at.pair.b)
     assert await execute(at.hosts[mine], RESERVE) == UNREACHABLE
     await at.pair.connect()
-    await at.pair.armed()
+    await at.pair.until_failover_ready()
     assert await at.hosts[mine].answer(WRITE, bytes(512)) is CONFLICT
     assert await execute(at.hosts[other], RELEASE) is GOOD
-    assert 0x2A03 in await at.hosts[mine].hears()
+    assert 0x2A03 in await at.hosts[mine].take_unit_attentions()
 
 
 @EITHER
@@ -210,7 +211,7 @@ async def test_restart_releases_reservation(at: Setting, mine: int, other: int) 
     at.pair.wire.cut()
     await at.pair.connect()
     await wait_until(lambda: not at.pair.a.replica.group.is_partitioned, what="the end of the tiebreak")
-    await at.pair.armed()
+    await at.pair.until_failover_ready()
     assert await at.holder() == mine
 
 
@@ -237,13 +238,13 @@ async def test_link_loss_during_reserve_leaves_equal_state(
     if logs_out:
         await at.log_out(mine)
     await at.pair.connect()
-    await at.pair.armed()
+    await at.pair.until_failover_ready()
     if logs_out:
-        await wait_until(lambda: at.hosts[A2].let_in and at.hosts[B2].let_in, what="both others are let in")
+        await wait_until(lambda: at.hosts[A2].has_access and at.hosts[B2].has_access, what="both others are let in")
     else:
         assert await execute(at.hosts[mine], RESERVE) is GOOD
         assert await at.holder() == mine
-    equal_tables(at.pair)
+    agreed_reservations(at.pair)
 
 
 async def test_delete_of_reserved_pair_requires_force(at: Setting) -> None:
@@ -251,5 +252,5 @@ async def test_delete_of_reserved_pair_requires_force(at: Setting) -> None:
     assert await refusal(at.pair.a.do(PairVerb.DELETE)) is Refusal.RESERVED
     assert await refusal(at.pair.a.do(PairVerb.DELETE, force=True)) is None
     assert at.pair.a.replica.role is PairRole.SMPL
-    assert 0x2A03 in await at.hosts[B].hears()
+    assert 0x2A03 in await at.hosts[B].take_unit_attentions()
     assert await execute(at.hosts[A], WRITE) is GOOD

@@ -9,12 +9,13 @@ import pytest_asyncio
 
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.scsi.unit.task import TaskOutcome
-from tests.support.pair_in_memory import Site
-from tests.support.reserving_hosts import GOOD, READ, WRITE, Host, check_entries, host
-from tests.support.stretched_in_memory import Stretched, stretched_pair
+from tests.support.two_sites.array import Site, sleep
+from tests.support.two_sites.pairs import Stretched, stretched_pair
+from tests.support.two_sites.reserving_hosts import GOOD, READ, WRITE, Host, check_reservation_updates, host
 
 RESERVE, RELEASE = bytes.fromhex("160000000000"), bytes.fromhex("170000000000")
 LOST = TaskOutcome(ScsiStatus.TASK_ABORTED)
+STREAM_SECONDS = 0.08
 
 
 class Hosts:
@@ -77,26 +78,27 @@ class Hosts:
         for each in gone:
             del self._there[each]
         await site.crash()
-        await self.pair.start_one(site)
+        await site.start()
         for each in gone:
             self._log_in(each)
         await self.pair.connect()
 
     async def cut(self, number: int) -> None:
         """Cut the link briefly. Only the array of host ``number`` reaches the witness, so only it can take over."""
-        self.pair.registers.reach(self.site(number))
+        self.pair.witness.set_reachable_from(self.site(number))
         self.pair.wire.cut()
         for _ in range(1 + number):
             await self.pair.quiet()
-        self.pair.registers.reach(self.pair.a, self.pair.b)
+        self.pair.witness.set_reachable_from(self.pair.a, self.pair.b)
         await self.pair.connect()
 
 
 @pytest_asyncio.fixture
 async def hosts() -> AsyncIterator[Hosts]:
     async with stretched_pair() as pair:
+        vars(pair).update(quiet=lambda: sleep(STREAM_SECONDS))  # the hosts never let the loop go idle
         yield Hosts(pair)
-        check_entries(pair)
+        check_reservation_updates(pair)
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -15,8 +15,9 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import MediumFailure
 from target.scsi.unit.block_range_lock import BlockRange
-from tests.support.group_in_memory import Group
-from tests.support.pair_in_memory import Pair, Site, is_type, refusal
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Group, Pair, refusal
 
 
 @pytest.fixture
@@ -76,7 +77,7 @@ async def test_s_vol_rejects_writes_until_in_doubt_swap_commits(pair: Pair, cras
     await pair.connect()
     await pair.until(PairState.PAIR)
     assert b.replica.role is PairRole.P_VOL and not doubts(b) and not a.replica.is_in_doubt
-    assert await b.write(1, "as the P-VOL") and await a.medium(900) == ""
+    assert await b.write(1, "as the P-VOL") and a.stored(900) == ""
 
 
 @pytest.mark.parametrize("crashed", [False, True])
@@ -95,17 +96,17 @@ async def test_s_vols_of_group_reject_writes_until_in_doubt_swap_commits(group: 
 
 async def test_doubt_is_durable_before_swap_request_is_sent(pair: Pair, group: Group) -> None:
     pair.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
-    pair.b.disk.running.clear()
+    pair.b.state_dir.running.clear()
     request = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RESYNC)))
     await pair.quiet()
     assert pair.wire.up, "nothing was sent"
-    pair.b.disk.running.set()
+    pair.b.state_dir.running.set()
     assert await request is Refusal.NO_VOTE
     assert pair.b.disk.record.swap_in_doubt
-    before = len(group.b.transactions)
+    before = len(group.b.state_dir.transactions)
     group.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
     assert await refusal(group.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
-    (saved,) = [each for each in group.b.transactions[before:] if any(r.swap_in_doubt for r in each.values())]
+    (saved,) = [each for each in group.b.state_dir.transactions[before:] if any(r.swap_in_doubt for r in each.values())]
     assert all(record.swap_in_doubt for record in saved.values()) and len(saved) == 3, "in one transaction"
 
 
@@ -183,10 +184,10 @@ async def test_rejection_that_arrives_after_timeout_makes_s_vol_writable(pair: P
     held, writing = await start_blocked_write(pair, a)
     request = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))
     await pair.quiet()
-    b.impatient.set()
+    b.times_out.set()
     assert await request is Refusal.NO_VOTE
     assert not await is_open(b), "A may vote for it yet"
-    a.impatient.set()
+    a.times_out.set()
     await pair.quiet()
     assert await is_open(b) and not doubts(b), "A timed out before its vote"
     a.replica.range_lock.release(held)
@@ -203,9 +204,9 @@ async def test_rejection_keeps_s_vol_read_only_while_another_request_is_pending(
         writing = asyncio.create_task(a.write(6, "at A"))
         await pair.quiet()
     assert await refused is Refusal.EPOCH_CHANGED
-    b.impatient.set()
+    b.times_out.set()
     assert await waiting is Refusal.NO_VOTE
-    b.impatient.clear()
+    b.times_out.clear()
     assert not await is_open(b)
     a.replica.range_lock.release(held)
     assert await writing
@@ -225,16 +226,16 @@ async def test_a_vote_that_could_not_be_saved_leaves_no_doubt() -> None:
     await pair.until(PairState.PSUS)
     pair.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
     assert await refusal(b.claim()) is Refusal.NO_VOTE
-    a.disk.running.clear()
+    a.state_dir.running.clear()
     claiming = asyncio.create_task(a.claim())
     await pair.quiet()  # the claim waits for the disk
     await pair.connect()
     assert not b.replica.record.is_s_vol_writable
-    a.disk.fails = MediumFailure("the metadata cannot be written")
-    a.disk.running.set()
+    a.state_dir.error = MediumFailure("the metadata cannot be written")
+    a.state_dir.running.set()
     with pytest.raises(MediumFailure):
         await claiming
-    a.disk.fails = None
+    a.state_dir.error = None
     await pair.quiet()
     assert b.replica.record.is_s_vol_writable and not a.replica.is_in_doubt
     await pair.stop()
@@ -242,12 +243,12 @@ async def test_a_vote_that_could_not_be_saved_leaves_no_doubt() -> None:
 
 async def test_swap_request_is_rejected_if_epoch_has_changed(pair: Pair) -> None:
     a, b = pair.a, pair.b
-    a.disk.running.clear()
+    a.state_dir.running.clear()
     resyncing = asyncio.create_task(refusal(a.do(PairVerb.RESYNC)))
     await pair.quiet()
     swapping = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))
     await pair.quiet()
-    a.disk.running.set()
+    a.state_dir.running.set()
     assert await resyncing is None
     assert await swapping is Refusal.EPOCH_CHANGED
     await pair.until(PairState.PAIR)
@@ -257,8 +258,8 @@ async def test_swap_request_is_rejected_if_epoch_has_changed(pair: Pair) -> None
 async def test_request_is_not_sent_if_doubt_cannot_be_saved(pair: Pair) -> None:
     b = pair.b
     pair.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
-    b.disk.fails = MediumFailure("the metadata cannot be written")
+    b.state_dir.error = MediumFailure("the metadata cannot be written")
     with pytest.raises(MediumFailure):
         await b.do(PairVerb.SWAP_RESYNC)
-    b.disk.fails = None
+    b.state_dir.error = None
     assert pair.wire.up and await is_open(b)

@@ -14,7 +14,8 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import InTransition, NotReady, ReplicationRefused
 from target.replication.link.interface import LinkDown
-from tests.support.pair_in_memory import Pair, is_type, refusal
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Pair, refusal
 
 
 @pytest.fixture
@@ -63,7 +64,7 @@ async def test_link_lost_anywhere_in_a_resync_loses_no_acknowledged_write(
         assert await p_vol.read(201) == latest
     if p_vol.replica.state is PairState.PAIR:
         for lba in (1, 2, 200, 201, 400):
-            assert await pair.a.medium(lba) == await pair.b.medium(lba)
+            assert pair.a.stored(lba) == pair.b.stored(lba)
 
 
 async def test_new_owner_never_reads_stale_data(pair: Pair) -> None:
@@ -112,8 +113,8 @@ async def test_p_vol_writes_standalone_after_completed_swap_at_fence_level_never
     assert await pair.b.write(8, "after the restart")
     await pair.connect()
     await pair.recover()
-    assert await pair.a.medium(7) == "by B, alone"
-    assert await pair.a.medium(8) == "after the restart"
+    assert pair.a.stored(7) == "by B, alone"
+    assert pair.a.stored(8) == "after the restart"
 
 
 async def test_writable_s_vol_rejects_writes_while_swap_is_in_doubt(pair: Pair) -> None:
@@ -163,17 +164,17 @@ async def test_write_waiting_for_range_lock_makes_swap_fail_as_both_written(pair
 
 async def test_write_blocked_during_role_swap_is_rejected(pair: Pair) -> None:
     await pair.arm()
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     claiming = asyncio.create_task(refusal(pair.b.claim()))
     await pair.quiet()
     frozen = asyncio.create_task(pair.a.write(0, "too late"))
     await pair.quiet()
     assert not frozen.done()
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     assert await claiming is None
     with pytest.raises(CheckCondition):
         await frozen
-    assert await pair.a.medium(0) == await pair.b.medium(0) == ""
+    assert pair.a.stored(0) == pair.b.stored(0) == ""
 
 
 async def test_blocked_write_is_aborted_if_another_local_host_becomes_owner(pair: Pair) -> None:
@@ -182,29 +183,29 @@ async def test_blocked_write_is_aborted_if_another_local_host_becomes_owner(pair
     await pair.until(PairState.PAIR)
     await pair.a.do(PairVerb.SPLIT)
     await pair.quiet()
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     claiming = asyncio.create_task(refusal(pair.a.claim("two")))
     await pair.quiet()
     frozen = asyncio.create_task(pair.a.write(0, "too late", host="one"))
     await pair.quiet()
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     assert await claiming is None
     with pytest.raises(CheckCondition) as error:
         await frozen
     assert error.value.sense_key == 0xB
-    assert await pair.a.medium(0) == ""
+    assert pair.a.stored(0) == ""
 
 
 async def test_write_blocked_by_failed_split_resumes(pair: Pair) -> None:
     await pair.mirror()
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     splitting = asyncio.create_task(refusal(pair.a.do(PairVerb.SPLIT)))
     await pair.quiet()
     frozen = asyncio.create_task(pair.a.write(0, "waited"))
     await pair.quiet()
     assert not frozen.done()
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     assert await splitting is Refusal.NO_VOTE
     assert await frozen
     await pair.connect()
@@ -220,12 +221,12 @@ async def test_in_flight_writes_complete_before_split_is_proposed(pair: Pair) ->
     writing = asyncio.create_task(pair.a.write(0, "under way"))
     await pair.quiet()
     splitting = asyncio.create_task(refusal(pair.a.do(PairVerb.SPLIT)))
-    before = len(pair.wire.carried)
+    before = len(pair.wire.delivered)
     await pair.quiet()
-    assert len(pair.wire.carried) == before
+    assert len(pair.wire.delivered) == before
     pair.b.disk.volume.release("write")
     assert await writing and await splitting is None
-    assert await pair.b.medium(0) == "under way"
+    assert pair.b.stored(0) == "under way"
 
 
 async def test_write_from_lost_connection_is_not_applied_in_later_epoch(pair: Pair) -> None:
@@ -245,7 +246,7 @@ async def test_write_from_lost_connection_is_not_applied_in_later_epoch(pair: Pa
     await pair.quiet()
     assert await pair.b.write(0, "new")
     await pair.until(PairState.PAIR)
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "new"
+    assert pair.a.stored(0) == pair.b.stored(0) == "new"
 
 
 async def test_forced_delete_waits_for_write_of_fetched_region(pair: Pair) -> None:
@@ -268,16 +269,16 @@ async def test_flush_during_split_waits_for_commit() -> None:
     pair = Pair(FenceLevel.DATA)
     await pair.start()
     await pair.mirror()
-    pair.b.disk.running.clear()
+    pair.b.state_dir.running.clear()
     splitting = asyncio.create_task(refusal(pair.a.do(PairVerb.SPLIT)))
     await pair.quiet()
-    pair.a.disk.running.clear()
-    pair.b.disk.running.set()
+    pair.a.state_dir.running.clear()
+    pair.b.state_dir.running.set()
     await pair.quiet()
     assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PAIR, PairState.PSUS)  # B has the later epoch
     flushing = asyncio.create_task(pair.a.volume.flush())
     await pair.quiet()
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     assert await splitting is None
     await flushing
     assert pair.a.replica.state is PairState.PSUS
@@ -289,9 +290,9 @@ async def test_write_rejected_by_s_vol_suspends_pair_and_is_resynced(pair: Pair)
     await pair.b.replica.suspend("for a reason of its own")
     assert await pair.a.write(0, "alone")
     assert pair.a.replica.state is PairState.PSUE
-    assert await pair.b.medium(0) == ""
+    assert pair.b.stored(0) == ""
     await pair.recover()
-    assert await pair.b.medium(0) == "alone"
+    assert pair.b.stored(0) == "alone"
 
 
 async def test_copy_does_not_overwrite_concurrent_write_with_old_data(pair: Pair) -> None:
@@ -304,7 +305,7 @@ async def test_copy_does_not_overwrite_concurrent_write_with_old_data(pair: Pair
     pair.a.disk.volume.release("read")
     assert await writing
     await pair.until(PairState.PAIR)
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "written meanwhile"
+    assert pair.a.stored(0) == pair.b.stored(0) == "written meanwhile"
 
 
 @pytest.mark.parametrize("fence", FenceLevel)
@@ -341,7 +342,7 @@ async def test_write_blocked_by_fence_level_is_retryable_during_grace_period(
     for now[0] in (100.0, 119.9):
         with pytest.raises(InTransition):
             await pair.a.write(0, "alone")
-    assert await pair.a.medium(1) == "" and await pair.a.read(1) == "", "reads must still succeed"
+    assert pair.a.stored(1) == "" and await pair.a.read(1) == "", "reads must still succeed"
     now[0] = 120.0
     with pytest.raises(ReplicationRefused):
         await pair.a.write(0, "alone")
@@ -352,9 +353,9 @@ async def test_s_vol_rejects_write_frame_with_wrong_payload_length(pair: Pair) -
     await pair.mirror()
     epoch = pair.a.replica.record.committed.epoch
     frame = Frame(FrameType.WRITE, 20, 0, epoch, 0, 512, payload=b"x" * 1024)
-    reply = await pair.a.end.request(frame)
+    reply = await pair.a.array.link.request(frame)
     assert reply.flags != 0
-    assert await pair.b.medium(0) == ""
+    assert pair.b.stored(0) == ""
 
 
 async def test_request_with_wrong_array_serial_drops_link(pair: Pair) -> None:
@@ -362,7 +363,7 @@ async def test_request_with_wrong_array_serial_drops_link(pair: Pair) -> None:
     frame = Frame(FrameType.REQUEST, 10)
     frame.payload = PairRequest(PairVerb.RESYNC, pair.a.serial, claim=pair.a.nexus()).encode().encode()
     with pytest.raises(LinkDown):
-        await pair.b.end.request(frame)
+        await pair.b.array.link.request(frame)
     assert len(pair.wire.errors) == 1
     pair.wire.errors.clear()
     await pair.quiet()
@@ -401,7 +402,7 @@ async def test_release_during_copy_arms_pair_once_copy_completes(pair: Pair) -> 
     assert (values[epoch + 1].state, values[epoch + 1].should_arm) == (PairState.COPY, True)
     assert pair.a.owner is None
     for lba in lbas:
-        assert await pair.b.medium(lba) == "by A"
+        assert pair.b.stored(lba) == "by A"
 
 
 async def test_split_committed_after_link_loss_leaves_s_vol_without_dirty_regions(pair: Pair) -> None:
@@ -426,12 +427,12 @@ async def test_split_committed_after_link_loss_leaves_s_vol_without_dirty_region
 
 async def test_commit_during_link_loss_ends_in_psue(pair: Pair) -> None:
     await pair.arm()
-    pair.b.disk.running.clear()
+    pair.b.state_dir.running.clear()
     claiming = asyncio.create_task(refusal(pair.b.claim()))
     await pair.quiet()
     pair.wire.cut()
     await pair.quiet()
-    pair.b.disk.running.set()
+    pair.b.state_dir.running.set()
     assert await claiming is Refusal.NO_VOTE
     await pair.quiet()
     assert pair.b.replica.state is PairState.PSUE
@@ -447,11 +448,11 @@ async def test_forced_delete_that_times_out_still_completes(pair: Pair, at: str)
     pair.wire.cut()
     await pair.quiet()
     site = {"a": pair.a, "b": pair.b}[at]
-    site.disk.running.clear()
+    site.state_dir.running.clear()
     deleting = asyncio.create_task(refusal(site.do(PairVerb.DELETE, force=True)))
     await pair.quiet()
-    site.impatient.set()
+    site.times_out.set()
     assert await deleting is Refusal.NO_VOTE
-    site.disk.running.set()
+    site.state_dir.running.set()
     await pair.quiet()
     assert site.replica.state is PairState.SMPL and site.disk.record == site.replica.record

@@ -9,8 +9,9 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
-from tests.support.pair_in_memory import BLOCK, Site
-from tests.support.stretched_in_memory import Registers, Stretched, execute
+from tests.support.two_sites.array import BLOCK, Site
+from tests.support.two_sites.hosts import execute
+from tests.support.two_sites.pairs import Stretched
 
 WRITE_ATOMIC, READ = "9c00 0000000000000008 0000 0002 0000", "2800 00000008 00 0002 00"
 DATA = b"n" * 2 * BLOCK
@@ -18,7 +19,7 @@ DATA = b"n" * 2 * BLOCK
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Stretched]:
-    pair = Stretched(Registers())
+    pair = Stretched()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, has_atomic_writes=True)
     await pair.start()
@@ -59,7 +60,7 @@ async def test_atomic_write_of_a_standalone_array_is_resynced(pair: Stretched) -
     await pair.a.crash()
     await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover")
     assert (await execute(pair.b, WRITE_ATOMIC, DATA)).status is ScsiStatus.GOOD
-    await pair.start_one(pair.a)
+    await pair.a.start()
     await pair.connect()
-    await pair.armed()
+    await pair.until_failover_ready()
     assert await pair.a.disk.volume.read(8 * BLOCK, len(DATA)) == DATA

@@ -14,7 +14,9 @@ from target.replication.replica import throttle
 from target.replication.replica.throttle import CopyProgress
 from target.replication.resync import copy_task
 from tests.support.fake_disk import FakeDisk
-from tests.support.pair_in_memory import BLOCK, REGIONS, Site, VolatilePair, is_type
+from tests.support.two_sites.array import BLOCK, REGIONS, Site
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Pair
 
 SIZE = REGIONS * REGION_BYTES
 SCATTERED = (0, 3 * REGION_BYTES + BLOCK_BYTES, 3 * REGION_BYTES + 9 * BLOCK_BYTES, SIZE - BLOCK_BYTES)
@@ -44,11 +46,11 @@ class PhantomDisk(FakeDisk):
         return [(start, await self.read(start, end - start)) for start, end in extents]
 
 
-class CrashedPair(VolatilePair):
+class CrashedPair(Pair):
     """A pair with its P-VOL at A, which crashes while every region is dirty. ``good`` is the source of the resync."""
 
     def __init__(self, good: Side) -> None:
-        super().__init__()
+        super().__init__(quorum=False)
         self.good = good
         self.source, self.target = (self.a, self.b) if good is Side.P_VOL else (self.b, self.a)
 
@@ -72,7 +74,7 @@ class CrashedPair(VolatilePair):
         await self.connect()
 
     async def begin_resync(self) -> None:
-        self.wire.carried.clear()
+        self.wire.delivered.clear()
         await self.a.do(PairVerb.RECOVER, good_side=self.good)
         await self.quiet()
 
@@ -80,8 +82,8 @@ class CrashedPair(VolatilePair):
         """Wait for PAIR, and check that both disks durably have the data of the source."""
         await self.quiet()
         await self.until(PairState.PAIR)
-        expected = self.volumes[self.source.name].contents()
-        for volume in self.volumes.values():
+        expected = self.source.disk.volume.contents()
+        for volume in (self.a.disk.volume, self.b.disk.volume):
             volume.power_cut()
             assert volume.contents() == expected
         assert self.a.replica.copy.progress is not None
@@ -122,7 +124,7 @@ async def test_only_differing_blocks_and_checksums_cross_the_link(
     progress = await pair.resync()
     digest_bytes = (REGIONS + 3 * REGION_BYTES // BLOCK_BYTES) * DIGEST_BYTES
     assert (copied_bytes(progress), progress.digest_bytes) == (len(SCATTERED) * BLOCK_BYTES, digest_bytes)
-    assert sum(len(frame.payload) for frame in pair.wire.carried) < 1.2 * len(SCATTERED) * BLOCK_BYTES
+    assert sum(len(frame.payload) for frame in pair.wire.delivered) < 1.2 * len(SCATTERED) * BLOCK_BYTES
     assert "copy ended: copied 3 regions" in caplog.text
     assert f"compared {SIZE} bytes by {digest_bytes} bytes of checksums" in caplog.text
 
@@ -158,7 +160,7 @@ async def test_chunk_limit_holds_if_regions_suddenly_differ_entirely(
     await pair.begin_resync()
     await pair.quiet()
     assert copied_bytes(await pair.end_resync()) == len(differing) * BLOCK_BYTES
-    assert max(len(frame.payload) for frame in pair.wire.carried) == REGION_BYTES
+    assert max(len(frame.payload) for frame in pair.wire.delivered) == REGION_BYTES
 
 
 async def test_rate_limit_counts_only_bytes_on_the_link(pair: CrashedPair) -> None:
@@ -175,7 +177,7 @@ async def test_rate_limit_counts_only_bytes_on_the_link(pair: CrashedPair) -> No
 
 async def test_equal_data_stays_dirty_until_both_disks_are_flushed(pair: CrashedPair) -> None:
     await pair.crash()
-    source = pair.volumes[pair.source.name]
+    source = pair.site(pair.source.name).disk.volume
     resume = pair.hold_copy()
     await pair.begin_resync()
     if pair.good is Side.S_VOL:
@@ -191,7 +193,7 @@ async def test_equal_data_stays_dirty_until_both_disks_are_flushed(pair: Crashed
 
 async def test_target_is_flushed_before_it_is_compared(pair: CrashedPair) -> None:
     await pair.crash()
-    target = pair.volumes[pair.target.name]
+    target = pair.site(pair.target.name).disk.volume
     target.hold("flush")
     await pair.begin_resync()
     assert len(pair.a.replica.dirty) == REGIONS
@@ -209,7 +211,7 @@ async def test_host_write_waits_for_the_comparison_of_its_region(pair: CrashedPa
     pair.b.disk.volume.release("read")
     assert await write
     await pair.end_resync()
-    assert await pair.b.medium(1) == "racing"
+    assert pair.b.stored(1) == "racing"
 
 
 @pytest.mark.parametrize("delivered", [False, True])
@@ -270,7 +272,7 @@ async def test_block_that_neither_replica_can_read_is_not_equal(pair: CrashedPai
 @pytest.mark.parametrize("good", [Side.P_VOL, Side.S_VOL])
 async def test_data_that_only_the_page_cache_of_the_target_has_is_copied(good: Side) -> None:
     pair = CrashedPair(good)
-    pair.volumes[pair.target.name] = pair.target.disk.volume = target = PhantomDisk()
+    pair.site(pair.target.name).disk.volume = pair.target.disk.volume = target = PhantomDisk()
     await pair.fill()
     await pair.crash()
     target.phantoms = dict.fromkeys(SCATTERED, NEW)  # the crash came before the failed flush was recorded

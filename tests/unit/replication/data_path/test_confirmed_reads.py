@@ -1,7 +1,6 @@
 """Reads of a stretched pair complete after the peer confirms them, or at once under a lease."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 
@@ -14,12 +13,13 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import Buffer
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.runtime.completion import Completion
-from tests.support.pair_in_memory import BLOCK, Site, block
-from tests.support.stretched_in_memory import Registers, Stretched, execute
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.hosts import execute
+from tests.support.two_sites.pairs import Stretched
 
 
 async def _started(*, leased: bool) -> Stretched:
-    pair = Stretched(Registers())
+    pair = Stretched()
     for site in (pair.a, pair.b):
         site.disk.volume.enable_fast_path()
         site.identity = replace(site.identity, uses_leases=leased)
@@ -94,7 +94,7 @@ async def test_read_does_not_overlap_write_in_flight_at_p_vol(pair: Stretched) -
 @pytest.mark.parametrize("name", ["a", "b"])
 async def test_unconfirmed_read_is_repeated_after_takeover(pair: Stretched, name: str) -> None:
     site = getattr(pair, name)
-    pair.registers.reach(site)
+    pair.witness.set_reachable_from(site)
     pair.wire.cut_at(lambda frame: frame.type is FrameType.CONFIRM, delivered=False)
     reading = asyncio.create_task(text(submit_read(site, 1)))
     assert await asyncio.wait_for(reading, 10) == "old"
@@ -118,7 +118,7 @@ async def test_read_under_lease_needs_no_confirm_frame(leased: Stretched) -> Non
 
 class Clock:
     def __init__(self) -> None:
-        self.now, self.calls = time.monotonic(), 0
+        self.now, self.calls = asyncio.get_running_loop().time(), 0
 
     def __call__(self) -> float:
         self.calls += 1
@@ -128,10 +128,10 @@ class Clock:
 async def test_takeover_waits_until_granted_lease_expires(leased: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
     heartbeat, clock = leased.a.replica.peer.heartbeat, Clock()
     monkeypatch.setattr(heartbeat, "_clock", clock)
-    leased.registers.reach(leased.a)
+    leased.witness.set_reachable_from(leased.a)
     leased.wire.cut()
     await wait_until(lambda: clock.calls > 100, what="the time at which A would contact the witness")
-    assert not leased.registers.names
+    assert not leased.witness.registers
     clock.now += LEASE_GRANT_SECONDS
     await wait_until(lambda: leased.a.replica.state is PairState.PSUE, what="the takeover by A")
 

@@ -10,7 +10,8 @@ from storage_model.pair.extents import MAX_EXTENTS, count_bytes, cover_extents
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.pair_json import pair_as_json
-from tests.support.pair_in_memory import REGIONS, Pair, Site
+from tests.support.two_sites.array import REGIONS, Site
+from tests.support.two_sites.pairs import Pair
 
 
 @pytest.fixture

@@ -15,14 +15,15 @@ from storage_model.volume import InTransition, MediumFailure, NotStarted, SpaceE
 from target.replication.link.inflight_limit import InflightLimit
 from target.runtime.completion import Completion
 from target.scsi.unit.task import ScsiTask
-from tests.support.pair_in_memory import BLOCK, block
 from tests.support.plain_write import execute_batched, submit_write
-from tests.support.stretched_in_memory import Registers, Stretched, execute
+from tests.support.two_sites.array import BLOCK, block
+from tests.support.two_sites.hosts import execute, read
+from tests.support.two_sites.pairs import Stretched
 
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Stretched]:
-    pair = Stretched(Registers())
+    pair = Stretched()
     for site in (pair.a, pair.b):
         site.disk.volume.enable_fast_path()
     await pair.start()
@@ -157,9 +158,11 @@ async def test_link_loss_at_any_frame_loses_no_acknowledged_write(
     pair.wire.cut_at(lambda frame: frame.type is kind, delivered=delivered)
     (outcome,) = await outcomes(write(pair, 1, "new"))
     assert outcome == 1 or isinstance(outcome, InTransition)
-    await pair.wire.connect()
+    await pair.connect()
+    reads = await asyncio.gather(read(pair.a, 1), read(pair.b, 1))  # during the tiebreak, the state is still PAIR
+    await wait_until(lambda: not any(each.group.is_partitioned for each in pair.replicas), what="the tiebreak's end")
     await pair.until(PairState.PAIR)
-    assert len(texts(pair, 1)) == 1
+    assert len(texts(pair, 1)) == 1 and set(reads) - {None} <= texts(pair, 1)
     assert outcome != 1 or texts(pair, 1) == {"new"}
 
 
@@ -177,15 +180,15 @@ async def test_write_that_outlives_its_connection_is_replicated_with_its_data(pa
     held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
     written = write(pair, 1, "late")
     await pair.quiet()
-    pair.registers.reach()
+    pair.witness.set_reachable_from()
     pair.wire.cut()
     assert [type(outcome) for outcome in await outcomes(written)] == [InTransition]
     await pair.connect()
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     pair.a.replica.range_lock.release(held)
     await pair.until(PairState.PAIR)
     assert texts(pair, 1) == {"late"}
-    assert FrameType.FORWARDED not in [frame.type for frame in pair.wire.carried]
+    assert FrameType.FORWARDED not in [frame.type for frame in pair.wire.delivered]
 
 
 async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: Stretched) -> None:
@@ -288,7 +291,7 @@ def test_malformed_forwarded_writes_payload_is_rejected() -> None:
 
 @pytest.mark.parametrize("payload", [b"", *(BatchPart(*each).encode() for each in ((9, 0, 1), (2, 1, 1), (2, 0, 0)))])
 async def test_forwarded_frame_that_refers_to_no_kept_write_is_rejected(pair: Stretched, payload: bytes) -> None:
-    with pair.wire.slow_from(pair.b):
+    with pair.wire.delay_frames_from(pair.b.name):
         written = write(pair, 1, "second batch")
         frame = pair.a.replica.make_frame(FrameType.FORWARDED, payload=payload)
         assert (await pair.b.control.pair.s_vol.receive(frame)).flags == Answer.MEDIUM_FAILURE

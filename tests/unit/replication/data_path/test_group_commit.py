@@ -9,7 +9,8 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
 from storage_model.volume import MediumFailure
 from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES
-from tests.support.pair_in_memory import BLOCK, Pair, block
+from tests.support.two_sites.array import BLOCK, block
+from tests.support.two_sites.pairs import Pair
 
 
 @pytest.fixture

@@ -14,8 +14,10 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_in_memory import BLOCK, Pair, Site, answers_proposal, is_type, refusal
-from tests.support.reserving_hosts import READ, WRITE, host
+from tests.support.two_sites.array import BLOCK, Site
+from tests.support.two_sites.link import answers_proposal, is_type
+from tests.support.two_sites.pairs import Pair, refusal
+from tests.support.two_sites.reserving_hosts import READ, WRITE, host
 
 Step = Callable[[Pair], Awaitable[object]]
 
@@ -161,7 +163,7 @@ async def pairs() -> AsyncIterator[Callable[[FenceLevel, bool], Awaitable[Pair]]
 async def answers(site: Site) -> tuple[object, ...]:
     """Return the results of READ, WRITE and TEST UNIT READY for a host without pending unit attentions."""
     client = host(site, "asker", 0)
-    await client.hears()
+    await client.take_unit_attentions()
     found = [
         await client.answer(READ),
         await client.answer(WRITE, bytes(BLOCK)),
@@ -203,13 +205,13 @@ async def test_unit_stays_ready_during_role_swap(pairs: Callable[[FenceLevel, bo
     pair = await pairs(FenceLevel.NEVER, True)
     await pair.arm()
     client = host(pair.a, "asker", 0)
-    pair.a.disk.running.clear()
+    pair.a.state_dir.running.clear()
     swap = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
     await pair.quiet()
     assert pair.a.replica.record.is_role_in_doubt or pair.a.replica.host_gate.close_count
     polling = asyncio.create_task(client.answer(bytes(6)))
     await pair.quiet()
-    pair.a.disk.running.set()
+    pair.a.state_dir.running.set()
     await swap
     await pair.until(PairState.PAIR)
     assert await polling is ScsiStatus.GOOD

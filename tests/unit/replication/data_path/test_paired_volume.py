@@ -14,8 +14,10 @@ from storage_model.volume import FileRange, MediumFailure
 from target.replication.data_path import s_vol
 from target.replication.link.interface import LinkDown
 from tests.support.fake_disk import Call
-from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, block, is_type
 from tests.support.plain_write import submit_write
+from tests.support.two_sites.array import BLOCK, REGIONS, block
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Pair
 
 
 @pytest.fixture

@@ -11,8 +11,9 @@ from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import Buffer, InTransition, MediumFailure, NotStarted
 from tests.support.fake_disk import FakeDisk
-from tests.support.pair_in_memory import BLOCK, Site, block
-from tests.support.stretched_in_memory import Registers, Stretched, write
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.hosts import write
+from tests.support.two_sites.pairs import Stretched
 
 
 class ColdDisk(FakeDisk):
@@ -39,7 +40,7 @@ class ColdDisk(FakeDisk):
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Stretched]:
-    pair = Stretched(Registers())
+    pair = Stretched()
     for site in (pair.a, pair.b):
         site.disk.volume = ColdDisk(site.disk.volume.size_bytes)
     await pair.start()
@@ -64,7 +65,7 @@ def complete_disk_read(site: Site, result: Sequence[bytes] | Exception | None = 
 
 
 def count_confirms(pair: Stretched) -> int:
-    return sum(frame.type is FrameType.CONFIRM for frame in pair.wire.carried)
+    return sum(frame.type is FrameType.CONFIRM for frame in pair.wire.delivered)
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
@@ -90,7 +91,7 @@ async def test_write_to_p_vol_waits_for_an_overlapping_disk_read(pair: Stretched
 
 async def test_data_from_before_a_takeover_is_read_again(pair: Stretched) -> None:
     reading = submit(pair.b, 0, 1)
-    pair.registers.reach(pair.b)
+    pair.witness.set_reachable_from(pair.b)
     pair.wire.cut()
     assert await write(pair.b, 1, "new") and pair.b.replica.state is PairState.PSUE
     complete_disk_read(pair.b, [block("one")])

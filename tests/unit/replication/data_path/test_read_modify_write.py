@@ -12,8 +12,9 @@ import pytest
 
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
-from tests.support.pair_in_memory import Pair, block
-from tests.support.reserving_hosts import GOOD, READ, WRITE, Host, host
+from tests.support.two_sites.array import block
+from tests.support.two_sites.pairs import Pair
+from tests.support.two_sites.reserving_hosts import GOOD, READ, WRITE, Host, host
 
 MISCOMPARE, PROTECTED, ABORTED, NOT_READY = (0xE, 0x1D00), (7, 0x2700), (0xB, 0x0000), (2, 0x0400)
 COMPARE_AND_WRITE = bytes((0x89, 0)) + bytes(11) + b"\x01"
@@ -52,7 +53,7 @@ async def test_concurrent_compare_and_writes_have_one_winner_and_equal_replicas(
         answers = await asyncio.gather(*(each.answer(COMPARE_AND_WRITE, data) for each in (first, second) * 3))
         assert sorted(answers, key=str) == sorted([GOOD] + [MISCOMPARE] * 5, key=str)
         value += 1
-    assert await pair.a.medium(0) == await pair.b.medium(0) == str(value)
+    assert pair.a.stored(0) == pair.b.stored(0) == str(value)
 
 
 async def test_chained_compare_and_writes_are_mirrored_in_order(pair: Pair) -> None:
@@ -60,11 +61,11 @@ async def test_chained_compare_and_writes_are_mirrored_in_order(pair: Pair) -> N
     first, second, _ = await hosts(pair)
     chain = [first.answer(COMPARE_AND_WRITE, swap(str(n), str(n + 1))) for n in range(5)]
     answers = await asyncio.gather(*chain, second.answer(WRITE, block("last")))
-    written = [bytes(frame.payload)[:1] for frame in pair.wire.carried if frame.type is FrameType.WRITE]
+    written = [bytes(frame.payload)[:1] for frame in pair.wire.delivered if frame.type is FrameType.WRITE]
     assert [answer for answer in answers if answer is not GOOD] in ([], [MISCOMPARE] * answers.count(MISCOMPARE))
     numbers = [text for text in written if text.isdigit()]
     assert numbers == sorted(numbers)
-    assert await pair.a.medium(0) == await pair.b.medium(0)
+    assert pair.a.stored(0) == pair.b.stored(0)
 
 
 async def test_concurrent_orwrites_set_all_bits_at_both_replicas(pair: Pair) -> None:
@@ -108,7 +109,7 @@ async def test_read_modify_write_is_aborted_if_p_vol_swaps_away_and_back(pair: P
             assert await other_site.answer(WRITE, block(text)) is GOOD
     pair.a.disk.volume.release("read")
     assert await slow == ABORTED
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "b"
+    assert pair.a.stored(0) == pair.b.stored(0) == "b"
     assert await first.answer(READ) is GOOD
 
 
@@ -144,7 +145,7 @@ async def test_queued_command_of_former_owner_is_aborted(cdb: bytes, data: bytes
             await pair.quiet()
     pair.a.disk.volume.release("read")
     assert (await first, await late) == (ABORTED, ABORTED)
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "0"
+    assert pair.a.stored(0) == pair.b.stored(0) == "0"
     assert await latter.answer(WRITE, block("mine")) is GOOD
     await pair.stop()
 
@@ -160,4 +161,4 @@ async def test_swap_between_compare_and_write_fails_the_command(pair: Pair) -> N
     await pair.until(PairState.PAIR)
     pair.a.disk.volume.release("read")
     assert await slow in (ABORTED, PROTECTED, NOT_READY)
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "0"
+    assert pair.a.stored(0) == pair.b.stored(0) == "0"

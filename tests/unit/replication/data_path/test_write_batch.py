@@ -13,8 +13,9 @@ from storage_model.volume import MediumFailure
 from target.replication.data_path.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, describe_mirror_failure
 from target.replication.link.interface import LinkDown
 from target.runtime.completion import Completion
-from tests.support.pair_in_memory import BLOCK, Pair, block
 from tests.support.plain_write import submit_write
+from tests.support.two_sites.array import BLOCK, block
+from tests.support.two_sites.pairs import Pair
 
 
 @pytest.fixture

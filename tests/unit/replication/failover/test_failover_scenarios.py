@@ -8,8 +8,9 @@ import pytest
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition
 from tests.support.pages import page
-from tests.support.pair_in_memory import Site, block
-from tests.support.stretched_in_memory import Stretched, execute, read, sleep, stretched_pair
+from tests.support.two_sites.array import Site, block, sleep
+from tests.support.two_sites.hosts import execute, read
+from tests.support.two_sites.pairs import Stretched, stretched_pair
 
 _RETRY_SECONDS = 1.0
 ROWS = page("target/docs/active-active.md").table("events, in order", "array that serves hosts")
@@ -28,8 +29,8 @@ class _Scenario:
         self.up[component] = event.endswith("returns")
         if component in self._sites:
             site = self._sites[component]
-            await (self._pair.start_one(site) if self.up[component] else site.crash())
-        self._pair.registers.reach(*(self._sites.values() if self.up["the witness"] else ()))
+            await (site.start() if self.up[component] else site.crash())
+        self._pair.witness.set_reachable_from(*(self._sites.values() if self.up["the witness"] else ()))
         connects = self.up["A"] and self.up["B"] and self.up["the link"]
         if connects and not self._pair.wire.up:
             await self._pair.connect()
@@ -41,7 +42,7 @@ class _Scenario:
         """Wait for arbiter selection if the link is up; otherwise for the tiebreak, which may time out."""
         sites = [site for name, site in self._sites.items() if self.up[name]]
         if self._pair.wire.up:
-            await (self._pair.armed() if self.up["the witness"] else self._pair.without_witness())
+            await (self._pair.until_failover_ready() if self.up["the witness"] else self._pair.until_p_vol_is_arbiter())
             return
         with suppress(TimeoutError, InTransition):
             async with asyncio.timeout(0.2):  # 20 s of simulated time

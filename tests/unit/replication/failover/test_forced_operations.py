@@ -12,15 +12,17 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from target.replication.control import auto_resync
 from tests.support.health import health_text
-from tests.support.pair_in_memory import Site, is_type, refusal
-from tests.support.stretched_in_memory import Registers, Stretched, read, write
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.hosts import read, write
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Stretched, refusal
 
 WWID = "a" * 32
 
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Stretched]:
-    pair = Stretched(Registers())
+    pair = Stretched()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, volume_id=site.name * 32)
     await pair.start()
@@ -38,7 +40,7 @@ async def lose_tiebreak(pair: Stretched) -> None:
     """Let B take over, and restart A without the link, so that it finds the result at the witness."""
     await pair.a.crash()
     await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover at B")
-    await pair.start_one(pair.a)
+    await pair.a.start()
     await wait_until(lambda: pair.a.replica.is_fenced, what="A fenced")
 
 
@@ -51,7 +53,7 @@ async def test_s_vol_without_witness_and_peer_only_may_be_stale(
     assert "may be stale" in caplog.text and "STALE" not in caplog.text
     assert StatusFlag.STALE not in pair.b.control.status().flags
     assert remarks(pair.b).startswith("NO SERVICE at array 30096") and "may be stale" in remarks(pair.b)
-    assert remarks(pair.b).endswith("pairctl takeover qgrp --force")
+    assert remarks(pair.b).endswith("pairctl takeover quorum0 --force")
     await pair.b.do(PairVerb.TAKEOVER)
     assert pair.b.replica.wwid == WWID and await write(pair.b, 1, "b")
     assert remarks(pair.b).startswith("AT RISK") and "takeover" not in remarks(pair.b)
@@ -59,7 +61,7 @@ async def test_s_vol_without_witness_and_peer_only_may_be_stale(
 
 @pytest.mark.parametrize("incomplete", [False, True])
 async def test_loser_keeps_the_wwid_unless_the_operator_declares_it_stale(pair: Stretched, incomplete: bool) -> None:
-    pair.both_alone = True
+    pair.has_split_brain = True
     await lose_tiebreak(pair)
     await pair.a.do(PairVerb.TAKEOVER, force=incomplete)
     assert (pair.a.replica.wwid != WWID) is incomplete and await write(pair.a, 1, "a")
@@ -69,14 +71,14 @@ async def test_loser_learns_from_the_witness_that_it_is_stale(pair: Stretched) -
     await lose_tiebreak(pair)
     assert await write(pair.b, 1, "b")
     await wait_until(lambda: StatusFlag.STALE in pair.a.control.status().flags, what="A known to be stale")
-    assert "pairctl takeover qgrp --force --incomplete" in remarks(pair.a)
+    assert "pairctl takeover quorum0 --force --incomplete" in remarks(pair.a)
     assert await refusal(pair.a.do(PairVerb.TAKEOVER)) is Refusal.STALE
 
 
 @pytest.mark.parametrize("written", ["never", "connected", "disconnected"])
 async def test_split_s_vol_is_stale_once_the_p_vol_is_written(pair: Stretched, written: str) -> None:
     await pair.a.do(PairVerb.SPLIT)
-    pair.registers.reach()
+    pair.witness.set_reachable_from()
     if written == "disconnected":
         pair.wire.cut()
     if written != "never":
@@ -104,7 +106,7 @@ async def test_takeover_of_a_pair_without_an_arbiter_stops_the_peer(pair: Stretc
 
 
 async def test_forced_delete_at_the_loser_leaves_the_wwid_to_the_winner(pair: Stretched) -> None:
-    pair.both_alone = True
+    pair.has_split_brain = True
     await lose_tiebreak(pair)
     await pair.a.do(PairVerb.DELETE, force=True)
     assert pair.a.replica.wwid != WWID
@@ -114,8 +116,8 @@ async def test_forced_delete_at_the_loser_leaves_the_wwid_to_the_winner(pair: St
 
 
 async def test_forced_deletes_during_a_tiebreak_give_up_the_wwid_and_reconcile(pair: Stretched) -> None:
-    pair.both_alone = True
-    pair.registers.reach()
+    pair.has_split_brain = True
+    pair.witness.set_reachable_from()
     pair.wire.cut()
     await pair.quiet()
     for site in (pair.a, pair.b):
@@ -128,13 +130,13 @@ async def test_forced_deletes_during_a_tiebreak_give_up_the_wwid_and_reconcile(p
 
 
 async def test_takeover_reaches_the_witness_after_the_pair_is_deleted(pair: Stretched) -> None:
-    pair.both_alone = True
-    pair.registers.reach(pair.b)
+    pair.has_split_brain = True
+    pair.witness.set_reachable_from(pair.b)
     pair.wire.cut()
     assert await write(pair.b, 1, "b")
     await pair.a.do(PairVerb.TAKEOVER)
     await pair.a.do(PairVerb.DELETE, force=True)
-    pair.registers.reach(pair.a, pair.b)
+    pair.witness.set_reachable_from(pair.a, pair.b)
     await wait_until(lambda: pair.b.replica.is_rolled_back, what="B stopped")
     assert pair.a.replica.wwid == WWID
 
@@ -145,7 +147,7 @@ async def test_array_without_a_record_does_not_inherit_the_wwid(pair: Stretched)
     await pair.b.do(PairVerb.DELETE, force=True)
     assert pair.b.replica.record.committed.wwid_holder == pair.a.serial
     pair.a.disk.record, pair.a.identity = PairRecord(), replace(pair.a.identity, volume_id="c" * 32)
-    await pair.start_one(pair.a)
+    await pair.a.start()
     await pair.connect()
     assert pair.a.replica.role is PairRole.SMPL and pair.a.replica.wwid == "c" * 32
     assert pair.a.replica.record.committed == pair.b.replica.record.committed
@@ -162,9 +164,9 @@ async def test_forced_delete_during_a_handover_leaves_the_wwid_to_the_peer(
     pair: Stretched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The pair is already suspended, so A is not fenced, although B may have committed the handover."""
-    pair.both_alone = True
+    pair.has_split_brain = True
     monkeypatch.setattr(auto_resync, "_needs_resync", lambda replica: False)
-    pair.registers.reach()
+    pair.witness.set_reachable_from()
     for site in (pair.a, pair.b):
         await site.control.group.replicas.stop_mirroring(site.replica, "a fault")
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=True)

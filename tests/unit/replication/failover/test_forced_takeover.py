@@ -11,8 +11,10 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_claim
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_in_memory import Pair, Site, is_type, refusal
-from tests.support.reserving_hosts import Answer, Host
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Pair, refusal
+from tests.support.two_sites.reserving_hosts import Answer, Host
 
 RESERVE_6 = bytes((0x16, 0, 0, 0, 0, 0))
 AFTER = StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
@@ -82,12 +84,12 @@ async def test_writes_at_both_arrays_are_split_brain_until_source_is_named(good:
     await pair.connect()
     assert flags(a) == StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN
     assert flags(b) == StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
-    assert (await a.medium(100), await a.medium(200)) == ("a's", ""), "nothing is merged"
+    assert (a.stored(100), a.stored(200)) == ("a's", ""), "nothing is merged"
     await b.do(PairVerb.RECOVER, good_side=good)
     await pair.until(PairState.PAIR)
     expected = ("", "b's") if good is Side.P_VOL else ("a's", "")
     for site in (a, b):
-        assert (await site.medium(100), await site.medium(200)) == expected
+        assert (site.stored(100), site.stored(200)) == expected
         assert not flags(site)
     assert b.replica.role is PairRole.P_VOL
     assert b.replica.record.committed.fence is FenceLevel.NEVER
@@ -131,10 +133,10 @@ async def test_takeover_at_both_arrays_requires_delete_and_create(deleted_at: st
         assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.PEER_UNREACHABLE
     await (a if deleted_at == "wrong" else b).do(PairVerb.DELETE, force=True)  # propagates to the peer
     await pair.until(PairState.SMPL)
-    assert (await a.medium(100), await b.medium(200)) == ("a's", "b's"), "both volumes keep what they have"
+    assert (a.stored(100), b.stored(200)) == ("a's", "b's"), "both volumes keep what they have"
     await b.do(PairVerb.CREATE)
     await pair.until(PairState.PAIR)
-    assert (await a.medium(100), await a.medium(200)) == ("", "b's")
+    assert (a.stored(100), a.stored(200)) == ("", "b's")
     assert not flags(a) and not flags(b)
     skip_agreement_check(pair)
     await pair.stop()
@@ -177,7 +179,7 @@ async def test_takeover_at_both_arrays_is_split_brain_whichever_epoch_is_higher(
     await pair.until(PairState.PAIR)
     expected = ("a's", "") if right is pair.a else ("", "b's")
     for site in (pair.a, pair.b):
-        assert (await site.medium(100), await site.medium(200)) == expected
+        assert (site.stored(100), site.stored(200)) == expected
         site.disk.records.clear()  # skip the I1 check: two forced takeovers can give an epoch two values
     await pair.stop()
 
@@ -189,13 +191,13 @@ async def test_takeover_saved_only_after_reconnect_is_detected_as_split_brain(pr
     a, b = pair.a, pair.b
     for _ in range(2):
         await b.do(PairVerb.TAKEOVER)
-    a.disk.running.clear()
+    a.state_dir.running.clear()
     taking_over = asyncio.create_task(a.do(PairVerb.TAKEOVER))
     await pair.quiet()  # the takeover waits for the disk
     await pair.connect()
     assert b.replica.is_connected and not a.replica.is_connected
     recovering = None
-    a.disk.running.set()
+    a.state_dir.running.set()
     if proposed:
         recovering = asyncio.create_task(refusal(b.do(PairVerb.RECOVER, good_side=Side.P_VOL)))
     assert await taking_over == 2
@@ -208,7 +210,8 @@ async def test_takeover_saved_only_after_reconnect_is_detected_as_split_brain(pr
             and flags(site) & StatusFlag.SPLIT_BRAIN
             and not site.replica.is_connected
         )
-    await pair.wire.stop()  # skips the I1 check: two forced takeovers give an epoch two values
+    pair.has_split_brain = True  # two forced takeovers give an epoch two values
+    await pair.stop()
 
 
 async def test_forced_takeover_at_superseded_replica_does_not_demote_peer() -> None:
@@ -227,7 +230,7 @@ async def test_forced_takeover_at_superseded_replica_does_not_demote_peer() -> N
             and flags(site) & StatusFlag.SPLIT_BRAIN
             and not site.replica.is_connected
         )
-    assert (await a.medium(200), await b.medium(100)) == ("", "")
+    assert (a.stored(200), b.stored(100)) == ("", "")
     await pair.stop()
 
 
@@ -245,7 +248,7 @@ async def test_forced_delete_and_takeover_at_peer_cause_split_brain() -> None:
     await pair.quiet()
     await b.do(PairVerb.CREATE)
     await pair.until(PairState.PAIR)
-    assert await a.medium(200) == "b's"
+    assert a.stored(200) == "b's"
     assert not flags(a) and not flags(b)
     skip_agreement_check(pair)
     await pair.stop()
@@ -360,14 +363,14 @@ async def test_rejected_takeover_keeps_existing_reservation() -> None:
 async def test_timed_out_takeover_keeps_reservation_made_while_it_waited() -> None:
     pair = await cut_pair_of_quorum()
     owner, other = await two_hosts_at_b(pair)
-    pair.b.disk.running.clear()  # stall the takeover's save
+    pair.b.state_dir.running.clear()  # stall the takeover's save
     takeover = asyncio.create_task(send_with_owner(pair.b, PairOut.TAKEOVER, owner))
     await pair.quiet()
     assert await owner.answer(RESERVE_6) is ScsiStatus.GOOD
-    pair.b.impatient.set()
+    pair.b.times_out.set()
     assert await takeover == (2, 0x8012)
     assert await other.answer(RESERVE_6) is ScsiStatus.RESERVATION_CONFLICT
-    pair.b.disk.running.set()
+    pair.b.state_dir.running.set()
     await pair.stop()
 
 

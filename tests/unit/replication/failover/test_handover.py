@@ -11,8 +11,9 @@ from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
-from tests.support.pair_in_memory import Site, refusal
-from tests.support.stretched_in_memory import execute, read, stretched_pair, try_on, write
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.hosts import execute, read, write, write_with_retry
+from tests.support.two_sites.pairs import refusal, stretched_pair
 
 
 def _is_proposal(frame: Frame) -> bool:
@@ -30,18 +31,18 @@ async def test_peer_continues_after_planned_stop_without_the_witness(stopping: s
     async with stretched_pair() as pair:
         leaving, staying = (pair.a, pair.b) if stopping == "a" else (pair.b, pair.a)
         assert await write(leaving, 1, "old")
-        pair.registers.reach()
+        pair.witness.set_reachable_from()
         if arbiter == "p-vol":
-            await pair.without_witness()
+            await pair.until_p_vol_is_arbiter()
         assert await leaving.control.group.hand_over()
         await leaving.crash()
         assert await read(staying, 1) == "old" and await write(staying, 1, "new")
-        pair.registers.reach(pair.a, pair.b)
-        await pair.start_one(leaving)
+        pair.witness.set_reachable_from(pair.a, pair.b)
+        await leaving.start()
         assert await read(leaving, 1) is None
         await pair.connect()
-        await pair.armed()
-        assert await leaving.medium(1) == "new"
+        await pair.until_failover_ready()
+        assert leaving.stored(1) == "new"
 
 
 @pytest.mark.parametrize("delivered", [False, True])
@@ -54,8 +55,8 @@ async def test_peer_continues_if_link_is_lost_during_handover(delivered: bool) -
         assert await read(pair.a, 1) is None
         pair.a.disk.volume.repair()
         await pair.connect()
-        await pair.armed()
-        assert await pair.a.medium(1) == "new"
+        await pair.until_failover_ready()
+        assert pair.a.stored(1) == "new"
 
 
 async def test_handover_that_was_lost_completes_after_reconnection_without_the_witness() -> None:
@@ -75,11 +76,11 @@ async def test_s_vol_stays_failover_ready_while_failed_peer_cannot_save() -> Non
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
         pair.a.disk.volume.fail("write")
-        pair.a.disk.fails = MediumFailure("EIO")
+        pair.a.state_dir.error = MediumFailure("EIO")
         assert not await write(pair.a, 1, "failed")
         await pair.quiet()
         await pair.a.crash()
-        await try_on(pair, pair.b, 1, "new")
+        await write_with_retry(pair, pair.b, 1, "new")
 
 
 @pytest.mark.parametrize("is_peer_alive", [True, False])
@@ -100,7 +101,7 @@ async def test_handover_is_refused_without_the_peer_or_after_unmirrored_writes()
         pair.wire.cut()
         await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
         assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.PEER_UNREACHABLE
-        await try_on(pair, pair.a, 1, "only at A")
+        await write_with_retry(pair, pair.a, 1, "only at A")
         assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.SUSPENDED_BY_ERROR
 
 
@@ -108,14 +109,14 @@ async def test_reservations_change_while_a_resync_is_in_doubt() -> None:
     """The cluster must be able to fence, whenever its hosts can write."""
     async with stretched_pair() as pair:
         pair.wire.cut()
-        await try_on(pair, pair.a, 1, "new")
+        await write_with_retry(pair, pair.a, 1, "new")
         await pair.wire.connect()
         pair.wire.cut_at(_is_proposal, delivered=False)
         await wait_until(lambda: not pair.wire.up and pair.a.replica.is_in_doubt, what="a lost proposal")
         assert await _register(pair.a)
         await pair.connect()
-        await pair.armed()
-        assert pair.b.reservations.record == pair.a.reservations.record
+        await pair.until_failover_ready()
+        assert pair.b.control.reservations.record == pair.a.control.reservations.record
 
 
 async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended() -> None:

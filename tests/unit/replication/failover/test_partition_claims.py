@@ -10,14 +10,16 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from target.replication.failover.tiebreak import PartitionClaims
-from tests.support.stretched_in_memory import Registers, Stretched, sleep
+from tests.support.two_sites.array import sleep
+from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.witness import Witness
 
 
 @dataclass
 class Arrays:
     """Two ungrouped pairs. Each has an in-memory link of its own; ``link`` is the one that the claims see."""
 
-    registers: Registers = field(default_factory=Registers)
+    witness: Witness = field(default_factory=Witness)
     pairs: list[Stretched] = field(default_factory=list)
     link: Any = field(default_factory=lambda: SimpleNamespace(is_up=True))
 
@@ -25,12 +27,11 @@ class Arrays:
 @pytest.fixture
 async def arrays() -> AsyncIterator[Arrays]:
     arrays = Arrays()
-    arrays.pairs = first, second = [Stretched(arrays.registers) for _ in range(2)]
+    arrays.pairs = first, second = [Stretched(arrays.witness) for _ in range(2)]
     controls: dict[str, dict[str, Any]] = {site.serial: {} for site in (first.a, first.b)}
-    first.claims = second.claims = {
-        site.serial: PartitionClaims(arrays.registers.seen_by(site), controls[site.serial], arrays.link, sleep)
-        for site in (first.a, first.b)
-    }
+    for array, other in zip(first.arrays, second.arrays, strict=True):
+        witness = arrays.witness.client_for(array)
+        array.claims = other.claims = PartitionClaims(witness, controls[array.serial], arrays.link, sleep)
     for number, pair in enumerate(arrays.pairs):
         await pair.start()
         await pair.mirror()
@@ -44,10 +45,10 @@ async def arrays() -> AsyncIterator[Arrays]:
 async def test_array_that_wins_one_pair_has_won_the_others_before_it_loses_the_witness(arrays: Arrays) -> None:
     first, second = arrays.pairs
     arrays.link.is_up = False
-    arrays.registers.reach(first.a)
+    arrays.witness.set_reachable_from(first.a)
     first.wire.cut()
     await wait_until(lambda: first.a.replica.is_standalone, what="A's win")
-    arrays.registers.reach(first.b)
+    arrays.witness.set_reachable_from(first.b)
     second.wire.cut()
     await wait_until(lambda: second.b.replica.state is PairState.PSUE, what="B's result")
     assert not second.b.replica.is_standalone
@@ -56,7 +57,7 @@ async def test_array_that_wins_one_pair_has_won_the_others_before_it_loses_the_w
 
 async def test_tiebreak_of_one_pair_leaves_other_registers_unused_while_the_link_is_up(arrays: Arrays) -> None:
     first, _ = arrays.pairs
-    arrays.registers.reach(first.a)
+    arrays.witness.set_reachable_from(first.a)
     first.wire.cut()
     await wait_until(lambda: first.a.replica.is_standalone, what="A's win")
-    assert list(arrays.registers.names) == [first.a.replica.record.committed.arbiter]
+    assert list(arrays.witness.registers) == [first.a.replica.record.committed.arbiter]

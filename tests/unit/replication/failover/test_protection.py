@@ -10,8 +10,8 @@ from storage_model.pair.tiebreak import Protection
 from target.replication.failover import arbiter_selection
 from target.replication.failover.arbiter_selection import ArbiterSelection
 from target.replication.failover.monitor import assess_protection
-from tests.support.pair_in_memory import Site
-from tests.support.stretched_in_memory import sleep, stretched_pair
+from tests.support.two_sites.array import Site, sleep
+from tests.support.two_sites.pairs import stretched_pair
 
 
 def assess(site: Site, *, here: bool = True, at_peer: bool = True) -> Protection:
@@ -46,6 +46,6 @@ async def test_pair_is_reported_only_together_with_its_arbiter(monkeypatch: pyte
         assert pair.a.replica.state is PairState.PAIR
         assert pair.a.control.status().state is pair.b.control.status().state is PairState.COPY
         group = pair.a.control.group
-        ArbiterSelection(group.replicas, group.requests, pair.registers.seen_by(pair.a), sleep).select_first_arbiter()
+        ArbiterSelection(group.replicas, group.requests, pair.witness.client_for(pair.a), sleep).select_first_arbiter()
         await wait_until(lambda: pair.a.control.status().state is PairState.PAIR, what="PAIR")
         assert assess(pair.a) is assess(pair.b) is Protection.PROTECTED

@@ -17,8 +17,9 @@ from storage_model.volume import MediumFailure
 from target.replication.failover.self_fencing import SelfFencing
 from target.runtime.state_watchdog import StateWatchdog
 from tests.support.health import health_text, suggested_commands
-from tests.support.pair_in_memory import Site, block
-from tests.support.stretched_in_memory import Registers, Stretched, execute, read, sleep, stretched_pair, try_on, write
+from tests.support.two_sites.array import Site, block, sleep
+from tests.support.two_sites.hosts import execute, read, write, write_with_retry
+from tests.support.two_sites.pairs import Stretched, stretched_pair
 
 _TEST_UNIT_READY = "000000000000"
 _WRITE_1 = "2a000000000100000100"
@@ -44,30 +45,26 @@ class Watched(Stretched):
     """A stretched pair whose arrays run ``SelfFencing``."""
 
     def __init__(self) -> None:
-        super().__init__(Registers())
+        super().__init__()
         self.fencing: dict[Site, SelfFencing] = {}
         self.links = {site: Link(self) for site in (self.a, self.b)}
         self.tasks: list[asyncio.Task[None]] = []
 
-    async def start_one(self, site: Site) -> None:
-        site.disk.watchdog = watchdog = StateWatchdog()
-        await super().start_one(site)
-        probe = partial(watchdog.run, lambda: asyncio.create_task(_probe(site)))
-        self.fencing[site] = fencing = SelfFencing(watchdog, probe, self.links[site], {"": site.control}, sleep)
-        self.tasks += map(asyncio.create_task, (fencing.detect_faults(), fencing.recover()))
+    async def start(self) -> None:
+        await super().start()
+        for site in (self.a, self.b):
+            self._start_fencing(site)
 
-    def can_save(self, site: Site) -> bool:
-        return self.fencing[site].is_state_directory_usable
+    def _start_fencing(self, site: Site) -> None:
+        watchdog = site.state_dir.watchdog = StateWatchdog()
+        probe = partial(watchdog.run, lambda: asyncio.create_task(site.state_dir.probe()))
+        self.fencing[site] = fencing = SelfFencing(watchdog, probe, self.links[site], {"": site.control}, sleep)
+        site.array.can_save = lambda: fencing.is_state_directory_usable
+        self.tasks += map(asyncio.create_task, (fencing.detect_faults(), fencing.recover()))
 
     def sites(self, name: str) -> tuple[Site, Site]:
         """Return the site ``name`` and its peer."""
         return (self.a, self.b) if name == "a" else (self.b, self.a)
-
-
-async def _probe(site: Site) -> None:
-    await site.disk.running.wait()
-    if site.disk.fails is not None:
-        raise site.disk.fails
 
 
 @pytest.fixture
@@ -83,14 +80,14 @@ async def pair() -> AsyncIterator[Watched]:
 
 def break_state_directory(site: Site, fault: str) -> None:
     if fault == "fails":
-        site.disk.fails = MediumFailure("EIO")
+        site.state_dir.error = MediumFailure("EIO")
     else:
-        site.disk.running.clear()
+        site.state_dir.running.clear()
 
 
 def repair_state_directory(site: Site) -> None:
-    site.disk.fails = None
-    site.disk.running.set()
+    site.state_dir.error = None
+    site.state_dir.running.set()
 
 
 async def is_not_ready(site: Site, cdb: str, data: bytes = b"") -> bool:
@@ -108,11 +105,11 @@ async def test_peer_serves_hosts_while_state_directory_is_unusable(pair: Watched
     bad, good = pair.sites(faulty)
     break_state_directory(bad, fault)
     await wait_until(partial(register, good), what="a reservation change")
-    await try_on(pair, good, 1, "new")
+    await write_with_retry(pair, good, 1, "new")
     assert await is_not_ready(bad, _TEST_UNIT_READY) and await read(bad, 1) is None
     repair_state_directory(bad)
-    await pair.armed()
-    assert await bad.medium(1) == "new" and bad.reservations.record == good.reservations.record
+    await pair.until_failover_ready()
+    assert bad.stored(1) == "new" and bad.control.reservations.record == good.control.reservations.record
 
 
 @pytest.mark.parametrize("fault", ["fails", "stalls"])
@@ -147,7 +144,7 @@ async def test_array_with_slow_save_leaves_the_tiebreak_to_its_peer(pair: Watche
     held = asyncio.create_task(write(pair.a, 1, "held"))
     await sleep((SLOW_STATE_SAVE_TICKS + 1) * HEARTBEAT_INTERVAL_SECONDS)
     pair.wire.cut()
-    await try_on(pair, pair.b, 1, "new")
+    await write_with_retry(pair, pair.b, 1, "new")
     assert pair.b.replica.role is PairRole.P_VOL and not await held
 
 
@@ -165,8 +162,8 @@ async def test_isolation_lasts_longer_each_time_the_fault_returns(pair: Watched)
     for _ in range(3):
         break_state_directory(pair.b, "fails")
         await wait_until(partial(register, pair.a), what="a reservation change")
-        assert pair.b.disk.watchdog is not None
-        pair.b.disk.watchdog.on_failure("EIO")
+        assert pair.b.state_dir.watchdog is not None
+        pair.b.state_dir.watchdog.on_failure("EIO")
         repair_state_directory(pair.b)
         await wait_until(lambda: not pair.fencing[pair.b].reason, what="the end of the isolation", interval=0.001)
     times = pair.links[pair.b].switched_at
@@ -177,10 +174,10 @@ async def test_isolation_lasts_longer_each_time_the_fault_returns(pair: Watched)
 async def test_s_vol_does_not_confirm_a_suspension_that_it_cannot_save() -> None:
     """After a restart it would be failover-ready again, win the unused register, and serve old data."""
     async with stretched_pair() as pair:
-        pair.b.disk.fails = MediumFailure("EIO")
+        pair.b.state_dir.error = MediumFailure("EIO")
         assert not await pair.a.replica.send_suspended()
         assert not await pair.a.replica.send_suspended(), "the suspension is still in memory only"
-        pair.b.disk.fails = None
+        pair.b.state_dir.error = None
         assert await pair.a.replica.send_suspended() and pair.b.disk.record.state is PairState.PSUE
 
 
@@ -190,12 +187,12 @@ async def test_first_unmirrored_write_fails_if_it_cannot_be_recorded() -> None:
         assert await write(pair.a, 1, "mirrored")
         pair.wire.cut()
         await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
-        pair.a.disk.fails = MediumFailure("EIO")
+        pair.a.state_dir.error = MediumFailure("EIO")
         assert not await write(pair.a, 1, "unmirrored")
 
 
 async def test_operator_of_an_isolated_array_is_sent_to_the_state_directory(pair: Watched) -> None:
-    pair.b.disk.fails = MediumFailure("ENOSPC")
+    pair.b.state_dir.error = MediumFailure("ENOSPC")
     await execute(pair.b, *_REGISTER)
     await wait_until(lambda: pair.fencing[pair.b].reason, what="the isolation")
     status = pair.b.control.status()

@@ -14,9 +14,10 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure, SpaceExhausted
 from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES
 from tests.support.fake_disk import Call, FakeDisk
-from tests.support.pair_in_memory import BLOCK, Site, block, refusal
 from tests.support.plain_write import submit_write
-from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.hosts import execute, read, write, write_with_retry
+from tests.support.two_sites.pairs import Stretched, refusal, stretched_pair
 
 _FLUSH = "35000000000000000000"
 _READ_1 = "28000000000100000100"
@@ -48,12 +49,12 @@ async def test_stalled_p_vol_disk_fails_over_to_peer(host: str) -> None:
         assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[12:14] == b"\x04\x0a"
         await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
         for where in (pair.a, pair.b):
-            await try_on(pair, where, 1, f"new at {where.name}")
+            await write_with_retry(pair, where, 1, f"new at {where.name}")
         assert await read(pair.a, 1) == "new at b"
-        assert await pair.a.medium(1) == "old"
+        assert pair.a.stored(1) == "old"
         disk.release("write")
-        await pair.armed()
-        assert await pair.a.medium(1) == await pair.b.medium(1) == "new at b"
+        await pair.until_failover_ready()
+        assert pair.a.stored(1) == pair.b.stored(1) == "new at b"
 
 
 async def test_stalled_s_vol_disk_suspends_pair_and_both_sites_continue() -> None:
@@ -68,11 +69,11 @@ async def test_stalled_s_vol_disk_suspends_pair_and_both_sites_continue() -> Non
         assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
         await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A alone")
         for site in (pair.a, pair.b):
-            await try_on(pair, site, 1, f"new at {site.name}")
+            await write_with_retry(pair, site, 1, f"new at {site.name}")
             assert await read(site, 1) == f"new at {site.name}"
         disk.release("read")
-        await pair.armed()
-        assert pair.a.replica.role is PairRole.P_VOL and await pair.b.medium(1) == "new at b"
+        await pair.until_failover_ready()
+        assert pair.a.replica.role is PairRole.P_VOL and pair.b.stored(1) == "new at b"
 
 
 async def test_write_waits_while_both_disks_are_stalled() -> None:
@@ -80,7 +81,7 @@ async def test_write_waits_while_both_disks_are_stalled() -> None:
     async with stretched_pair() as pair:
         for site in (pair.a, pair.b):
             site.disk.volume.hold("write")
-        writing = asyncio.create_task(try_on(pair, pair.a, 1, "new"))
+        writing = asyncio.create_task(write_with_retry(pair, pair.a, 1, "new"))
         await pair.quiet()
         for site in (pair.b, pair.a):
             expire_watchdog(site)
@@ -89,8 +90,8 @@ async def test_write_waits_while_both_disks_are_stalled() -> None:
         for site in (pair.a, pair.b):
             site.disk.volume.release("write")
         await writing
-        await pair.armed()
-        assert await pair.a.medium(1) == await pair.b.medium(1) == "new"
+        await pair.until_failover_ready()
+        assert pair.a.stored(1) == pair.b.stored(1) == "new"
 
 
 async def test_array_with_stalled_disk_yields_tiebreak_after_link_loss() -> None:
@@ -99,15 +100,15 @@ async def test_array_with_stalled_disk_yields_tiebreak_after_link_loss() -> None
         disk.hold("write")
         writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
         await pair.quiet()
-        pair.registers.reach()
+        pair.witness.set_reachable_from()
         pair.wire.cut()
         expire_watchdog(pair.a)
-        pair.registers.reach(pair.a, pair.b)
+        pair.witness.set_reachable_from(pair.a, pair.b)
         assert await write(pair.b, 1, "b")
         disk.release("write")
         await writing
         await pair.connect()
-        await pair.armed()
+        await pair.until_failover_ready()
         assert await read(pair.a, 1) == "b"
 
 
@@ -118,7 +119,7 @@ async def test_forced_delete_is_rejected_while_abandoned_write_is_in_flight() ->
         disk.hold("write")
         writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
         await pair.quiet()
-        pair.registers.reach()
+        pair.witness.set_reachable_from()
         pair.wire.cut()
         expire_watchdog(pair.a)
         assert await refusal(pair.a.do(PairVerb.DELETE, force=True)) is Refusal.BUSY
@@ -128,7 +129,7 @@ async def test_forced_delete_is_rejected_while_abandoned_write_is_in_flight() ->
 
 async def test_submit_write_returns_before_disk_is_written() -> None:
     """A write that stalls must not block other commands on the event loop."""
-    pair = Stretched(Registers())
+    pair = Stretched()
     for site in (pair.a, pair.b):
         site.disk.volume.enable_fast_path()
     await pair.start()
@@ -166,7 +167,7 @@ async def test_unreadable_block_is_read_from_peer_and_repaired(bad: str, caplog:
         assert "cannot read 512 bytes at 4608 (EIO)" in line
         page = await execute(site, "28000000000800000800")
         assert bytes(page.data_in)[BLOCK : BLOCK + 4] == b"data"
-        assert await site.medium(9) == "data", "the block must be rewritten"
+        assert site.stored(9) == "data", "the block must be rewritten"
         assert pair.a.replica.state is pair.b.replica.state is PairState.PAIR
 
 
@@ -211,7 +212,7 @@ async def test_resync_to_full_disk_waits_until_space_is_available(bad: str) -> N
         site = {"a": pair.a, "b": pair.b}[bad]
         site.disk.volume.fail("write", SpaceExhausted("ENOSPC"))
         site.disk.volume.on_call = note_write
-        await try_on(pair, pair.a, 1, "new")
+        await write_with_retry(pair, pair.a, 1, "new")
         await wait_until(lambda: len(tries) >= 7, what="seven failed writes")
         assert {state for state, _ in tries[-3:]} == {PairState.PSUE}, "test writes, which hosts do not wait for"
         assert tries[-1][1] - tries[-3][1] > 0.035, "two pauses of 2 s of simulated time"
@@ -219,8 +220,8 @@ async def test_resync_to_full_disk_waits_until_space_is_available(bad: str) -> N
             lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="one state at both"
         )
         site.disk.volume.repair()
-        await pair.armed()
-        assert await pair.a.medium(1) == await pair.b.medium(1) == "new"
+        await pair.until_failover_ready()
+        assert pair.a.stored(1) == pair.b.stored(1) == "new"
 
 
 async def test_end_of_earlier_resync_keeps_disk_failed_flag() -> None:

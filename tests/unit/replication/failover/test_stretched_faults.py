@@ -8,9 +8,11 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_in_memory import BLOCK, Condition, Site, answers_proposal, block, refusal
-from tests.support.reserving_hosts import GOOD, NOT_CURRENT, host
-from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.hosts import execute, read, write, write_with_retry
+from tests.support.two_sites.link import Condition, answers_proposal
+from tests.support.two_sites.pairs import Stretched, refusal, stretched_pair
+from tests.support.two_sites.reserving_hosts import GOOD, NOT_CURRENT, host
 
 _SWAP_5 = "89000000000000000005000000010000"
 
@@ -22,10 +24,10 @@ def _is_write(frame: Frame) -> bool:
 def _next_answer(pair: Stretched, fragment: bytes = b"") -> Condition:
     """Return a condition that matches the ANSWER to the next PROPOSE whose payload contains ``fragment``."""
     wire, answers = pair.wire, answers_proposal(pair.wire)
-    before = len(wire.carried)
+    before = len(wire.delivered)
 
     def condition(frame: Frame) -> bool:
-        proposals = [each for each in wire.carried[before:] if each.type is FrameType.PROPOSE]
+        proposals = [each for each in wire.delivered[before:] if each.type is FrameType.PROPOSE]
         return bool(proposals) and fragment in bytes(proposals[-1].payload) and answers(frame)
 
     return condition
@@ -57,17 +59,17 @@ async def test_p_vol_waits_for_witness_while_switch_to_witness_is_in_doubt() -> 
 
         def with_the_witness(frame: Frame) -> bool:
             if lost := answer(frame):
-                pair.registers.reach(pair.b)
+                pair.witness.set_reachable_from(pair.b)
             return lost
 
         pair.wire.cut_at(with_the_witness, delivered=False)
-        pair.registers.reach(pair.a, pair.b)
+        pair.witness.set_reachable_from(pair.a, pair.b)
         await wait_until(lambda: not pair.wire.up, what="the cut")
         assert await write(pair.b, 1, "new")
         reading = asyncio.create_task(read(pair.a, 1))
         await pair.quiet()
         assert not reading.done()  # under the previous arbiter, A would have taken over at once
-        pair.registers.reach(pair.a, pair.b)
+        pair.witness.set_reachable_from(pair.a, pair.b)
         assert await reading is None
 
 
@@ -84,14 +86,14 @@ async def test_replicas_converge_after_crash_with_unmirrored_write() -> None:
     """The witness is lost too. Committing a new arbiter must not mark differing replicas as in sync."""
     async with stretched_pair() as pair:
         writing = await _write_that_only_one_has(pair)
-        pair.registers.reach()
+        pair.witness.set_reachable_from()
         await pair.a.crash()
         writing.cancel()
-        await pair.start_one(pair.a)
+        await pair.a.start()
         await pair.connect()
         assert await read(pair.a, 1) == await read(pair.b, 1)
-        await pair.without_witness()
-        assert await pair.a.medium(1) == await pair.b.medium(1)
+        await pair.until_p_vol_is_arbiter()
+        assert pair.a.stored(1) == pair.b.stored(1)
 
 
 async def test_mismatches_survive_arbiter_change() -> None:
@@ -107,36 +109,36 @@ async def test_compare_and_write_at_tiebreak_loser_does_not_miscompare_on_stale_
     """Both commands have passed the access check; the second waits for the first one's range lock."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 5, "old")
-        pair.registers.reach(pair.b)
+        pair.witness.set_reachable_from(pair.b)
         pair.wire.cut()
         assert await write(pair.b, 5, "new")
         swaps = [asyncio.create_task(execute(pair.a, _SWAP_5, block("new") + block(text))) for text in ("1", "2")]
         await pair.quiet()
-        pair.registers.reach(pair.a, pair.b)
+        pair.witness.set_reachable_from(pair.a, pair.b)
         for outcome in await asyncio.gather(*swaps):
             assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[2] & 0x0F != 0x0E
 
 
 async def test_write_during_hand_over_survives_at_peer() -> None:
     async with stretched_pair() as pair:
-        pair.registers.reach(pair.b)
+        pair.witness.set_reachable_from(pair.b)
         await pair.a.control.group.hand_over()
         pair.wire.cut_at(_is_write, delivered=False)
         writing = asyncio.create_task(write(pair.b, 1, "b"))
         await pair.quiet()
         await pair.a.crash()
         assert await writing
-        pair.registers.reach(pair.a, pair.b)
-        await pair.start_one(pair.a)
+        pair.witness.set_reachable_from(pair.a, pair.b)
+        await pair.a.start()
         await pair.connect()
-        await pair.armed()
+        await pair.until_failover_ready()
         assert await read(pair.a, 1) == "b"
 
 
 async def test_array_takes_over_if_link_is_up_but_peer_lacks_pair() -> None:
     async with stretched_pair() as pair:
         pair.wire.cut()
-        pair.b.offers = dict  # type: ignore[method-assign]  # B reconnects without the pair
+        pair.b.array.advertised_pairs = dict  # type: ignore[method-assign]  # B reconnects without the pair
         await pair.wire.connect()
         await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A takes over")
         assert await write(pair.a, 1, "a")
@@ -144,13 +146,13 @@ async def test_array_takes_over_if_link_is_up_but_peer_lacks_pair() -> None:
 
 async def test_lease_grants_for_other_pairs_do_not_delay_takeover() -> None:
     """Heartbeats renew the leases as long as the link is up, even if this pair's handshake has failed."""
-    pair = Stretched(Registers())
+    pair = Stretched()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, uses_leases=True)
     await pair.start()
     await pair.mirror()
     pair.wire.cut()
-    pair.b.offers = dict  # type: ignore[method-assign]
+    pair.b.array.advertised_pairs = dict  # type: ignore[method-assign]
     await pair.wire.connect()
 
     def has_taken_over() -> bool:
@@ -179,8 +181,8 @@ async def test_failed_p_vol_disk_fails_over_to_peer() -> None:
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
         pair.a.disk.volume.fail("write")
-        await try_on(pair, pair.a, 1, "a")
-        await try_on(pair, pair.b, 2, "b")
+        await write_with_retry(pair, pair.a, 1, "a")
+        await write_with_retry(pair, pair.b, 2, "b")
         assert pair.b.replica.role is PairRole.P_VOL
         assert (await read(pair.a, 2), await read(pair.b, 1)) == ("b", "a")
 
@@ -194,14 +196,14 @@ async def test_bad_block_at_p_vol_fails_over_despite_concurrent_writes() -> None
         for lba in lbas:
             if moved.is_set():
                 return
-            await try_on(pair, site, lba, str(lba))
+            await write_with_retry(pair, site, lba, str(lba))
             acknowledged.append(lba)
 
     async with stretched_pair() as pair:
         pair.a.disk.volume.fail("write", at=BLOCK)
         hosts = [((pair.a, pair.b)[first % 2], range(first, 1500, 20)) for first in range(2, 22)]
         others = [asyncio.create_task(keep_writing(*host)) for host in hosts]
-        await try_on(pair, pair.a, 1, "a")
+        await write_with_retry(pair, pair.a, 1, "a")
         assert pair.b.replica.role is PairRole.P_VOL
         moved.set()
         await asyncio.gather(*others)
@@ -213,7 +215,7 @@ async def test_failed_p_vol_disk_is_not_resync_source_while_swap_is_blocked() ->
         pair.a.replica.hooks.is_busy = lambda: True
         pair.a.disk.volume.fail("write")
         before = len(pair.a.disk.records)
-        writing = asyncio.create_task(try_on(pair, pair.a, 1, "a"))
+        writing = asyncio.create_task(write_with_retry(pair, pair.a, 1, "a"))
         await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="the fault")
         writing.cancel()
         await pair.quiet()
@@ -227,9 +229,9 @@ async def test_replica_with_lost_writes_yields_tiebreak() -> None:
     async with stretched_pair() as pair:
         pair.wire.cut()
         await pair.b.replica.save_lost_writes([pair.b.serial])
-        pair.registers.reach(pair.b)
+        pair.witness.set_reachable_from(pair.b)
         await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B self-fences")
-        pair.registers.reach(pair.a, pair.b)
+        pair.witness.set_reachable_from(pair.a, pair.b)
         assert await write(pair.a, 1, "a")
 
 
@@ -237,10 +239,10 @@ async def test_fenced_array_rejects_registrations() -> None:
     """Otherwise hosts at both arrays could each obtain an exclusive reservation."""
     async with stretched_pair() as pair:
         here, there = host(pair.a, "a", 0xA), host(pair.b, "b", 0xB)
-        pair.registers.reach(pair.b)
+        pair.witness.set_reachable_from(pair.b)
         pair.wire.cut()
         await wait_until(lambda: pair.b.replica.is_standalone, what="B takes over")
-        pair.registers.reach(pair.a, pair.b)
+        pair.witness.set_reachable_from(pair.a, pair.b)
         await wait_until(lambda: pair.a.replica.is_fenced, what="A self-fences")
         assert await here.register() == NOT_CURRENT
         assert await there.register() is GOOD and await there.reserve() is GOOD

@@ -6,53 +6,21 @@ from dataclasses import replace
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
-from target.replication.failover.monitor import enable_failover, fence_unless_clean
-from target.replication.link.heartbeat import Heartbeat
+from target.replication.failover.monitor import fence_unless_clean
 from target.volumes.memory_volume import MemoryVolume
-from tests.support.group_in_memory import Group, GroupSite
-from tests.support.pair_in_memory import Site
-from tests.support.stretched_in_memory import Registers, read, sleep, try_on
-
-
-class StretchedSite(GroupSite):
-    """An array whose pairs are all stretched."""
-
-    registers: Registers
-
-    async def start(self) -> None:
-        for member in self.members.values():
-            member.identity = replace(member.identity, is_stretched=True)
-        await super().start()
-
-    def prepare(self) -> None:
-        """Enable automatic resync and failover before the replicas start, as a real array does."""
-        heartbeat = Heartbeat(asyncio.get_running_loop().time)
-        heartbeat.last_received = heartbeat.next_sequence()
-        self.group.enable_auto_resync(sleep)
-        enable_failover(self.group, self.registers.seen_by(self.members["log"]), heartbeat, sleep)
+from tests.support.two_sites.array import Array, Site
+from tests.support.two_sites.hosts import read, write_with_retry
+from tests.support.two_sites.pairs import Group
 
 
 class StretchedGroup(Group):
     """A group of the stretched pairs "data", "index" and "log"."""
 
-    kind_of_site = StretchedSite
-
-    @property
-    def members(self) -> list[Site]:
-        return [member for site in (self.a, self.b) for member in site.members.values()]
-
-    async def armed(self) -> None:
-        await wait_until(
-            lambda: all(member.replica.is_failover_ready and member.replica.is_connected for member in self.members),
-            what="an arbiter",
-        )
-
     async def write(self, text: str) -> None:
         """Write ``text`` to every pair from a host at each array."""
-        hosts = [try_on(self, member, lba, text) for lba, member in enumerate(self.members)]
+        hosts = [write_with_retry(self, member, lba, text) for lba, member in enumerate(self.members)]
         async with asyncio.timeout(20):
             await asyncio.gather(*hosts)
 
@@ -66,17 +34,16 @@ class StretchedGroup(Group):
 
 @pytest.fixture
 async def group() -> AsyncIterator[StretchedGroup]:
-    StretchedSite.registers = Registers()
-    group = StretchedGroup()
+    group = StretchedGroup(stretched=True)
     await group.start()
     await group.a.do(PairVerb.CREATE)
-    await group.armed()
+    await group.until_failover_ready()
     await group.write("old")
     yield group
     await group.stop()
 
 
-def expire_watchdog(site: GroupSite) -> None:
+def expire_watchdog(site: Array) -> None:
     """Tick the disk watchdogs until they time out."""
     for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
         for member in site.members.values():
@@ -102,7 +69,7 @@ async def test_stalled_disk_of_one_p_vol_fails_over_whole_group(group: Stretched
     group.check_p_vols(group.b)
     await group.check("new")
     disk.release("write")
-    await group.armed()
+    await group.until_failover_ready()
     group.check_one_side()
     await group.check("new")
 
@@ -135,14 +102,14 @@ async def stored(member: Site, lba: int) -> str:
 async def test_stalled_disk_of_one_s_vol_stops_writes_to_all_s_vols(group: StretchedGroup) -> None:
     """After a write that one S-VOL lacks has been acknowledged, no S-VOL takes a write."""
     await (await hang_s_vol_of_log(group))
-    await try_on(group, group.a.members["log"], 2, "new")
+    await write_with_retry(group, group.a.members["log"], 2, "new")
     await group.write("new")
     group.check_p_vols(group.a)
     await group.check("new")
     for number, (name, member) in enumerate(group.b.members.items()):
         assert await stored(member, number) == "old", name
     group.b.members["log"].disk.volume.release("read")
-    await group.armed()
+    await group.until_failover_ready()
     await group.check("new")
 
 
@@ -153,15 +120,15 @@ async def test_write_is_not_acknowledged_alone_before_the_whole_group_is_suspend
     """
     log = group.a.members["log"]
     # The P-VOLs' array learns of the failure, but none of its requests to suspend an S-VOL arrives.
-    with group.wire.slow_from(group.a, lambda: group.a.group.replicas.is_partitioned):
-        with group.wire.slow_from(group.b):
+    with group.wire.delay_frames_from(group.a.name, lambda: group.a.group.replicas.is_partitioned):
+        with group.wire.delay_frames_from(group.b.name):
             hung = await hang_s_vol_of_log(group)
-            writing = asyncio.create_task(try_on(group, log, 10, "new"))
+            writing = asyncio.create_task(write_with_retry(group, log, 10, "new"))
             await group.quiet()
         await group.quiet()
         reading = asyncio.create_task(read(log, 10))
         await group.quiet()
-        assert await log.medium(10) == "new"
+        assert log.stored(10) == "new"
         assert [member.replica.state for member in group.b.members.values()] == [*[PairState.PAIR] * 2, PairState.PSUE]
         assert not writing.done() and not (reading.done() and reading.result() == "new")
     await writing
@@ -174,15 +141,15 @@ async def test_pair_in_copy_does_not_let_group_bypass_tiebreak(group: StretchedG
     """Hosts at the peer may still read the other pairs under a lease."""
     data, log = group.a.members["data"], group.a.members["log"]
     await data.do(PairVerb.SPLIT)
-    await try_on(group, data, 0, "to be copied")
+    await write_with_retry(group, data, 0, "to be copied")
     group.b.members["data"].disk.volume.hold("write")
     await data.do(PairVerb.RESYNC)
-    StretchedSite.registers.reach()
+    group.witness.set_reachable_from()
     group.wire.cut()
-    writes = [asyncio.create_task(try_on(group, member, 1, "new")) for member in (data, log)]
+    writes = [asyncio.create_task(write_with_retry(group, member, 1, "new")) for member in (data, log)]
     await group.quiet()
     assert log.replica.is_failover_ready and not any(each.done() for each in writes)
-    StretchedSite.registers.reach(log)
+    group.witness.set_reachable_from(log)
     await asyncio.gather(*writes)
     group.b.members["data"].disk.volume.release("write")
 
@@ -192,7 +159,7 @@ async def test_hand_over_does_not_yield_to_peer_that_lacks_part_of_group(group: 
     await group.a.group.hand_over()
     await group.a.crash()
     await group.a.start()
-    await try_on(group, group.a.members["log"], 1, "new")
+    await write_with_retry(group, group.a.members["log"], 1, "new")
 
 
 async def test_swap_of_one_pair_moves_the_whole_group_in_pair(group: StretchedGroup) -> None:
@@ -213,10 +180,10 @@ async def test_one_unflushed_pair_fences_the_whole_group_after_a_power_loss(grou
 @pytest.mark.parametrize("names_group", [False, True])
 @pytest.mark.parametrize("survivor", ["a", "b"])
 async def test_forced_takeover_changes_the_whole_group(group: StretchedGroup, survivor: str, names_group: bool) -> None:
-    StretchedSite.registers.reach()
+    group.witness.set_reachable_from()
     site, lost = (group.a, group.b) if survivor == "a" else (group.b, group.a)
     await lost.crash()
     await group.quiet()
     await site.members["log"].do(PairVerb.TAKEOVER, group=names_group)
-    await asyncio.gather(*(try_on(group, member, 1, "on") for member in site.members.values()))
+    await asyncio.gather(*(write_with_retry(group, member, 1, "on") for member in site.members.values()))
     assert all(member.replica.record.committed.is_forced for member in site.members.values())

@@ -8,8 +8,9 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_in_memory import block
-from tests.support.stretched_in_memory import Stretched, execute, read, reserve, stretched_pair, write
+from tests.support.two_sites.array import block
+from tests.support.two_sites.hosts import execute, read, reserve, write
+from tests.support.two_sites.pairs import Stretched, stretched_pair
 
 _REGISTER = "5f000000000000001800"
 _RESERVE = "5f010500000000001800"
@@ -25,11 +26,11 @@ def keys(own: int, other: int) -> bytes:
 
 async def _win_with_delayed_reply(pair: Stretched) -> None:
     """Cut the link and let B win the tiebreak, with the witness's reply to B delayed."""
-    pair.registers.answers[pair.b.serial].clear()
-    pair.registers.reach(pair.b)
+    pair.witness.replies[pair.b.serial].clear()
+    pair.witness.set_reachable_from(pair.b)
     pair.wire.cut()
-    await wait_until(lambda: pair.registers.names, what="B as the winner")
-    pair.registers.reach(pair.a, pair.b)
+    await wait_until(lambda: pair.witness.registers, what="B as the winner")
+    pair.witness.set_reachable_from(pair.a, pair.b)
 
 
 async def test_read_that_spans_partition_and_resync_returns_new_data() -> None:
@@ -42,7 +43,7 @@ async def test_read_that_spans_partition_and_resync_returns_new_data() -> None:
         pair.wire.cut()
         assert await write(pair.a, 1, "new")
         await pair.wire.connect()
-        await pair.armed()
+        await pair.until_failover_ready()
         pair.b.disk.volume.release()
         assert await reading == "new"
 
@@ -53,11 +54,11 @@ async def test_witness_reply_from_previous_partition_is_ignored() -> None:
         await _win_with_delayed_reply(pair)
         await pair.wire.connect()
         await wait_until(lambda: pair.a.replica.record.committed.arbiter not in ("", before), what="the next register")
-        await pair.armed()
-        pair.registers.reach(pair.a)
+        await pair.until_failover_ready()
+        pair.witness.set_reachable_from(pair.a)
         pair.wire.cut()
         await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A takes over")
-        pair.registers.answers[pair.b.serial].set()
+        pair.witness.replies[pair.b.serial].set()
         await pair.quiet()
         assert pair.b.replica.role is PairRole.S_VOL
         assert await write(pair.a, 1, "a")
@@ -66,11 +67,11 @@ async def test_witness_reply_from_previous_partition_is_ignored() -> None:
 async def test_witness_reply_after_reconnect_is_ignored() -> None:
     """Both arrays receive the reply that B has won, and neither may act on it."""
     async with stretched_pair() as pair:
-        pair.registers.answers[pair.a.serial].clear()
+        pair.witness.replies[pair.a.serial].clear()
         await _win_with_delayed_reply(pair)
         await pair.wire.connect()
         for site in (pair.a, pair.b):
-            pair.registers.answers[site.serial].set()
+            pair.witness.replies[site.serial].set()
             await pair.quiet()
         assert await write(pair.a, 1, "a") and await write(pair.b, 2, "b")
         assert (await read(pair.b, 1), await read(pair.a, 2)) == ("a", "b")
@@ -96,7 +97,7 @@ async def test_preempt_and_abort_stops_forwarded_command_after_takeover(monkeypa
         disk.hold("write")
         old = asyncio.create_task(execute(pair.b, _WRITE_SAME_ALL, block("old")))
         await disk.until_held("write")
-        pair.registers.reach(pair.a)
+        pair.witness.set_reachable_from(pair.a)
         pair.wire.cut()
         fencing = asyncio.create_task(execute(pair.a, _PREEMPT_AND_ABORT, keys(0xA, 0xB)))
         await pair.quiet()
@@ -111,7 +112,7 @@ async def test_preempt_and_abort_stops_forwarded_command_after_takeover(monkeypa
 
 async def test_reserve_waits_for_tiebreak() -> None:
     async with stretched_pair(quorum=True) as pair:
-        pair.registers.reach(pair.a)
+        pair.witness.set_reachable_from(pair.a)
         pair.wire.cut()
         await asyncio.sleep(0)
         assert await reserve(pair.a)
@@ -120,10 +121,10 @@ async def test_reserve_waits_for_tiebreak() -> None:
 async def test_get_lba_status_fails_at_stale_replica() -> None:
     async with stretched_pair() as pair:
         pair.b.lu.is_thin = True
-        pair.registers.reach(pair.a)
+        pair.witness.set_reachable_from(pair.a)
         pair.wire.cut()
         assert await write(pair.a, 600, "a")
-        pair.registers.reach(pair.a, pair.b)
+        pair.witness.set_reachable_from(pair.a, pair.b)
         assert (await execute(pair.b, _LBA_STATUS_600)).status is ScsiStatus.CHECK_CONDITION
 
 
@@ -148,17 +149,17 @@ async def test_write_at_peer_succeeds_during_orderly_shutdown() -> None:
 async def test_read_sends_one_confirm_while_peer_saves_new_epoch() -> None:
     """B commits the new arbiter first. A cannot confirm a read until it has saved that epoch too."""
     async with stretched_pair() as pair:
-        pair.b.disk.running.clear()
-        pair.registers.reach()
+        pair.b.state_dir.running.clear()
+        pair.witness.set_reachable_from()
         await wait_until(lambda: pair.b.replica.saving.pending_epoch is not None, what="a proposal")
-        pair.a.disk.running.clear()
-        pair.b.disk.running.set()
+        pair.a.state_dir.running.clear()
+        pair.b.state_dir.running.set()
         await wait_until(lambda: pair.b.replica.has_nothing_prepared, what="the vote of B")
-        before = len(pair.wire.carried)
+        before = len(pair.wire.delivered)
         reading = asyncio.create_task(read(pair.b, 0))
         await pair.quiet()
-        assert len([frame for frame in pair.wire.carried[before:] if frame.type is FrameType.CONFIRM]) == 1
-        pair.a.disk.running.set()
+        assert len([frame for frame in pair.wire.delivered[before:] if frame.type is FrameType.CONFIRM]) == 1
+        pair.a.state_dir.running.set()
         assert await reading == ""
 
 
@@ -170,31 +171,31 @@ async def test_takeover_saved_only_after_reconnect_recovers() -> None:
             return frame.type is FrameType.PROPOSE and b"register-" in bytes(frame.payload)
 
         pair.wire.cut_at(first_arbiter, delivered=False)
-        pair.registers.answers[pair.a.serial].clear()
+        pair.witness.replies[pair.a.serial].clear()
         await pair.a.do(PairVerb.CREATE)
-        await wait_until(lambda: pair.registers.names, what="A as the winner")
-        pair.a.disk.running.clear()
-        pair.registers.answers[pair.a.serial].set()
+        await wait_until(lambda: pair.witness.registers, what="A as the winner")
+        pair.a.state_dir.running.clear()
+        pair.witness.replies[pair.a.serial].set()
         await pair.quiet()
         await pair.connect()
-        pair.a.disk.running.set()
-        await pair.armed()
+        pair.a.state_dir.running.set()
+        await pair.until_failover_ready()
 
 
 async def test_winner_does_not_take_over_while_it_confirms_a_suspension() -> None:
     """B's takeover waits for a flush, and delays B's handshake. A has reconnected, and asks B to suspend the pair."""
     async with stretched_pair() as pair:
         pair.b.replica.host_gate.enter_nowait()
-        pair.registers.reach(pair.b)
+        pair.witness.set_reachable_from(pair.b)
         pair.wire.cut()
         await wait_until(pair.b.replica.change_lock.locked, what="the start of B's takeover")
-        pair.b.disk.running.clear()
+        pair.b.state_dir.running.clear()
         await pair.wire.connect()
         await wait_until(lambda: pair.b.replica.peer_gate.in_flight, what="A's request to suspend")
         pair.b.replica.host_gate.leave()
         await pair.quiet()
         pair.wire.cut_at(lambda frame: frame.type is FrameType.ANSWER, delivered=True)
-        pair.b.disk.running.set()
+        pair.b.state_dir.running.set()
         await wait_until(lambda: pair.a.replica.is_standalone, what="A continuing alone")
         await pair.quiet()
         assert await write(pair.a, 1, "a") and not await write(pair.b, 1, "b")
@@ -204,21 +205,21 @@ async def test_winner_does_not_take_over_while_it_confirms_a_suspension() -> Non
 async def test_fault_while_first_arbiter_is_saved_does_not_leave_peer_failover_ready(is_fault_first: bool) -> None:
     """A has no arbiter yet, so it continues without a tiebreak. B must then not win one."""
     async with stretched_pair(mirror=False) as pair:
-        pair.registers.reach()
+        pair.witness.set_reachable_from()
         await pair.a.do(PairVerb.CREATE, no_copy=True)
-        with pair.wire.slow_from(pair.b):  # holds the change just before its prepare
+        with pair.wire.delay_frames_from(pair.b.name):  # holds the change just before its prepare
             selecting = asyncio.create_task(pair.a.do(PairVerb.SELECT_ARBITER, arbiter="first"))
             await pair.quiet()
-            pair.a.disk.running.clear()
+            pair.a.state_dir.running.clear()
         if not is_fault_first:
             await pair.quiet()
         suspending = asyncio.create_task(pair.a.replica.suspend("a read error"))
         await pair.quiet()
         pair.wire.cut_at(lambda frame: frame.type is FrameType.ANSWER and frame.epoch == 2, delivered=False)  # the vote
-        pair.a.disk.running.set()
+        pair.a.state_dir.running.set()
         await asyncio.gather(selecting, suspending, return_exceptions=True)
         assert not pair.wire.up
-        pair.registers.reach(pair.a, pair.b)
+        pair.witness.set_reachable_from(pair.a, pair.b)
         await pair.quiet()
         await wait_until(lambda: not any(site.replica.group.is_partitioned for site in (pair.a, pair.b)))
         assert [site.replica.is_standalone for site in (pair.a, pair.b)].count(True) == 1

@@ -9,8 +9,9 @@ import pytest_asyncio
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_in_memory import block
-from tests.support.stretched_in_memory import Stretched, execute, read, stretched_pair, write
+from tests.support.two_sites.array import block
+from tests.support.two_sites.hosts import execute, read, write
+from tests.support.two_sites.pairs import Stretched, stretched_pair
 
 
 @pytest_asyncio.fixture
@@ -23,7 +24,7 @@ async def test_hosts_at_both_arrays_write_one_volume(pair: Stretched) -> None:
     assert await write(pair.a, 1, "from a") and await write(pair.b, 2, "from b")
     for site in (pair.a, pair.b):
         assert [await read(site, lba) for lba in (1, 2)] == ["from a", "from b"]
-        assert [await site.medium(lba) for lba in (1, 2)] == ["from a", "from b"]
+        assert [site.stored(lba) for lba in (1, 2)] == ["from a", "from b"]
 
 
 async def test_compare_and_write_at_both_arrays_has_one_winner(pair: Stretched) -> None:
@@ -43,7 +44,7 @@ async def test_link_loss_fences_one_array_and_pair_resyncs_on_reconnect(pair: St
     assert (await read(pair.a, 1), await read(pair.b, 1)) == ("a", None)
     assert pair.b.replica.state is PairState.PSUE
     await pair.connect()
-    await pair.armed()
+    await pair.until_failover_ready()
     assert [await read(site, 1) for site in (pair.a, pair.b)] == ["a", "a"]
     assert await write(pair.b, 1, "b") and await read(pair.a, 1) == "b"
 
@@ -54,9 +55,9 @@ async def test_surviving_array_takes_over(pair: Stretched) -> None:
     assert await write(pair.b, 2, "after")
     assert [await read(pair.b, lba) for lba in (1, 2)] == ["before", "after"]
     assert pair.b.replica.role is PairRole.P_VOL
-    await pair.start_one(pair.a)
+    await pair.a.start()
     await pair.connect()
-    await pair.armed()
+    await pair.until_failover_ready()
     assert [await read(pair.a, lba) for lba in (1, 2)] == ["before", "after"]
 
 
@@ -64,10 +65,10 @@ async def test_p_vol_takes_over_if_witness_was_lost_first(pair: Stretched) -> No
     await pair.lose_witness()
     pair.wire.cut()
     assert await write(pair.a, 1, "a")
-    pair.registers.reach(pair.a, pair.b)
+    pair.witness.set_reachable_from(pair.a, pair.b)
     assert pair.b.replica.is_failover_ready  # B keeps waiting, because it has agreed not to take over
     await pair.connect()
-    await pair.armed()
+    await pair.until_failover_ready()
     assert await read(pair.b, 1) == "a"
 
 

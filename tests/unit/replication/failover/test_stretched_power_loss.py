@@ -13,9 +13,10 @@ from storage_model.volume import DirectVolume, MediumFailure
 from target.replication.failover import monitor
 from target.replication.failover.monitor import fence_unless_clean
 from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD
-from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.plain_write import submit_write
-from tests.support.stretched_in_memory import Registers, Stretched, read, try_on, write
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.hosts import read, write, write_with_retry
+from tests.support.two_sites.pairs import Stretched
 
 
 @pytest.fixture
@@ -27,7 +28,7 @@ def idle_seconds() -> float:
 @pytest.fixture
 async def pair(idle_seconds: float, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
     monkeypatch.setattr(monitor, "IDLE_FLUSH_SECONDS", idle_seconds)
-    pair = Stretched(Registers())
+    pair = Stretched()
     await pair.start()
     await pair.mirror()
     yield pair
@@ -36,16 +37,16 @@ async def pair(idle_seconds: float, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
 
 async def power_on(pair: Stretched, site: Site) -> None:
     site.disk.volume.power_cut()
-    await pair.start_one(site)
+    await site.start()
     await fence_unless_clean(site.control.group.replicas, site.peer_serial)
 
 
 async def blackout(pair: Stretched, returning: Site) -> None:
     """Cut the power of both arrays, and start one again."""
-    pair.registers.reach()
+    pair.witness.set_reachable_from()
     await asyncio.gather(pair.a.crash(), pair.b.crash())
     await power_on(pair, returning)
-    pair.registers.reach(pair.a, pair.b)
+    pair.witness.set_reachable_from(pair.a, pair.b)
 
 
 @pytest.mark.parametrize("returning", ["a", "b"])
@@ -72,7 +73,7 @@ async def test_array_with_an_unflushed_write_is_fenced(pair: Stretched, host: st
 
 @pytest.mark.parametrize("idle_seconds", [1.0])
 async def test_idle_pair_becomes_clean_without_a_host_flush(pair: Stretched) -> None:
-    await try_on(pair, pair.a, 1, "idle")
+    await write_with_retry(pair, pair.a, 1, "idle")
     await wait_until(lambda: pair.a.disk.record.is_clean and pair.b.disk.record.is_clean, what="clean replicas")
     await blackout(pair, pair.b)
     await wait_until(lambda: pair.b.replica.is_standalone, what="a takeover")
@@ -107,8 +108,8 @@ async def test_clean_array_repairs_the_peer_that_lost_writes(pair: Stretched) ->
     await blackout(pair, pair.b)
     await power_on(pair, pair.a)
     await pair.connect()
-    await pair.armed()
-    assert [await site.medium(1) for site in (pair.a, pair.b)] == ["only at b"] * 2
+    await pair.until_failover_ready()
+    assert [site.stored(1) for site in (pair.a, pair.b)] == ["only at b"] * 2
 
 
 async def test_host_that_keeps_flushing_causes_few_metadata_writes(pair: Stretched) -> None:
@@ -123,9 +124,9 @@ async def test_host_that_keeps_flushing_causes_few_metadata_writes(pair: Stretch
 async def test_write_is_not_applied_while_the_flag_cannot_be_cleared(pair: Stretched) -> None:
     assert await write(pair.a, 1, "flushed")
     await pair.a.volume.flush()
-    pair.a.disk.fails = MediumFailure("EIO")
+    pair.a.state_dir.error = MediumFailure("EIO")
     assert not await write(pair.a, 1, "refused")
-    assert await pair.a.medium(1) == "flushed"
+    assert pair.a.stored(1) == "flushed"
 
 
 async def test_fast_paths_are_closed_while_the_flag_is_set(pair: Stretched) -> None:
@@ -160,10 +161,10 @@ async def test_planned_stop_does_not_hand_over_to_a_peer_that_has_just_lost_powe
     assert not await handover
     pair.b.disk.volume.release("flush")
     await pair.a.crash()
-    pair.registers.reach()
-    await pair.start_one(pair.a)
+    pair.witness.set_reachable_from()
+    await pair.a.start()
     await power_on(pair, pair.b)
-    pair.registers.reach(pair.a, pair.b)
+    pair.witness.set_reachable_from(pair.a, pair.b)
     await pair.connect()
-    await pair.armed()
-    assert [await site.medium(1) for site in (pair.a, pair.b)] == ["acknowledged"] * 2
+    await pair.until_failover_ready()
+    assert [site.stored(1) for site in (pair.a, pair.b)] == ["acknowledged"] * 2

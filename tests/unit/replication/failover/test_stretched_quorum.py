@@ -11,9 +11,11 @@ from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_claim
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from tests.support import stretched_in_memory
-from tests.support.pair_in_memory import Site, is_type
-from tests.support.stretched_in_memory import Stretched, execute, read, release, reserve, stretched_pair, try_on, write
+from tests.support.two_sites import array
+from tests.support.two_sites.array import Site
+from tests.support.two_sites.hosts import execute, read, release, reserve, write, write_with_retry
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Stretched, stretched_pair
 
 SITES = pytest.mark.parametrize("names", ["ab", "ba"], ids=["owner at the P-VOL", "owner at the S-VOL"])
 
@@ -22,7 +24,7 @@ SITES = pytest.mark.parametrize("names", ["ab", "ba"], ids=["owner at the P-VOL"
 def timers(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.Event]:
     """Return the list of defence periods that have begun. Each lasts until the test sets its event."""
     started: list[asyncio.Event] = []
-    original = stretched_in_memory.sleep
+    original = array.sleep
 
     async def sleep(seconds: float) -> None:
         if seconds is not QUORUM_DEFENCE_SECONDS:
@@ -30,7 +32,7 @@ def timers(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.Event]:
         started.append(asyncio.Event())
         await started[-1].wait()
 
-    monkeypatch.setattr(stretched_in_memory, "sleep", sleep)
+    monkeypatch.setattr(array, "sleep", sleep)
     return started
 
 
@@ -134,9 +136,9 @@ async def test_host_at_surviving_site_wins_at_its_first_attempt(pair: Stretched,
     await owner.crash()
     await wait_until(lambda: other.replica.quorum_owner is None, what="the release of the lost owner's reservation")
     assert await reserve(other) and await write(other, 1, "second")
-    await pair.start_one(owner)
+    await owner.start()
     await pair.connect()
-    await pair.armed()
+    await pair.until_failover_ready()
     assert not await reserve(owner) and not await write(owner, 1, "first")
     assert await read(other, 1) == "second"
 
@@ -146,7 +148,7 @@ async def test_owner_keeps_volume_after_its_disk_fails(pair: Stretched, lost: st
     """The P-VOL moves to the peer, and the ownership ends only when the owner's array is lost too."""
     assert await reserve(pair.a) and await write(pair.a, 1, "before")
     pair.a.disk.volume.fail("write")
-    await try_on(pair, pair.a, 1, "after")
+    await write_with_retry(pair, pair.a, 1, "after")
     assert pair.b.replica.role is PairRole.P_VOL
     assert await reserve(pair.a) and not await reserve(pair.b)
     assert not await write(pair.b, 1, "other") and await read(pair.a, 1) == "after"

@@ -8,9 +8,10 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_in_memory import Site, block
-from tests.support.reserving_hosts import CONFLICT, GOOD, NOT_CURRENT, PREEMPT_AND_ABORT, WRITE, Host, host
-from tests.support.stretched_in_memory import Stretched, read, reserve, stretched_pair, write
+from tests.support.two_sites.array import Site, block
+from tests.support.two_sites.hosts import read, reserve, write
+from tests.support.two_sites.pairs import Stretched, stretched_pair
+from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, NOT_CURRENT, PREEMPT_AND_ABORT, WRITE, Host, host
 
 
 @pytest.fixture
@@ -27,10 +28,10 @@ async def quorum() -> AsyncIterator[Stretched]:
 
 async def take_over(pair: Stretched, site: Site) -> None:
     """Cut the link, let ``site`` take over, and wait until both arrays are in PSUE."""
-    pair.registers.reach(site)
+    pair.witness.set_reachable_from(site)
     pair.wire.cut()
     await wait_until(lambda: site.replica.is_standalone, what=f"array {site.name} takes over")
-    pair.registers.reach(pair.a, pair.b)
+    pair.witness.set_reachable_from(pair.a, pair.b)
     await wait_until(lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="PSUE at both arrays")
 
 
@@ -40,7 +41,7 @@ async def rivals(pair: Stretched, winner: Site, loser: Site) -> tuple[Host, Host
     assert [await each.register() for each in hosts] == [GOOD, GOOD] and await hosts[1].reserve() == GOOD
     await take_over(pair, winner)
     for each in hosts:
-        await each.hears()
+        await each.take_unit_attentions()
     return hosts
 
 
@@ -53,7 +54,7 @@ async def test_former_owner_at_fenced_array_cannot_reserve_again(quorum: Stretch
 @pytest.mark.parametrize("winner", "ab")
 async def test_repeated_reserve_waits_for_peer_or_tiebreak(quorum: Stretched, winner: str) -> None:
     assert await reserve(quorum.a)
-    with quorum.wire.slow_from(quorum.b):
+    with quorum.wire.delay_frames_from(quorum.b.name):
         again = asyncio.create_task(reserve(quorum.a))
         await quorum.quiet()
         assert not again.done()
@@ -70,24 +71,24 @@ async def test_fenced_array_does_not_report_stale_reservations(pair: Stretched, 
 
 async def test_host_preempted_during_handshake_cannot_write(pair: Stretched) -> None:
     challenger, holder = await rivals(pair, pair.a, pair.b)
-    with pair.wire.slow_from(pair.b):
+    with pair.wire.delay_frames_from(pair.b.name):
         await pair.connect()
         assert await challenger.preempt(holder, action=PREEMPT_AND_ABORT) == GOOD
         assert await challenger.answer(WRITE, block("new")) == GOOD
-        await holder.hears()
+        await holder.take_unit_attentions()
         late = asyncio.gather(holder.answer(WRITE, block("fenced")), holder.reserve())
         await pair.quiet()
     written, reserved = await late
     assert written == ScsiStatus.BUSY and reserved != GOOD
-    await pair.armed()
-    await holder.hears()
+    await pair.until_failover_ready()
+    await holder.take_unit_attentions()
     assert await holder.answer(WRITE, block("fenced")) == CONFLICT
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "new"
+    assert pair.a.stored(0) == pair.b.stored(0) == "new"
 
 
 async def test_host_cannot_write_before_its_array_learns_of_new_owner(quorum: Stretched) -> None:
     await take_over(quorum, quorum.a)
-    with quorum.wire.slow_from(quorum.b):
+    with quorum.wire.delay_frames_from(quorum.b.name):
         await quorum.connect()
         assert await reserve(quorum.a) and await write(quorum.a, 0, "owner")
         late = asyncio.create_task(write(quorum.b, 0, "other"))
@@ -101,18 +102,18 @@ async def test_host_cannot_write_before_its_array_learns_of_write_protection(pai
     control = bytearray(pair.a.lu.mode_pages[0x0A])
     control[4] |= 0x08  # SWP
     assert await near.answer(bytes((0x15, 0x10, 0, 0, 4 + len(control))), bytes(4) + control) == GOOD
-    with pair.wire.slow_from(pair.a, once=lambda: pair.a.replica.is_connected):
+    with pair.wire.delay_frames_from(pair.a.name, once=lambda: pair.a.replica.is_connected):
         await pair.connect()
-        await far.hears()
+        await far.take_unit_attentions()
         late = asyncio.create_task(far.answer(WRITE, block("late")))
         await pair.quiet()
     assert await late == (7, 0x2702)
 
 
 async def test_owner_changes_at_peer_do_not_undo_forced_takeover(quorum: Stretched) -> None:
-    quorum.both_alone = True
+    quorum.has_split_brain = True
     await take_over(quorum, quorum.a)
-    quorum.registers.reach()
+    quorum.witness.set_reachable_from()
     assert await reserve(quorum.a)
     await quorum.b.do(PairVerb.TAKEOVER, force=True)
     assert await write(quorum.b, 0, "b")
@@ -123,10 +124,10 @@ async def test_owner_changes_at_peer_do_not_undo_forced_takeover(quorum: Stretch
 
 async def test_forced_takeover_reaches_witness_despite_later_reserve(quorum: Stretched) -> None:
     await take_over(quorum, quorum.a)
-    quorum.registers.reach()
+    quorum.witness.set_reachable_from()
     await quorum.b.do(PairVerb.TAKEOVER, force=True)
     assert await reserve(quorum.b)
-    quorum.registers.reach(quorum.a, quorum.b)
+    quorum.witness.set_reachable_from(quorum.a, quorum.b)
     await wait_until(lambda: quorum.a.replica.is_fenced, what="array A yields")
 
 
@@ -141,5 +142,5 @@ async def test_disk_that_recovers_before_failover_keeps_later_writes(pair: Stret
         pair.a.disk.volume.repair()
         replica.watched_disk.on_recovered()
         assert await write(pair.a, 0, "kept")
-    await pair.armed()
-    assert await pair.a.medium(0) == await pair.b.medium(0) == "kept"
+    await pair.until_failover_ready()
+    assert pair.a.stored(0) == pair.b.stored(0) == "kept"

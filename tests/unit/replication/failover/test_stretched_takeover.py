@@ -7,8 +7,9 @@ import pytest_asyncio
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.pair.timeouts import RESYNC_MIN_BACKOFF_SECONDS
-from tests.support.pair_in_memory import Site
-from tests.support.stretched_in_memory import Stretched, read, sleep, stretched_pair, write
+from tests.support.two_sites.array import Site, sleep
+from tests.support.two_sites.hosts import read, write
+from tests.support.two_sites.pairs import Stretched, stretched_pair
 
 
 @pytest_asyncio.fixture
@@ -27,28 +28,28 @@ async def stops(site: Site) -> None:
 
 
 async def test_restarted_peer_learns_of_takeover_from_witness(pair: Stretched) -> None:
-    pair.registers.reach()
+    pair.witness.set_reachable_from()
     await pair.b.crash()
     await pair.a.do(PairVerb.TAKEOVER)
     assert await write(pair.a, 1, "a")
-    pair.registers.reach(pair.a, pair.b)
-    await wait_until(lambda: pair.a.serial in pair.registers.names.values(), what="the takeover at the witness")
-    await pair.start_one(pair.b)
+    pair.witness.set_reachable_from(pair.a, pair.b)
+    await wait_until(lambda: pair.a.serial in pair.witness.registers.values(), what="the takeover at the witness")
+    await pair.b.start()
     assert not await write(pair.b, 1, "b")
     assert await read(pair.a, 1) == "a"
     await pair.connect()
-    await pair.armed()
+    await pair.until_failover_ready()
     assert await read(pair.b, 1) == "a"
 
 
 async def test_tiebreak_winner_yields_to_forced_takeover(pair: Stretched) -> None:
-    pair.both_alone = True
-    pair.registers.reach(pair.b)
+    pair.has_split_brain = True
+    pair.witness.set_reachable_from(pair.b)
     pair.wire.cut()
     assert await write(pair.b, 1, "b")
     await pair.a.do(PairVerb.TAKEOVER)
     assert await write(pair.a, 1, "a")
-    pair.registers.reach(pair.a, pair.b)
+    pair.witness.set_reachable_from(pair.a, pair.b)
     await stops(pair.b)
     assert await read(pair.a, 1) == "a"
     await pair.connect()
@@ -60,14 +61,14 @@ async def test_p_vol_arbiter_yields_to_forced_takeover(pair: Stretched) -> None:
     await pair.a.crash()
     await pair.b.do(PairVerb.TAKEOVER)
     assert await write(pair.b, 1, "b")
-    pair.registers.reach(pair.a, pair.b)
-    await pair.start_one(pair.a)
+    pair.witness.set_reachable_from(pair.a, pair.b)
+    await pair.a.start()
     await stops(pair.a)
     assert await read(pair.b, 1) == "b"
 
 
 async def test_latest_forced_takeover_wins(pair: Stretched) -> None:
-    pair.both_alone = True
+    pair.has_split_brain = True
     pair.wire.cut()
     assert await write(pair.a, 1, "a")
     for site, other in ((pair.b, pair.a), (pair.a, pair.b)):
@@ -82,10 +83,10 @@ async def test_no_resync_overwrites_replica_that_is_unaware_of_takeover(pair: St
     pair.wire.cut()
     await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="array A takes over")
     await pair.b.do(PairVerb.TAKEOVER, force=True)
-    with pair.wire.slow_from(pair.b):
+    with pair.wire.delay_frames_from(pair.b.name):
         await pair.wire.connect()
         assert await write(pair.a, 1, "a")
         await sleep(10 * RESYNC_MIN_BACKOFF_SECONDS)
         assert pair.b.replica.is_connected and not pair.b.replica.is_in_doubt
     await wait_until(lambda: pair.b.replica.is_split_brain, what="a split brain")
-    assert await pair.a.medium(1) == "a"
+    assert pair.a.stored(1) == "a"

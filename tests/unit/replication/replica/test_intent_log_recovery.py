@@ -12,15 +12,16 @@ from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState, PairVerb, Side
 from target.replication.replica import dirty_regions
 from target.replication.resync.resync import Resync
-from tests.support.pair_in_memory import BLOCK, REGIONS, Site, VolatilePair
+from tests.support.two_sites.array import BLOCK, REGIONS, Site
+from tests.support.two_sites.pairs import Pair
 
 PER_REGION = REGION_BYTES // BLOCK
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[VolatilePair]:
+async def pair() -> AsyncIterator[Pair]:
     """A pair in PAIR, in which regions 1 and 2 were mirrored but not flushed."""
-    pair = VolatilePair()
+    pair = Pair(quorum=False)
     await pair.start()
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.PAIR)
@@ -30,7 +31,7 @@ async def pair() -> AsyncIterator[VolatilePair]:
     await pair.stop()
 
 
-async def resync(pair: VolatilePair, site: Site, verb: PairVerb = PairVerb.RECOVER) -> tuple[list[int], bool]:
+async def resync(pair: Pair, site: Site, verb: PairVerb = PairVerb.RECOVER) -> tuple[list[int], bool]:
     """Resync, and return the regions that were out of sync at the start of the copy, and whether they were coarse."""
     found: list[tuple[list[int], bool]] = []
     start = Resync.start
@@ -44,12 +45,12 @@ async def resync(pair: VolatilePair, site: Site, verb: PairVerb = PairVerb.RECOV
     with patch.object(Resync, "start", recording_start):
         await site.do(verb, good_side=Side.P_VOL)
         await pair.until(PairState.PAIR)
-    assert pair.volumes["a"].contents() == pair.volumes["b"].contents()
+    assert pair.a.disk.volume.contents() == pair.b.disk.volume.contents()
     assert not site.replica.dirty.bitmap and not site.replica.dirty.has_coarse_bits
     return found[0]
 
 
-async def suspend_and_write(pair: VolatilePair) -> None:
+async def suspend_and_write(pair: Pair) -> None:
     pair.wire.cut()
     await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="the suspension")
     assert await pair.a.write(5 * PER_REGION, "unmirrored")
@@ -59,13 +60,13 @@ def is_stored_dirty(site: Site) -> bool:
     return any(map(any, site.disk.pages.values()))
 
 
-async def test_link_loss_resyncs_only_the_regions_that_differ(pair: VolatilePair) -> None:
+async def test_link_loss_resyncs_only_the_regions_that_differ(pair: Pair) -> None:
     await suspend_and_write(pair)
     await pair.connect()
     assert await resync(pair, pair.a) == ([5], False)
 
 
-async def test_peers_power_loss_adds_the_unflushed_regions_to_one_resync(pair: VolatilePair) -> None:
+async def test_peers_power_loss_adds_the_unflushed_regions_to_one_resync(pair: Pair) -> None:
     await suspend_and_write(pair)
     await pair.lose_power("b")
     assert await resync(pair, pair.a) == ([1, 2, 5], True)
@@ -75,15 +76,15 @@ async def test_peers_power_loss_adds_the_unflushed_regions_to_one_resync(pair: V
     assert await resync(pair, pair.a) == ([5], False)
 
 
-async def test_writes_that_the_peer_loses_just_before_its_vote_are_resynced(pair: VolatilePair) -> None:
+async def test_writes_that_the_peer_loses_just_before_its_vote_are_resynced(pair: Pair) -> None:
     await suspend_and_write(pair)
     await pair.connect()
-    pair.volumes["b"].power_cut()
+    pair.b.disk.volume.power_cut()
     with patch.object(pair.b.replica.disk_health, "clear_lost_writes", return_value=True):
         assert await resync(pair, pair.a) == ([1, 2, 5], True)
 
 
-async def test_swap_passes_the_coarse_flag_to_the_new_p_vol(pair: VolatilePair) -> None:
+async def test_swap_passes_the_coarse_flag_to_the_new_p_vol(pair: Pair) -> None:
     await pair.a.do(PairVerb.SPLIT)
     assert await pair.a.write(0, "unmirrored")
     await pair.a.crash()
@@ -94,7 +95,7 @@ async def test_swap_passes_the_coarse_flag_to_the_new_p_vol(pair: VolatilePair) 
 
 @pytest.mark.parametrize("is_clean_stop", [False, True])
 async def test_restart_while_suspended_resyncs_active_extents_only_after_a_crash(
-    pair: VolatilePair, is_clean_stop: bool
+    pair: Pair, is_clean_stop: bool
 ) -> None:
     await suspend_and_write(pair)
     if is_clean_stop:
@@ -106,8 +107,8 @@ async def test_restart_while_suspended_resyncs_active_extents_only_after_a_crash
     assert found == ([1, 2, 5] if is_clean_stop else list(range(REGIONS)), True)
 
 
-async def test_pair_is_flushed_and_its_log_emptied_only_after_an_idle_period(pair: VolatilePair) -> None:
-    cleaner, peer_disk = pair.a.control.pair.intent_cleaner, pair.volumes["b"]
+async def test_pair_is_flushed_and_its_log_emptied_only_after_an_idle_period(pair: Pair) -> None:
+    cleaner, peer_disk = pair.a.control.pair.intent_cleaner, pair.b.disk.volume
     peer_disk.calls.clear()
     cleaner.end_period()
     await pair.quiet()
@@ -117,21 +118,21 @@ async def test_pair_is_flushed_and_its_log_emptied_only_after_an_idle_period(pai
     assert peer_disk.calls_of("flush")
 
 
-async def test_shutdown_empties_the_log(pair: VolatilePair) -> None:
+async def test_shutdown_empties_the_log(pair: Pair) -> None:
     await pair.a.control.pair.intent_cleaner.start_final_cleaning()
     assert not is_stored_dirty(pair.a)
 
 
-async def test_split_empties_the_log(pair: VolatilePair) -> None:
+async def test_split_empties_the_log(pair: Pair) -> None:
     await pair.a.do(PairVerb.SPLIT)
     assert not is_stored_dirty(pair.a)
 
 
 async def test_write_does_not_wait_for_the_checkpoint_that_it_starts(
-    pair: VolatilePair, monkeypatch: pytest.MonkeyPatch
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dirty_regions, "MAX_UNFLUSHED_PAGES", 0)
-    peer_disk = pair.volumes["b"]
+    peer_disk = pair.b.disk.volume
     peer_disk.hold("flush")
     assert await asyncio.wait_for(pair.a.write(0, "starts a checkpoint"), 5)
     await peer_disk.until_held("flush")

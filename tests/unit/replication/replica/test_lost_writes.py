@@ -11,9 +11,9 @@ from storage_model.volume import Buffer, MediumFailure, NotReady, ReplicationRef
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.support.fake_disk import FakeDisk
-from tests.support.group_in_memory import Group
 from tests.support.health import health_text, suggested_commands
-from tests.support.pair_in_memory import BLOCK, Pair, Site, block, refusal
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.pairs import Group, Pair, refusal
 
 
 class LosingDisk(FakeDisk):
@@ -76,9 +76,6 @@ class LosingPair(Pair):
         super().__init__(fence, quorum=False)
         self.volumes = {site.name: losing(site) for site in (self.a, self.b)}
 
-    def site(self, name: str) -> Site:
-        return self.a if name == "a" else self.b
-
 
 @pytest.fixture(params=[FenceLevel.DATA, FenceLevel.NEVER])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[LosingPair]:
@@ -135,7 +132,7 @@ async def test_replica_that_lost_writes_is_failed_whichever_flush_detects_it(
     assert not pair.a.replica.record.disk_failed and not pair.b.replica.record.disk_failed
     await pair.a.volume.flush()
     await pair.b.volume.flush()
-    assert await pair.a.medium(7) == await pair.b.medium(7) == "acknowledged"
+    assert pair.a.stored(7) == pair.b.stored(7) == "acknowledged"
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
@@ -181,7 +178,7 @@ async def test_replica_that_lost_writes_stays_failed_after_restart(pair: LosingP
     assert other.control.status().flags & StatusFlag.PEER_DISK_FAILED
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL if bad == "a" else Side.P_VOL)
     await pair.until(PairState.PAIR)
-    assert await pair.a.read(7) == await pair.b.medium(7) == "acknowledged"
+    assert await pair.a.read(7) == pair.b.stored(7) == "acknowledged"
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
@@ -196,7 +193,7 @@ async def test_first_resync_after_disk_repair_ignores_old_writeback_error(pair: 
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL if bad == "a" else Side.P_VOL)
     await pair.quiet()
     assert pair.a.replica.state is pair.b.replica.state is PairState.PAIR
-    assert await pair.a.medium(7) == await pair.b.medium(7) == "acknowledged"
+    assert pair.a.stored(7) == pair.b.stored(7) == "acknowledged"
 
 
 async def test_forced_resync_still_detects_unreported_loss(pair: LosingPair) -> None:
@@ -221,7 +218,7 @@ async def test_forced_resync_from_failed_replica_is_accepted(pair: LosingPair) -
     await pair.quiet()
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.until(PairState.PAIR)
-    assert await pair.a.read(7) == await pair.b.medium(7) == ""
+    assert await pair.a.read(7) == pair.b.stored(7) == ""
     await pair.a.volume.flush()
 
 
@@ -239,7 +236,7 @@ async def test_data_copied_from_failed_replica_is_rewritten_to_its_disk(pair: Lo
     await site.do(PairVerb.RECOVER, good_side=Side.P_VOL if source == "a" else Side.S_VOL, force=True)
     await pair.until(PairState.PAIR)
     volume.power_cut()
-    assert await pair.a.medium(7) == await pair.b.medium(7) == "in the page cache"
+    assert pair.a.stored(7) == pair.b.stored(7) == "in the page cache"
 
 
 async def test_fetched_data_lost_by_new_p_vol_is_not_read_locally(pair: LosingPair) -> None:
@@ -339,7 +336,7 @@ async def test_replica_recovers_when_lost_ranges_are_rewritten(pair: LosingPair,
         assert "disk failed" not in health_text(site.control.status())
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
-    assert await pair.a.medium(7) == await pair.b.medium(7) == "anew"
+    assert pair.a.stored(7) == pair.b.stored(7) == "anew"
 
 
 async def test_replica_that_loses_more_writes_during_recovery_stays_failed(pair: LosingPair) -> None:
@@ -425,4 +422,4 @@ async def test_resync_rewrites_data_that_its_target_lost_in_an_unreported_writeb
     await pair.until(PairState.PAIR)
     await pair.a.volume.flush()
     pair.volumes[bad].power_cut()
-    assert await pair.a.medium(7) == await pair.b.medium(7) == "acknowledged"
+    assert pair.a.stored(7) == pair.b.stored(7) == "acknowledged"

@@ -12,8 +12,8 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.task import ScsiTask
-from tests.support.group_in_memory import Group
-from tests.support.pair_in_memory import BLOCK, Pair, Site, refusal
+from tests.support.two_sites.array import BLOCK, Site
+from tests.support.two_sites.pairs import Group, Pair, refusal
 
 GOOD, BUSY, CONFLICT = ScsiStatus.GOOD, ScsiStatus.BUSY, ScsiStatus.RESERVATION_CONFLICT
 RESERVE, RELEASE, WRITE = bytes([0x16, 0, 0, 0, 0, 0]), bytes([0x17, 0, 0, 0, 0, 0]), bytes([0x2A, *bytes(7), 1, 0])
@@ -34,7 +34,7 @@ class Login:
 
     async def run(self, cdb: bytes) -> ScsiStatus:
         data = bytes(BLOCK) if cdb == WRITE else b""
-        return ScsiStatus((await self.site.server.execute(ScsiTask(self.nexus, 0, 1, cdb, data))).status)
+        return ScsiStatus((await self.site.server.execute(ScsiTask(self.nexus, self.site.lu.lun, 1, cdb, data))).status)
 
     async def claim(self) -> Refusal | None:
         """Claim the volume, as the shim does once RESERVE was GOOD (114, 115 of Figure 5)."""

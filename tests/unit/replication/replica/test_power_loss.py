@@ -9,9 +9,9 @@ from storage_model.errors import CheckCondition
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal, Side
 from storage_model.volume import MediumFailure, NotReady, ReplicationRefused, VolumeError
-from tests.support.group_in_memory import Group
-from tests.support.pair_in_memory import BLOCK, Pair, Site, VolatilePair, block, refusal
-from tests.support.reserving_hosts import GOOD, WRITE, host
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.pairs import Group, Pair, refusal
+from tests.support.two_sites.reserving_hosts import GOOD, WRITE, host
 
 WRITE_SAME_UNMAP = bytes.fromhex("41080000000000000100")
 PER_REGION = REGION_BYTES // BLOCK
@@ -20,8 +20,8 @@ FETCHED, LEFT = 0, 5 * PER_REGION
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[VolatilePair]:
-    pair = VolatilePair()
+async def pair() -> AsyncIterator[Pair]:
+    pair = Pair(quorum=False)
     await pair.start()
     yield pair
     await pair.stop()
@@ -45,7 +45,7 @@ def hold_copies_back(site: Site) -> asyncio.Event:
     return resume
 
 
-async def swap_that_still_fetches(pair: VolatilePair) -> asyncio.Event:
+async def swap_that_still_fetches(pair: Pair) -> asyncio.Event:
     """Swap the P-VOL to B with the copy stalled, so that B fetches A's changes only on host access."""
     await pair.arm()
     assert await pair.a.write(FETCHED, "old")
@@ -66,13 +66,13 @@ async def fetch_the_rest(pair: Pair, resume: asyncio.Event) -> None:
     await pair.until(PairState.PAIR)
 
 
-async def check_equal(pair: VolatilePair) -> None:
-    assert pair.volumes["a"].contents() == pair.volumes["b"].contents()
+async def check_equal(pair: Pair) -> None:
+    assert pair.a.disk.volume.contents() == pair.b.disk.volume.contents()
 
 
 @pytest.mark.parametrize("turns", [0, 50])
 @pytest.mark.parametrize("victims", ["a", "b", "ab"])
-async def test_write_acknowledged_while_a_swap_fetches_survives(pair: VolatilePair, victims: str, turns: int) -> None:
+async def test_write_acknowledged_while_a_swap_fetches_survives(pair: Pair, victims: str, turns: int) -> None:
     resume = await swap_that_still_fetches(pair)
     assert await pair.b.read(FETCHED) == "old"
     assert await pair.b.write(FETCHED, "acknowledged")
@@ -87,7 +87,7 @@ async def test_write_acknowledged_while_a_swap_fetches_survives(pair: VolatilePa
     await check_equal(pair)
 
 
-async def test_hole_acknowledged_while_a_swap_fetches_survives_the_sources_loss_of_power(pair: VolatilePair) -> None:
+async def test_hole_acknowledged_while_a_swap_fetches_survives_the_sources_loss_of_power(pair: Pair) -> None:
     resume = await swap_that_still_fetches(pair)
     await pair.b.volume.unmap(0, REGION_BYTES)
     await pair.lose_power("a")
@@ -96,7 +96,7 @@ async def test_hole_acknowledged_while_a_swap_fetches_survives_the_sources_loss_
     await check_equal(pair)
 
 
-async def test_data_read_after_swap_survives_power_loss_at_source(pair: VolatilePair) -> None:
+async def test_data_read_after_swap_survives_power_loss_at_source(pair: Pair) -> None:
     """A host has already read the data at the new P-VOL, which has not failed."""
     resume = await swap_that_still_fetches(pair)
     assert await pair.b.read(LEFT) == "left"  # never flushed by a host
@@ -107,7 +107,7 @@ async def test_data_read_after_swap_survives_power_loss_at_source(pair: Volatile
 
 
 async def test_flush_fails_while_acknowledged_data_is_only_at_unreachable_peer(
-    pair: VolatilePair,
+    pair: Pair,
 ) -> None:
     """The data is in the peer's page cache, or already lost (simulator seed 500000309)."""
     resume = await swap_that_still_fetches(pair)
@@ -122,7 +122,7 @@ async def test_flush_fails_while_acknowledged_data_is_only_at_unreachable_peer(
     await pair.b.volume.flush()
 
 
-async def test_create_without_copy_flushes_both_replicas(pair: VolatilePair) -> None:
+async def test_create_without_copy_flushes_both_replicas(pair: Pair) -> None:
     for site in (pair.a, pair.b):
         assert await site.write(FETCHED, "the same")
     await pair.a.do(PairVerb.CREATE, no_copy=True)
@@ -133,7 +133,7 @@ async def test_create_without_copy_flushes_both_replicas(pair: VolatilePair) -> 
     await check_equal(pair)
 
 
-async def test_flush_at_s_vol_also_flushes_p_vol(pair: VolatilePair) -> None:
+async def test_flush_at_s_vol_also_flushes_p_vol(pair: Pair) -> None:
     """A multipath host may write through one array and flush through the other."""
     pair.b.replica.hooks.has_peer_paths = lambda: True
     await pair.mirror()
@@ -144,17 +144,17 @@ async def test_flush_at_s_vol_also_flushes_p_vol(pair: VolatilePair) -> None:
     assert await pair.a.read(FETCHED) == "flushed at B"
 
 
-async def test_flush_at_s_vol_does_not_deadlock_with_split(pair: VolatilePair) -> None:
+async def test_flush_at_s_vol_does_not_deadlock_with_split(pair: Pair) -> None:
     pair.b.replica.hooks.has_peer_paths = lambda: True
     await pair.mirror()
-    pair.volumes["b"].hold("flush")
+    pair.b.disk.volume.hold("flush")
     flushes = [asyncio.create_task(site.volume.flush()) for site in (pair.b, pair.a, pair.b)]
     await pair.quiet()
     splits = [asyncio.create_task(site.do(PairVerb.SPLIT)) for site in (pair.a, pair.b)]
     await pair.quiet()
     late = asyncio.create_task(pair.b.volume.flush())
     await pair.quiet()
-    pair.volumes["b"].release("flush")
+    pair.b.disk.volume.release("flush")
     async with asyncio.timeout(5):
         await asyncio.gather(*flushes, *splits, late, return_exceptions=True)
     assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUS, PairState.PSUS)
@@ -164,7 +164,7 @@ async def test_flush_at_s_vol_does_not_deadlock_with_split(pair: VolatilePair) -
 
 async def test_flush_missed_by_peer_fails_until_resync_at_fence_level_data() -> None:
     """Otherwise acknowledged data would be missing from the S-VOL, which another host may take over."""
-    pair = VolatilePair(FenceLevel.DATA)
+    pair = Pair(FenceLevel.DATA, quorum=False)
     await pair.start()
     await pair.mirror()
     assert await pair.a.write(FETCHED, "acknowledged")
@@ -175,16 +175,16 @@ async def test_flush_missed_by_peer_fails_until_resync_at_fence_level_data() -> 
     await pair.recover()
     await pair.a.volume.flush()
     await pair.lose_power("b")
-    assert await pair.b.medium(FETCHED) == "acknowledged"
+    assert pair.b.stored(FETCHED) == "acknowledged"
     await pair.stop()
 
 
-async def test_local_flush_that_fails_once_keeps_dirty_bits(pair: VolatilePair) -> None:
+async def test_local_flush_that_fails_once_keeps_dirty_bits(pair: Pair) -> None:
     """The kernel reports a writeback error once and drops the data, so the next flush succeeds without it."""
 
     await pair.mirror()
     assert await pair.a.write(FETCHED, "acknowledged")
-    for disk in pair.volumes.values():
+    for disk in (pair.a.disk.volume, pair.b.disk.volume):
         disk.fail("flush", times=1)
     with pytest.raises(MediumFailure):
         await pair.a.volume.flush()
@@ -193,7 +193,7 @@ async def test_local_flush_that_fails_once_keeps_dirty_bits(pair: VolatilePair) 
 
 
 @pytest.mark.parametrize("victim", "ab")
-async def test_a_hole_that_is_written_through_survives_a_loss_of_power(pair: VolatilePair, victim: str) -> None:
+async def test_a_hole_that_is_written_through_survives_a_loss_of_power(pair: Pair, victim: str) -> None:
     await pair.mirror()
     pair.a.lu.is_write_through = True
     hosts = host(pair.a, "host", 1)
@@ -204,11 +204,11 @@ async def test_a_hole_that_is_written_through_survives_a_loss_of_power(pair: Vol
     assert await pair.a.read(0) == await pair.b.read(0) == ""
 
 
-async def test_source_flushes_once_before_it_is_fetched_from(pair: VolatilePair) -> None:
+async def test_source_flushes_once_before_it_is_fetched_from(pair: Pair) -> None:
     await pair.arm()
     for region in range(4):
         assert await pair.a.write(region * PER_REGION, f"region {region}")
-    volume = pair.volumes["a"]
+    volume = pair.a.disk.volume
     volume.hold("flush")
     hold_copies_back(pair.b)
     await pair.b.do(PairVerb.SWAP_RESYNC)
@@ -221,13 +221,13 @@ async def test_source_flushes_once_before_it_is_fetched_from(pair: VolatilePair)
     assert await asyncio.wait_for(pair.b.read(0), 5) == "region 0"
 
 
-async def test_write_in_flight_while_last_region_is_fetched_survives(pair: VolatilePair) -> None:
+async def test_write_in_flight_while_last_region_is_fetched_survives(pair: Pair) -> None:
     """The write starts during the fetch and may complete in PAIR, when B must be a valid resync source."""
     resume = await swap_that_still_fetches(pair)
-    pair.volumes["b"].hold("write")
+    pair.b.disk.volume.hold("write")
     writing = asyncio.create_task(pair.b.write(3 * PER_REGION, "acknowledged"))
     await pair.quiet()
-    pair.volumes["b"].release("write")
+    pair.b.disk.volume.release("write")
     resume.set()
     assert await writing
     await pair.until(PairState.PAIR)
@@ -240,39 +240,39 @@ async def test_write_in_flight_while_last_region_is_fetched_survives(pair: Volat
     await check_equal(pair)
 
 
-async def test_write_that_the_source_missed_is_not_acknowledged(pair: VolatilePair) -> None:
+async def test_write_that_the_source_missed_is_not_acknowledged(pair: Pair) -> None:
     resume = await swap_that_still_fetches(pair)
-    pair.volumes["a"].hold("write")
+    pair.a.disk.volume.hold("write")
     writing = asyncio.create_task(pair.b.write(FETCHED, "in doubt"))
-    await pair.volumes["a"].until_held("write")
+    await pair.a.disk.volume.until_held("write")
     await pair.lose_power("a")
     with pytest.raises((CheckCondition, VolumeError)):
         await writing
-    pair.volumes["a"].release("write")
+    pair.a.disk.volume.release("write")
     await fetch_the_rest(pair, resume)
     await check_equal(pair)
 
 
-async def split_before_the_last_flush(pair: VolatilePair) -> None:
+async def split_before_the_last_flush(pair: Pair) -> None:
     """Split at the end of a copy, with one write still unflushed, and then lose that write at B in a power failure."""
     await pair.arm()
     assert await pair.a.write(FETCHED, "old")
-    pair.volumes["b"].hold("flush")
+    pair.b.disk.volume.hold("flush")
     await pair.a.do(PairVerb.RESYNC)
     await pair.quiet()
     assert pair.a.replica.state is PairState.COPY and not len(pair.a.replica.dirty)
     assert await pair.a.write(FETCHED, "acknowledged")
     splitting = asyncio.create_task(pair.a.do(PairVerb.SPLIT, s_vol_writable=True))
     await pair.quiet()
-    pair.volumes["b"].release("flush")
+    pair.b.disk.volume.release("flush")
     await splitting
     await pair.until(PairState.PSUS)
     assert len(pair.a.replica.dirty) == 0 and len(pair.a.replica.dirty.bitmap) == 1
     await pair.lose_power("b")
-    assert await pair.b.medium(FETCHED) == "old"
+    assert pair.b.stored(FETCHED) == "old"
 
 
-async def test_swap_after_a_split_out_of_copy_does_not_discard_what_the_s_vol_has_lost(pair: VolatilePair) -> None:
+async def test_swap_after_a_split_out_of_copy_does_not_discard_what_the_s_vol_has_lost(pair: Pair) -> None:
     await split_before_the_last_flush(pair)
     assert await pair.b.write(LEFT, "elsewhere")
     assert await refusal(pair.b.do(PairVerb.SWAP_RESYNC)) is Refusal.BOTH_WRITTEN
@@ -283,7 +283,7 @@ async def test_swap_after_a_split_out_of_copy_does_not_discard_what_the_s_vol_ha
     await check_equal(pair)
 
 
-async def test_swap_after_a_split_out_of_copy_fetches_what_the_s_vol_has_lost(pair: VolatilePair) -> None:
+async def test_swap_after_a_split_out_of_copy_fetches_what_the_s_vol_has_lost(pair: Pair) -> None:
     await split_before_the_last_flush(pair)
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.until(PairState.PAIR)
@@ -291,7 +291,7 @@ async def test_swap_after_a_split_out_of_copy_fetches_what_the_s_vol_has_lost(pa
     await check_equal(pair)
 
 
-async def test_swap_after_split_in_pair_state_keeps_s_vol_writes(pair: VolatilePair) -> None:
+async def test_swap_after_split_in_pair_state_keeps_s_vol_writes(pair: Pair) -> None:
     await pair.mirror()
     assert await pair.a.write(FETCHED, "mirrored")
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)

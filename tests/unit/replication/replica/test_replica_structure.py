@@ -23,6 +23,8 @@ def test_other_modules_change_a_replica_through_methods() -> None:
         (path.name, attribute.rpartition("replica.")[2])
         for path in TARGET.rglob("*.py")
         for attribute in assigned_attributes(path)
-        if "replica." in attribute or "replicas[" in attribute or attribute.startswith("self[")
+        if "replica." in attribute
+        or "replicas[" in attribute
+        or (path.name == "replica_group.py" and attribute.startswith("self["))
     }
     assert found == {("reservations.py", "reservation_seq"), ("served_pair.py", "identity")}

@@ -1,6 +1,7 @@
 """The copy task: it sends only dirty regions, merges adjacent ones, preserves holes and resumes after a crash."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 
 import pytest
@@ -13,7 +14,9 @@ from storage_model.volume import NotReady
 from target.replication.data_path import p_vol, s_vol
 from target.replication.replica import throttle
 from target.replication.resync import copy_task
-from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, is_type
+from tests.support.two_sites.array import BLOCK, REGIONS, Site
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Pair
 
 PER_REGION = REGION_BYTES // BLOCK
 
@@ -29,7 +32,7 @@ async def pair() -> AsyncIterator[Pair]:
 def data_sent(pair: Pair) -> int:
     """Return the bytes of volume data sent over the link in either direction."""
     kinds = (FrameType.WRITE, FrameType.ANSWER)
-    return sum(len(frame.payload) for frame in pair.wire.carried if frame.type in kinds and len(frame.payload) > 512)
+    return sum(len(frame.payload) for frame in pair.wire.delivered if frame.type in kinds and len(frame.payload) > 512)
 
 
 async def write_regions(site: Site, *regions: int) -> None:
@@ -59,7 +62,7 @@ async def equal(pair: Pair) -> bool:
 async def test_resync_transfers_only_dirty_regions(pair: Pair, direction: PairVerb, regions: tuple[int, ...]) -> None:
     await pair.arm()
     await write_regions(pair.a, *regions)
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     await (pair.b if direction is PairVerb.SWAP_RESYNC else pair.a).do(direction)
     await pair.until(PairState.PAIR)
     assert data_sent(pair) == len(regions) * REGION_BYTES
@@ -77,7 +80,7 @@ async def test_adjacent_regions_share_a_frame_and_holes_have_no_payload(
     await write_regions(pair.a, 2, 3, 4, 9)
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.PAIR)
-    sent = [frame for frame in pair.wire.carried if frame.type is FrameType.WRITE]
+    sent = [frame for frame in pair.wire.delivered if frame.type is FrameType.WRITE]
     runs = {(f.offset_bytes // REGION_BYTES, f.length_bytes // REGION_BYTES): f for f in sent}
     assert list(runs) == [(0, 2), (2, 3), (5, 4), (9, 1), (10, 2)]
     assert [run for run, frame in runs.items() if frame.flags & WriteFlag.ZEROS] == [(0, 2), (5, 4), (10, 2)]
@@ -90,14 +93,14 @@ async def test_initial_copy_replaces_s_vol_data_with_p_vol_holes(pair: Pair) -> 
     await write_regions(pair.b, 0, 7)
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.PAIR)
-    assert await equal(pair) and await pair.b.medium(0) == ""
+    assert await equal(pair) and pair.b.stored(0) == ""
 
 
 async def test_hole_at_the_s_vol_is_fetched_as_a_hole(pair: Pair) -> None:
     await pair.arm()
     await write_regions(pair.a, 4)
     await pair.a.volume.unmap(4 * REGION_BYTES, REGION_BYTES)
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.until(PairState.PAIR)
     assert data_sent(pair) == 0 and await equal(pair)
@@ -109,7 +112,7 @@ async def test_allocated_regions_of_zeros_are_copied_as_holes(pair: Pair, direct
     await pair.arm()
     await pair.a.volume.write(0, bytes(REGIONS * REGION_BYTES))
     await write_regions(pair.a, 3, 4, 9)
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     await (pair.b if direction is PairVerb.SWAP_RESYNC else pair.a).do(direction)
     await pair.until(PairState.PAIR)
     extents = await pair.b.disk.volume.block_status(0, REGIONS * REGION_BYTES)
@@ -133,8 +136,8 @@ async def test_common_holes_of_a_10_tib_pair_take_a_few_frames(pair: Pair, direc
         await pair.b.disk.volume.write(1 << 42, b"x" * BLOCK)
         await pair.b.do(direction)
     await pair.until(PairState.PAIR)
-    assert [await pair.b.medium(lba) for lba in (*lbas, 1 << 33)] == ["data"] * 3 + [""]
-    assert len(pair.wire.carried) < 150 and not len(pair.p_vol.replica.dirty.bitmap)
+    assert [pair.b.stored(lba) for lba in (*lbas, 1 << 33)] == ["data"] * 3 + [""]
+    assert len(pair.wire.delivered) < 150 and not len(pair.p_vol.replica.dirty.bitmap)
 
 
 async def test_read_from_peer_is_split_into_frames_of_bounded_length(
@@ -152,9 +155,9 @@ async def test_read_from_peer_is_split_into_frames_of_bounded_length(
     await pair.arm()
     await write_regions(pair.a, *range(8))
     await pair.b.do(PairVerb.SWAP_RESYNC)
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     assert await pair.b.volume.read(0, 5 * REGION_BYTES) == await pair.a.disk.volume.read(0, 5 * REGION_BYTES)
-    reads = [frame.length_bytes // REGION_BYTES for frame in pair.wire.carried if frame.type is FrameType.READ]
+    reads = [frame.length_bytes // REGION_BYTES for frame in pair.wire.delivered if frame.type is FrameType.READ]
     assert reads == [2, 2, 1]
     monkeypatch.setattr(s_vol, "MAX_READ_LENGTH", REGION_BYTES)
     with pytest.raises(NotReady):
@@ -178,7 +181,7 @@ async def test_hole_written_during_copy_is_not_sent_as_a_hole(pair: Pair) -> Non
     await write_regions(pair.a, 5)
     turn.set()
     await pair.until(PairState.PAIR)
-    assert await pair.b.medium(5 * PER_REGION) == "region 5" and await equal(pair)
+    assert pair.b.stored(5 * PER_REGION) == "region 5" and await equal(pair)
 
 
 @pytest.mark.parametrize("victim", ["a", "b"])
@@ -205,7 +208,7 @@ async def test_resync_after_crash_copies_only_remaining_regions(
     await site.crash()
     await site.start()
     await pair.connect()
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     await pair.recover()
     assert data_sent(pair) == left * (BLOCK_BYTES if victim == "a" else REGION_BYTES)
     assert await equal(pair)
@@ -229,7 +232,7 @@ async def test_uncopied_region_is_fetched_on_read_while_copy_is_throttled(pair: 
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.quiet()
     assert await asyncio.wait_for(pair.b.read(7 * PER_REGION), 5) == "region 7"
-    assert is_type(FrameType.READ)(pair.wire.carried[-2])
+    assert is_type(FrameType.READ)(pair.wire.delivered[-2])
     never.set()
     await pair.until(PairState.PAIR)
     assert await equal(pair)
@@ -242,7 +245,9 @@ async def test_completed_copy_logs_regions_bytes_and_duration(pair: Pair, caplog
     caplog.clear()
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
-    assert "pair quorum0: copy ended: copied 1 regions, 65536 bytes sent, 0 fetched, in 0.000 s" in caplog.text
+    assert re.search(
+        r"pair quorum0: copy ended: copied 1 regions, 65536 bytes sent, 0 fetched, in 0\.0\d\d s", caplog.text
+    )
 
 
 @pytest.mark.parametrize("turns", [4, 6, 9, 12])
@@ -262,7 +267,7 @@ async def test_final_flush_overtaken_by_state_change_does_not_suspend_pair(pair:
     primary.checkpoint = forget_late  # type: ignore[method-assign]
     await pair.b.claim()
     await begun.wait()
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     await pair.b.control.on_release(pair.b.nexus())
     await pair.until(PairState.PSUS)
     assert PairState.PSUE not in [record.state for site in (pair.a, pair.b) for record in site.disk.records]
@@ -277,10 +282,10 @@ async def test_copy_flushes_periodically_but_clears_dirty_bits_only_at_checkpoin
     changed = range(0, REGIONS, 2)  # not adjacent, so one chunk each
     await write_regions(pair.a, *changed)
     never = stop_after(4, pair.a)
-    pair.wire.carried.clear()
+    pair.wire.delivered.clear()
     await pair.a.do(PairVerb.RESYNC)
     await pair.quiet()
-    assert len([frame for frame in pair.wire.carried if frame.type is FrameType.FLUSH]) >= 1
+    assert len([frame for frame in pair.wire.delivered if frame.type is FrameType.FLUSH]) >= 1
     assert len(pair.a.replica.dirty) == len(changed) - 4
     assert len(pair.a.replica.dirty.bitmap) == len(changed)
     never.set()

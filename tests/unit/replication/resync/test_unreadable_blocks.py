@@ -13,8 +13,8 @@ from storage_model.protocol.pair_status import PairStatus
 from storage_model.volume import MediumFailure, NotReady
 from target.replication.replica.unreadable import SKIP_BYTES
 from tests.support.health import health_text
-from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, refusal
-from tests.support.stretched_in_memory import Registers, Stretched
+from tests.support.two_sites.array import BLOCK, REGIONS, Site
+from tests.support.two_sites.pairs import Pair, Stretched, refusal
 
 SIZE = REGIONS * REGION_BYTES
 BAD = REGION_BYTES + 5 * SKIP_BYTES
@@ -25,7 +25,7 @@ COPIES = pytest.mark.parametrize("is_fetch", [False, True], ids=["to the S-VOL",
 @pytest.fixture(params=[False, True], ids=["active/passive", "stretched"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
     """A split pair in which array A has rewritten the whole volume, and cannot read one block."""
-    pair = Stretched(Registers()) if request.param else Pair(quorum=False)
+    pair = Stretched() if request.param else Pair(quorum=False)
     await pair.start()
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
@@ -95,7 +95,7 @@ async def test_restart_resumes_with_the_region_of_the_bad_block(pair: Pair, is_f
     p_vol = await start_copy(pair, is_fetch)
     await pair.quiet()
     await p_vol.crash()
-    await (pair.start_one(p_vol) if isinstance(pair, Stretched) else p_vol.start())
+    await p_vol.start()
     await pair.connect()
     if not isinstance(pair, Stretched):
         await p_vol.do(PairVerb.RECOVER, good_side=Side.S_VOL if is_fetch else Side.P_VOL)

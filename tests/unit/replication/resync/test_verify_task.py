@@ -15,8 +15,9 @@ from storage_model.protocol.pair_status import VerifyState
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.replica.throttle import Throttle
 from target.replication.resync.verify_task import CHUNK_REGIONS
-from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, block
-from tests.support.stretched_in_memory import execute
+from tests.support.two_sites.array import BLOCK, REGIONS, Site, block, no_delay
+from tests.support.two_sites.hosts import execute
+from tests.support.two_sites.pairs import Pair
 
 PER_REGION = REGION_BYTES // BLOCK
 
@@ -77,7 +78,7 @@ async def test_mismatches_are_repaired_from_the_operators_source(pair: Pair, opt
     assert pair.a.control.status().differing_bytes == pair.b.control.status().differing_bytes == 3 * REGION_BYTES
     await resync(pair, pair.a, PairOut.RESYNC, options)
     for region in (0, 7, REGIONS - 1):
-        assert await pair.b.medium(region * PER_REGION + 7) == await pair.a.medium(region * PER_REGION + 7) == kept
+        assert pair.b.stored(region * PER_REGION + 7) == pair.a.stored(region * PER_REGION + 7) == kept
     assert mismatches(pair.a) == mismatches(pair.b) == []
 
 
@@ -92,13 +93,13 @@ async def test_resync_without_an_operators_source_leaves_a_mismatch_alone(pair: 
         if event == "restart":
             await pair.a.crash()
             await pair.a.start()
-        pair.a.control.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+        pair.a.array.enable_auto_resync(no_delay)
         await pair.connect()
         await pair.until(PairState.PAIR)
-    assert [await site.medium(3 * PER_REGION + 7) for site in (pair.a, pair.b)] == ["", "rot"]
+    assert [site.stored(3 * PER_REGION + 7) for site in (pair.a, pair.b)] == ["", "rot"]
     assert mismatches(pair.a) == mismatches(pair.b) == [3]
     await resync(pair, pair.p_vol, PairOut.RESYNC, PairOption.GOOD_P_VOL)
-    assert await pair.a.medium(3 * PER_REGION + 7) == await pair.b.medium(3 * PER_REGION + 7)
+    assert pair.a.stored(3 * PER_REGION + 7) == pair.b.stored(3 * PER_REGION + 7)
 
 
 async def test_crash_after_a_verify_under_load_leaves_the_mismatch_alone(

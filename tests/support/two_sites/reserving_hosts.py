@@ -1,6 +1,5 @@
 """Hosts that send PERSISTENT RESERVE IN and OUT to an in-memory pair, and checks of the reservation invariants."""
 
-import asyncio
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -10,10 +9,11 @@ from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationUpdate, target_port_offset, translate_ports
 from storage_model.reservations.unit import Exclusion
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
-from storage_model.standards.scsi_sense import decode_sense
+from storage_model.standards.scsi_sense import AscAscq, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.task import ScsiTask, TaskOutcome
-from tests.support.pair_in_memory import Site
+from tests.support.two_sites.array import Site
+from tests.support.virtual_time import assert_always
 
 REGISTER, RESERVE, RELEASE, CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER_AND_IGNORE = range(7)
 WRITE_EXCLUSIVE, EXCLUSIVE_ACCESS, WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 1, 3, 5
@@ -45,6 +45,8 @@ class Host:
     nexus: ITNexus
     key: int
     tag: int = 0
+    retries_on: AscAscq | None = AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED
+    """The unit attention that the host ignores. The default follows most pair changes."""
 
     def log_in(self) -> None:
         """Establish the I_T nexus and consume its first unit attention. Call again after an array restart."""
@@ -53,10 +55,13 @@ class Host:
 
     def task(self, cdb: bytes, data: bytes = b"") -> ScsiTask:
         self.tag += 1
-        return ScsiTask(self.nexus, 0, self.tag, cdb.ljust(16, b"\0"), data, 1 << 16)
+        return ScsiTask(self.nexus, self.site.lu.lun, self.tag, cdb.ljust(16, b"\0"), data, 1 << 16)
 
     async def run(self, cdb: bytes, data: bytes = b"") -> TaskOutcome:
-        return await self.site.server.execute(self.task(cdb, data))
+        while True:
+            outcome = await self.site.server.execute(self.task(cdb, data))
+            if not outcome.sense or decode_sense(outcome.sense).asc_ascq != self.retries_on:
+                return outcome
 
     async def answer(self, cdb: bytes, data: bytes = b"") -> Answer:
         outcome = await self.run(cdb, data)
@@ -80,7 +85,7 @@ class Host:
     async def preempt(self, victim: "Host", kind: int = EXCLUSIVE_ACCESS, action: int = PREEMPT) -> Answer:
         return await self.out(action, victim.key, kind)
 
-    async def hears(self) -> list[int]:
+    async def take_unit_attentions(self) -> list[int]:
         """Drain the pending unit attentions with READ CAPACITY and return their ASC/ASCQ values."""
         attentions = []
         while isinstance(answer := await self.answer(b"\x25"), tuple) and answer[0] == UNIT_ATTENTION:
@@ -88,17 +93,17 @@ class Host:
         return attentions
 
     @property
-    def let_in(self) -> bool:
+    def has_access(self) -> bool:
         """Whether the reservation gives this host full access. False at a disconnected S-VOL, whose state is stale."""
         replica = self.site.replica
         counts = replica.is_connected or replica.role is PairRole.P_VOL
         return counts and self.site.lu.reservation.exclusion_for(self.nexus) is Exclusion.NOTHING
 
     @property
-    def reads(self) -> bool:
+    def can_read(self) -> bool:
         """Whether this host can read: it has full access, and its replica is not an S-VOL in PSUE."""
         replica = self.site.replica
-        return self.let_in and (replica.role is PairRole.P_VOL or replica.state is not PairState.PSUE)
+        return self.has_access and (replica.role is PairRole.P_VOL or replica.state is not PairState.PSUE)
 
     async def keys(self) -> tuple[int, list[int]] | tuple[int, int]:
         """Send READ KEYS. Return PRGENERATION and the sorted keys, or the sense key and ASC/ASCQ on failure."""
@@ -117,27 +122,27 @@ def host(site: Site, name: str, key: int, port: int = 1) -> Host:
     return created
 
 
-def table(site: Site) -> PersistentReservation:
+def reservation_state(site: Site) -> PersistentReservation:
     """Return the site's reservation state with pair-wide port numbers; assert it is durable, applied, not in doubt."""
     committed = site.disk.reservations.committed
     base = target_port_offset(site.serial, site.peer_serial)
     assert site.lu.reservation.persistent == translate_ports(committed.state, base)
-    assert site.disk.reservations == site.reservations.record
+    assert site.disk.reservations == site.control.reservations.record
     assert site.lu.reservation.in_doubt is None and site.disk.reservations.prepared is None
     return committed.state
 
 
-def equal_tables(pair: Replicas) -> PersistentReservation:
+def agreed_reservations(pair: Replicas) -> PersistentReservation:
     assert pair.a.disk.reservations == pair.b.disk.reservations
-    assert table(pair.a) == table(pair.b)
-    return table(pair.a)
+    assert reservation_state(pair.a) == reservation_state(pair.b)
+    return reservation_state(pair.a)
 
 
-def check_entries(pair: Replicas) -> None:
+def check_reservation_updates(pair: Replicas) -> None:
     """Check invariant I7: all reservation updates ever committed at either array are equal at equal versions."""
     entries: dict[tuple[int, int], ReservationUpdate] = {}
     for site in (pair.a, pair.b):
-        for record in site.disk.entries:
+        for record in site.disk.reservation_records:
             assert entries.setdefault(record.committed.version, record.committed) == record.committed
 
 
@@ -146,7 +151,9 @@ async def watch(*hosts: Host) -> None:
 
     For exclusive access reservations. The check applies only while the logical units of all hosts are reserved.
     """
-    while True:
-        reserved = all(each.site.lu.reservation.is_reserved for each in hosts)
-        assert not reserved or sum(each.reads for each in hosts) <= 1, [each.nexus for each in hosts if each.reads]
-        await asyncio.sleep(0)
+
+    def has_one_reader() -> bool:
+        is_reserved = all(each.site.lu.reservation.is_reserved for each in hosts)
+        return not is_reserved or sum(each.can_read for each in hosts) <= 1
+
+    await assert_always(has_one_reader)
