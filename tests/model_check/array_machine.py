@@ -19,25 +19,26 @@ from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame, FrameStream, FrameType, decode_parts
+from storage_model.reservations.replicated import ReservationRecord
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from storage_model.volume import VolumeError
-from target.replication.control.control import PairControl
+from target.replication.control.assembly import PairAssembly
 from target.replication.control.group import PairGroup
-from target.replication.control.reservations import PairReservations
-from target.replication.data_path.paired_volume import PairedVolume
 from target.replication.replica.dirty_regions import DirtyRegions
-from target.replication.replica.replica import Replica
+from target.replication.replica.replica import ReplicaHooks
+from target.replication.replica.throttle import Throttle
 from target.scsi.device_server import DeviceServer
-from target.scsi.peer_commands import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import TaskSet
 from target.scsi.unit.unit_attention import UnitAttentions
-from tests.model_check.array_ports import BLOCK, LinkEnd, NumberVolume, enable_auto_resync
+from target.snapshots.array_snapshots import ArraySnapshots
+from tests.model_check.array_ports import BLOCK, LinkEnd, NoBackoff, NumberVolume
 from tests.model_check.fingerprint import Fingerprint
 from tests.model_check.stepped_loop import TURNS_MAX, SteppedLoop
+from tests.support.snapshot_storage import FakeCatalog, Power
 
 SERIALS = ("30095", "30096")
 PAIRS = ("quorum0", "data0", "log0")
@@ -189,22 +190,50 @@ def is_host(nexus: ITNexus | None, host: int, site: int) -> bool:
     return nexus is not None and nexus.initiator_name == nexus_of(host, site).initiator_name
 
 
+def _do_nothing(*arguments: object) -> None:
+    pass
+
+
+async def _await_nothing(*arguments: object) -> None:
+    pass
+
+
 class _Member:
     """One pair at this array, exported as logical unit ``lun``. Also serves as the pair's bitmap store."""
 
     def __init__(
-        self, lun: int, identity: PairIdentity, image: DiskImage, group: PairGroup, array: "ArrayMachine"
+        self,
+        lun: int,
+        identity: PairIdentity,
+        image: DiskImage,
+        group: PairGroup,
+        array: "ArrayMachine",
+        assembly: PairAssembly,
     ) -> None:
         self._array = array
-        self.volume, link = array.volume(image), array.link
+        self.volume = array.volume(image)
         self.pages = {0: bytes([1]) + bytes(PAGE_BYTES - 1)} if image.marked else {}
         bitmap = DirtyBitmap(BLOCK)
         if image.marked:
             bitmap.load(self.pages[0])
-        self.replica = Replica(identity, self.volume, image.record, DirtyRegions(bitmap, self), group.replicas, link)
-        self.control = PairControl(self.replica, group, array.reservations(self.replica, image))
-        paired = PairedVolume(self.replica, self.control.pair.p_vol, self.control.pair.s_vol)
-        self.unit = LogicalUnit(lun, paired, UnitIdentity(str(lun + 1)), self.control)
+        self.unit = LogicalUnit(lun, self.volume, UnitIdentity(str(lun + 1)))
+        self.control = assembly.create_pair(
+            identity,
+            self.volume,
+            image.record,
+            DirtyRegions(bitmap, self),
+            unit=self.unit,
+            group=group,
+            throttle=Throttle(),
+            is_busy=lambda replica: False,
+            on_changed=_do_nothing,
+        )
+        self.replica = self.control.replica
+        # To keep the state space small, the model has no unit attentions from the pair, and no grace period. It
+        # replicates mode pages and resets only for stretched pairs.
+        self.replica.hooks, self.replica.peer.grace_seconds = ReplicaHooks(), 0.0
+        if not identity.is_stretched:
+            vars(self.control.lu_sync).update(on_connected=_do_nothing, replicate=_await_nothing)
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
         """Store the bitmap pages immediately."""
@@ -252,16 +281,11 @@ class ArrayMachine:
         asyncio.events._set_running_loop(self.loop)
         try:
             self.link = LinkEnd(self.loop, self.carry)
-            self._make_pairs(image, fence, grouped)
-            for group in self.groups if recovers else ():
-                enable_auto_resync(group, lambda seconds: asyncio.sleep(0))
+            self._make_pairs(image, fence, grouped, recovers=recovers)
         finally:
             asyncio.events._set_running_loop(None)
         first = self.members[PAIRS[0]]
         self.replica, self.unit = first.replica, first.unit
-        self.server = DeviceServer({member.unit.lun: member.unit for member in self.members.values()})
-        for member in self.members.values():
-            member.replica.owner.attach(ActiveNexuses(self.server, member.unit))
         owner = image.record.committed.owner
         self._hosts = {host: nexus_of(host, site) for host in hosts}
         for host, nexus in self._hosts.items():
@@ -275,19 +299,42 @@ class ArrayMachine:
         self.starting = self._spawn(self._start())
         self.loop.run_until_quiet()
 
-    def _make_pairs(self, image: DiskImage, fence: FenceLevel, grouped: int) -> None:
-        together = PairGroup(GROUP, self, self._wait_within)
-        self.groups = [together] if grouped else []
+    def _make_pairs(self, image: DiskImage, fence: FenceLevel, grouped: int, *, recovers: bool) -> None:
+        units: dict[int, LogicalUnit] = {}
+        self.server = DeviceServer(units)
+        assembly = PairAssembly(
+            store=self,
+            server=self.server,
+            link=self.link,
+            snapshots=ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, self.pass_time),
+            now=lambda: 0,
+            sleep=self.pass_time,
+            wait_for=self._wait_within,
+            run_in_thread=ReplicaHooks().run_in_thread,
+        )
+        self.groups = [assembly.create_group(GROUP)] if grouped else []
         self.members: dict[str, _Member] = {}
         for lun, (name, each) in enumerate(zip(PAIRS, image.pairs, strict=False)):
-            group = together if lun < grouped else PairGroup("", self, self._wait_within)
-            if group is not together:
-                self.groups.append(group)
-            self.members[name] = _Member(lun, self.identity(name, lun, fence), each, group, self)
+            if lun >= grouped:
+                self.groups.append(assembly.create_group(""))
+            self.members[name] = _Member(lun, self.identity(name, lun, fence), each, self.groups[-1], self, assembly)
+            units[lun] = self.members[name].unit
+        for group in self.groups:
+            group.replicas.images = None
+            group.auto_resync.backoff = NoBackoff(self.pass_time)
+            if not recovers:
+                vars(group.auto_resync).update(start=_do_nothing)
 
-    def reservations(self, replica: Replica, image: DiskImage) -> PairReservations | None:
-        """Create the replicated reservation state of a pair, if the scope needs one."""
-        return None
+    async def pass_time(self, seconds: float) -> None:
+        """Implement the product's ``sleep``. It ends at once."""
+        await asyncio.sleep(0)
+
+    def load_pair_reservation(self, name: str) -> ReservationRecord:
+        """Return no reservations. Only stretched quorum volumes have any."""
+        return ReservationRecord()
+
+    async def save_pair_reservation(self, name: str, record: ReservationRecord) -> None:
+        raise AssertionError("the scope has no reservations")
 
     def volume(self, image: DiskImage) -> NumberVolume:
         """Create the backing store of a replica."""

@@ -8,7 +8,6 @@ from functools import partial
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import Buffer, Extent, MediumFailure
 from target.replication.control.auto_resync import ResyncBackoff
-from target.replication.control.group import PairGroup
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import LinkScheduler, Traffic, Transfer
 from target.replication.replica.replica import Replica
@@ -80,7 +79,7 @@ class LinkEnd:
             self._loop.call_soon(on_reply, LinkDown("the link is down"))
 
 
-class _NoBackoff(ResyncBackoff):
+class NoBackoff(ResyncBackoff):
     """A backoff without history or probe; otherwise no state would ever repeat. It only ever delays a resync."""
 
     def on_link_up(self) -> None:
@@ -88,13 +87,6 @@ class _NoBackoff(ResyncBackoff):
 
     async def wait(self, find_due: Callable[[], Sequence[Replica]], *, is_retry: bool) -> bool:
         return True
-
-
-def enable_auto_resync(group: PairGroup, sleep: Callable[[float], Awaitable[None]]) -> None:
-    """Enable the automatic resync of ``group``, without backoff."""
-    group.enable_auto_resync(sleep)
-    assert group.auto_resync is not None
-    group.auto_resync.backoff = _NoBackoff(sleep)
 
 
 class FullLinkScheduler(LinkScheduler):

@@ -20,16 +20,12 @@ from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
 from target.replication.control import auto_resync
-from target.replication.control.reservations import PairReservations
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.failover import arbiter_selection, monitor, tiebreak
 from target.replication.failover.forced_takeover import ForcedTakeover
 from target.replication.failover.monitor import enable_failover, fence_unless_clean
 from target.replication.link.heartbeat import Heartbeat
-from target.replication.replica.replica import Replica
 from target.replication.witness.registers import GuardedResult
-from target.scsi.peer_commands import PeerCommands
-from target.scsi.unit.reservation_effects import LocalReservations
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.model_check.array_machine import SERIALS, ArrayMachine, DiskImage, Output, StretchedView, View
 from tests.model_check.array_ports import (
@@ -39,7 +35,6 @@ from tests.model_check.array_ports import (
     NumberVolume,
     PlainNumber,
     SlowNumber,
-    enable_auto_resync,
 )
 from tests.support.plain_write import execute_batched
 
@@ -127,7 +122,7 @@ class StretchedArray(ArrayMachine):
         self.now = 0.0
         self.silent_hosts: frozenset[int] = frozenset()
         self.beats = Heartbeat(lambda: self.now)
-        super().__init__(site, image, hosts, FenceLevel.NEVER, kind.grouped)
+        super().__init__(site, image, hosts, FenceLevel.NEVER, kind.grouped, recovers=True)
 
     def identity(self, name: str, lun: int, fence: FenceLevel) -> PairIdentity:
         """Return the configured identity of the stretched pair."""
@@ -145,25 +140,19 @@ class StretchedArray(ArrayMachine):
         kind = CachedNumber if self.kind.cached else PlainNumber if self.kind.plain else NumberVolume
         return kind(image.content)
 
-    def reservations(self, replica: Replica, image: DiskImage) -> PairReservations | None:
-        """Load the replicated reservation state if the replica is a quorum volume."""
-        if not replica.identity.is_quorum:
-            return None
-        committed, *prepared = image.reservations or [ReservationUpdate().encode()]
-        record = ReservationRecord(ReservationUpdate.decode(committed), *map(ReservationProposal.decode, prepared))
-        return PairReservations(replica, record, self)
+    def load_pair_reservation(self, name: str) -> ReservationRecord:
+        """Return the replicated reservation state, which only a quorum volume has."""
+        if not self._reservations:
+            return ReservationRecord()
+        committed, *prepared = self._reservations
+        return ReservationRecord(ReservationUpdate.decode(committed), *map(ReservationProposal.decode, prepared))
 
     async def _start(self) -> None:
-        """Enable resync and failover, and self-fence after a power loss, as the real array and ``Peer`` do."""
-        for member in self.members.values():
-            member.control.attach(PeerCommands(self.server, member.unit))
-            if member.control.reservations is not None:
-                member.control.reservations.attach(LocalReservations(self.server, member.unit))
+        """Enable failover, and self-fence after a power loss, as the real array and ``Peer`` do."""
         if self.kind.congested:
             self.link.scheduler = FullLinkScheduler(self.pass_time)
         self.server.transports.append(self)
         for group in self.groups:
-            enable_auto_resync(group, self.pass_time)
             enable_failover(group, self, self.beats, self.pass_time, self.can_save)
             if self._lost_power:
                 await fence_unless_clean(group.replicas, SERIALS[1 - self.site])

@@ -49,7 +49,7 @@ def _lost_by_restart(array: SimulatedArray, control: PairControl, kind: FrameTyp
         return f"would forget epoch {next_unused_epoch(memory) - 1}"
     if stored.committed == memory.committed and is_failover_ready(stored) and not is_failover_ready(memory):
         return f"would find the pair failover-ready instead of in {memory.state.name}"
-    if kind is FrameType.RESERVATION and control.reservations is not None:
+    if kind is FrameType.RESERVATION:
         stored_table = array.state.load_reservations(name)
         if stored_table != control.reservations.record:
             return "would load another reservation state"

@@ -55,10 +55,7 @@ class PairAssembly:
 
     def create_group(self, name: str) -> PairGroup:
         """Return a new, empty consistency group."""
-        group = PairGroup(name, self.store, self.wait_for, self.now)
-        group.enable_auto_resync(self.sleep)
-        group.enable_resync_images(self.snapshots)
-        return group
+        return PairGroup(name, self.store, self.snapshots, self.wait_for, self.now, self.sleep)
 
     def create_pair(
         self,
@@ -97,16 +94,15 @@ class PairAssembly:
             group.replicas,
             self.link,
             hooks,
+            nexuses=ActiveNexuses(server, unit),
             throttle=throttle,
             grace_seconds=RECONNECT_GRACE_SECONDS,
         )
-        reservations = PairReservations(replica, self.store.load_pair_reservation(identity.name), self.store)
-        control = PairControl(replica, group, reservations)
+        stored = self.store.load_pair_reservation(identity.name)
+        reservations = PairReservations(replica, stored, self.store, LocalReservations(server, unit))
+        control = PairControl(replica, group, reservations, PeerCommands(server, unit))
         unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
-        replica.owner.attach(ActiveNexuses(server, unit))
-        reservations.attach(LocalReservations(server, unit))
-        control.attach(PeerCommands(server, unit))
         return control
 
     def _announce_wwid(self, unit: LogicalUnit, replica: Replica) -> None:

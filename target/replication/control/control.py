@@ -5,7 +5,7 @@ from asyncio import create_task
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from enum import IntFlag
-from typing import Any, Protocol
+from typing import Any
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
@@ -22,15 +22,13 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, InTransition, VolumeError
 from target.replication.control.group import PairGroup
 from target.replication.control.growth import Growth
-from target.replication.control.lu_sync import SharedUnit
 from target.replication.control.messages import encode_refusal
-from target.replication.control.pair import Pair, check_pairable
+from target.replication.control.pair import Pair, PairedUnit, check_pairable
 from target.replication.control.quorum_owner import QuorumOwner
 from target.replication.control.reservations import RESERVATION_FRAMES, PairReservations
 from target.replication.data_path import host_access
 from target.replication.data_path.confirmed_reads import handle_confirm
 from target.replication.data_path.copy_report import handle_report
-from target.replication.data_path.forwarded_commands import ForwardingUnit
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic, Transfer
@@ -118,18 +116,14 @@ async def _query_peer(replica: Replica) -> Usage:
     return Usage(reply.length_bytes & (Usage.DATA | Usage.HOSTS))
 
 
-class PairedUnit(SharedUnit, ForwardingUnit, Protocol):
-    """The local logical unit, to which the peer's forwarded commands, resets and mode page changes are applied."""
-
-
 class PairControl:
     """The facade of one pair: implements ``PairCoordinator`` for the LU and dispatches the pair's link frames."""
 
-    def __init__(self, replica: Replica, group: PairGroup, reservations: PairReservations | None = None) -> None:
+    def __init__(self, replica: Replica, group: PairGroup, reservations: PairReservations, unit: PairedUnit) -> None:
         self.replica = replica
         self.group = group
         self.reservations = reservations
-        self.pair = Pair(replica, reservations, group.wait_for)
+        self.pair = Pair(replica, reservations, unit, group.wait_for)
         self.lu_sync = self.pair.lu_sync
         self.quorum_owner = QuorumOwner(self.pair, group.requests)
         self.growth = Growth(self.pair, group.requests)
@@ -137,11 +131,6 @@ class PairControl:
         self.before_resync: Callable[[PairControl, PairRequest], Awaitable[None]] | None = None
         """Awaited before an operator's resync that names its source, to accept a peer that has lost its state."""
         group.add(self.pair)
-
-    def attach(self, unit: PairedUnit) -> None:
-        """Connect the pair to its local logical unit. Call before hosts are served."""
-        self.lu_sync.attach(unit)
-        self.forwarding.attach(unit)
 
     # PairCoordinator: called by the logical unit
 
@@ -181,7 +170,7 @@ class PairControl:
             host_access.check_current(replica, MediumAccess.NONE)  # the loser of a race must get a conflict
             return
         await host_access.check_ready(replica)
-        if self.reservations is not None and self.reservations.is_in_use and self.reservations.may_be_stale:
+        if self.reservations.is_in_use and self.reservations.may_be_stale:
             raise host_access.path_unavailable()
 
     def access_status(self, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
@@ -246,11 +235,11 @@ class PairControl:
         multipathd registers a returning path only once, right after GOOD.
         """
         await host_access.check_ready(self.replica)
-        if self.reservations is not None and self.reservations.may_be_stale:
+        if self.reservations.may_be_stale:
             kind = self.reservations.record.committed.state.reservation_type
             if kind is not None and kind.is_exclusive_access:
                 raise host_access.path_unavailable()  # as for the reads that this reservation excludes
-        if self.reservations is not None and self.reservations.record.prepared is not None:
+        if self.reservations.record.prepared is not None:
             try:
                 await self.reservations.wait_until_current()
             except PairRefused as refused:
@@ -295,23 +284,19 @@ class PairControl:
 
         Raises CheckCondition, PairRefused or VolumeError.
         """
-        if self.reservations is None:
-            raise PairRefused(Refusal.NOT_CONFIGURED)
         return await self.reservations.execute(request, aborted)
 
     async def wait_reservations_settled(self) -> None:
         """Wait until the local reservation state is current. Raises PairRefused if it is in doubt or may be stale."""
-        if self.reservations is not None:
-            await self.reservations.wait_until_current()
+        await self.reservations.wait_until_current()
 
     def is_releasing_reserve(self) -> bool:
         """Start releasing a SCSI-2 reservation whose holder is gone. Return True if there is such a reservation."""
-        return self.pair.reserve_holder is not None and self.pair.reserve_holder.release_if_orphaned()
+        return self.pair.reserve_holder.release_if_orphaned()
 
     async def wait_reserve_released(self) -> None:
         """Wait for the background release of a SCSI-2 reservation whose holder is gone, up to the commit timeout."""
-        if self.pair.reserve_holder is not None:
-            await self.pair.reserve_holder.wait_for_release()
+        await self.pair.reserve_holder.wait_for_release()
 
     async def on_release(self, nexus: ITNexus) -> None:
         """Handle a successful SCSI-2 RELEASE: if ``nexus`` owns the quorum volume, end its ownership."""
@@ -326,9 +311,9 @@ class PairControl:
 
         A reset also releases a replicated SCSI-2 reservation, or challenges the owner of a stretched quorum volume.
         """
-        reserve_update = None if self.reservations is None else self.reservations.record.scsi2_reserve_update
+        reserve_update = self.reservations.record.scsi2_reserve_update
         await self.lu_sync.replicate(change)
-        if change.reset is not None and reserve_update is not None and self.pair.reserve_holder is not None:
+        if change.reset is not None and reserve_update is not None:
             await self.pair.reserve_holder.on_reset(reserve_update)
 
     async def request(self, request: PairRequest) -> int:
@@ -429,7 +414,7 @@ class PairControl:
             reply = await self.forwarding.handle_command(frame)
         elif frame.type is FrameType.CONFIRM:
             reply = await handle_confirm(replica, frame)
-        elif frame.type in RESERVATION_FRAMES and self.reservations is not None:
+        elif frame.type in RESERVATION_FRAMES:
             reply = await self.reservations.receive(frame)
         else:
             if frame.epoch > replica.record.committed.epoch:
@@ -482,8 +467,7 @@ class PairControl:
         self.replica.copy.set_throttle(before.replica.copy.throttle)
         self.replica.peer.inherit_grace_period(before.replica.peer)
         self.lu_sync.is_current = before.lu_sync.is_current
-        if self.reservations is not None and before.reservations is not None:
-            self.reservations.startup_version = before.reservations.startup_version
+        self.reservations.startup_version = before.reservations.startup_version
 
     def abandon(self) -> None:
         """Cut this object off from its group, the peer and the state directory, without waiting for its I/O.

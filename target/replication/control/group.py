@@ -3,7 +3,7 @@
 An ungrouped pair is treated as a group of one.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
@@ -20,6 +20,7 @@ from target.replication.control.reconnection import Reconnection
 from target.replication.control.requests import Requests
 from target.replication.control.votes import Votes
 from target.replication.replica.replica_group import RecordStore, ReplicaGroup, Tiebreaker
+from target.replication.replica.throttle import Sleep
 from target.replication.resync.images import ResyncImages
 from target.runtime.background_tasks import WaitWithTimeout
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -52,10 +53,17 @@ class PairGroup:
 
     Each ``Replica`` joins ``replicas`` when it is constructed; its ``Pair`` is then passed to :meth:`add`. Unpaired
     (SMPL) pairs can be added and removed while the others run. ``now`` returns Unix time in seconds.
+    ``snapshots`` holds the resync images, and has each replica's volume attached under ``PairIdentity.volume_name``.
     """
 
     def __init__(
-        self, name: str, store: RecordStore, wait_for: WaitWithTimeout[Any], now: Callable[[], int] = lambda: 0
+        self,
+        name: str,
+        store: RecordStore,
+        snapshots: ArraySnapshots,
+        wait_for: WaitWithTimeout[Any],
+        now: Callable[[], int],
+        sleep: Sleep,
     ) -> None:
         self.name = name
         self.replicas = ReplicaGroup(store, now, self)
@@ -63,23 +71,12 @@ class PairGroup:
         self.pairs: dict[str, Pair] = {}
         self.votes = Votes(self.pairs, self.replicas)
         self.requests = Requests(name, self.pairs, self.replicas, self.votes, wait_for, self.send_status)
-        self._reconnection = Reconnection(name, self.pairs, self.replicas, self.votes)
+        self._reconnection = Reconnection(name, self.pairs, self.replicas, self.votes, self._on_connected)
         self.tiebreak: GroupTiebreak | None = None
-        self.auto_resync: AutoResync | None = None
-        self._prepare_pair: Callable[[Pair], None] = lambda pair: None
-
-    def enable_auto_resync(self, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Resync automatically after a fault whenever that discards no data."""
         self.auto_resync = AutoResync(self.pairs, self.requests, sleep)
-        self._reconnection.on_connected = self._on_connected
-
-    def enable_resync_images(self, snapshots: ArraySnapshots) -> None:
-        """Preserve each consistent replica that a resync overwrites. Call before the pairs are started.
-
-        ``snapshots`` must have the volume of each replica attached, under the name ``PairIdentity.volume_name``.
-        """
         tasks = self.requests.tasks
-        self.replicas.images = ResyncImages(self.replicas, snapshots, tasks, self.wait_for, self.start_auto_resync)
+        self.replicas.images = ResyncImages(self.replicas, snapshots, tasks, wait_for, self.start_auto_resync)
+        self._prepare_pair: Callable[[Pair], None] = lambda pair: None
 
     @property
     def problem(self) -> str:
@@ -92,9 +89,8 @@ class PairGroup:
         self.start_auto_resync()
 
     def start_auto_resync(self) -> None:
-        """Start an automatic resync in the background, if that is enabled."""
-        if self.auto_resync is not None:
-            self.auto_resync.start()
+        """Start an automatic resync in the background, of the pairs for which that discards no data."""
+        self.auto_resync.start()
 
     def attach_tiebreak(self, tiebreak: GroupTiebreak) -> None:
         """Let ``tiebreak`` decide which array continues after a link loss, instead of suspending the pairs."""
@@ -132,8 +128,7 @@ class PairGroup:
             self._reconnection.discard_statuses()
         if names is None or any(self.replicas[name].is_member for name in restarted):
             self.replicas.wake_waiters()  # the handshake must drain the write gates
-            if self.auto_resync is not None:
-                self.auto_resync.backoff.on_link_up()
+            self.auto_resync.backoff.on_link_up()
         self._reconnection.on_link_up(advertised, restarted)
 
     def send_status(self) -> None:

@@ -30,7 +30,7 @@ class Handshake:
     ``peer_pair`` is the peer's description of its volume. It is None if the peer lacks the pair or was rejected.
     """
 
-    def __init__(self, replica: Replica, resync: Resync, reservations: PairReservations | None, unit: LuSync) -> None:
+    def __init__(self, replica: Replica, resync: Resync, reservations: PairReservations, unit: LuSync) -> None:
         self._replica = replica
         self._resync = resync
         self._reservations = reservations
@@ -148,7 +148,7 @@ class Handshake:
         if advertised is None:
             return
         committed = replica.record.committed
-        reservation_state = b"" if self._reservations is None else self._reservations.encode_state()
+        reservation_state = self._reservations.encode_state()
         nothing_prepared = replica.has_nothing_prepared
         health_flags = self._health_flags()
         self._last_sent = committed.epoch, replica.state, reservation_state, nothing_prepared, health_flags
@@ -210,11 +210,7 @@ class Handshake:
         replica = self._replica
         committed = replica.record.committed
         suspended = replica.state is PairState.PSUE and state is not PairState.PSUE
-        changed = (
-            replica.is_leader
-            and self._reservations is not None
-            and reservation_state not in (b"", self._reservations.encode_state())
-        )
+        changed = replica.is_leader and reservation_state not in (b"", self._reservations.encode_state())
         new_flags = self._health_flags() & ~health_flags
         was_resolved = replica.has_nothing_prepared and not nothing_prepared
         return epoch < committed.epoch or suspended or changed or was_resolved or bool(new_flags)
@@ -303,7 +299,7 @@ class Handshake:
 
     async def adopt_reservations(self, status: PeerStatus) -> None:
         """Merge the peer's reservation state. The caller holds ``change_lock``; this never waits for the peer."""
-        if self._reservations is not None and status.reservations:
+        if status.reservations:
             await self._reservations.adopt(status.reservations, status.committed.epoch)
 
 

@@ -40,13 +40,15 @@ class SharedUnit(Protocol):
 
 
 class LuSync:
-    """Replication of one pair's mode pages, started state and resets. Inactive until :meth:`attach`."""
+    """Replication of one pair's mode pages, started state and resets."""
 
-    def __init__(self, replica: Replica, tasks: BackgroundTasks, wait_for: WaitWithTimeout[int]) -> None:
+    def __init__(
+        self, replica: Replica, unit: SharedUnit, tasks: BackgroundTasks, wait_for: WaitWithTimeout[int]
+    ) -> None:
         self._replica = replica
         self._tasks = tasks
         self._wait_for = wait_for
-        self._unit: SharedUnit | None = None
+        self._unit = unit
         self.is_current = False
         """True once a host or the peer has set the LU's mode pages or started state since the array started.
 
@@ -58,10 +60,6 @@ class LuSync:
         self._receive_lock = Lock()
         """The lock that makes the peer's LU changes apply one at a time, in order of arrival."""
 
-    def attach(self, unit: SharedUnit) -> None:
-        """Set the local logical unit. Call before hosts are served."""
-        self._unit = unit
-
     async def replicate(self, change: UnitChange) -> None:
         """Send a host's MODE SELECT, START STOP UNIT or reset to the peer, and wait until the peer has applied it.
 
@@ -70,20 +68,20 @@ class LuSync:
         reset must not abort the other's commands, clear its reservation or replace its GOOD status.
         """
         replica = self._replica
-        if self._unit is None or replica.role is PairRole.SMPL:
+        if replica.role is PairRole.SMPL:
             return
         self.is_current = True
         if not replica.is_connected:
             return
         if replica.identity.is_quorum and change.reset is not None:
             change = UnitChange(self._unit.parameters())
-        task = create_task(self._send_change(self._unit, change))
+        task = create_task(self._send_change(change))
         self._tasks.add(task)
         if not replica.identity.is_quorum:
             with suppress(TimeoutError):
                 await self._wait_for(task, COMMIT_TIMEOUT_SECONDS)
 
-    async def _send_change(self, unit: SharedUnit, change: UnitChange) -> int:
+    async def _send_change(self, change: UnitChange) -> int:
         """Send a mode page change, start, stop or reset to the peer, and wait for the reply.
 
         Changes are sent one at a time, so that they do not fill the link. The return value, 0, has no meaning.
@@ -93,7 +91,7 @@ class LuSync:
             if replica.peer.pair is None or not replica.is_connected:
                 return 0
             if replica.role is PairRole.P_VOL:
-                change = UnitChange(unit.parameters(), change.reset)
+                change = UnitChange(self._unit.parameters(), change.reset)
             with suppress(LinkDown):  # the next handshake reconciles the parameters
                 await replica.link.request(
                     Frame(FrameType.UNIT_CHANGE, replica.peer.pair.ldev, payload=change.encode())
@@ -107,11 +105,11 @@ class LuSync:
         """
         change = UnitChange.decode(frame.payload)
         async with self._receive_lock:
-            if self._unit is not None and self._replica.role is not PairRole.SMPL:
+            if self._replica.role is not PairRole.SMPL:
                 self._reconcile()  # a held state is older, and would undo the change after the local handshake
                 if change.reset is not None:
                     await self._unit.reset(change.reset)
-                self._apply(self._unit, change.parameters)
+                self._apply(change.parameters)
                 if self._replica.role is PairRole.P_VOL:
                     self._send_state()  # the peer's change may have crossed a local one
         return Frame(FrameType.ANSWER)
@@ -153,12 +151,7 @@ class LuSync:
 
     def _send_state(self) -> None:
         replica = self._replica
-        if (
-            self._unit is not None
-            and replica.is_connected
-            and replica.peer.pair is not None
-            and replica.role is not PairRole.SMPL
-        ):
+        if replica.is_connected and replica.peer.pair is not None and replica.role is not PairRole.SMPL:
             payload = UnitState(self._unit.parameters(), self.is_current).encode()
             replica.link.send(Frame(FrameType.UNIT_STATE, replica.peer.pair.ldev, payload=payload))
 
@@ -168,18 +161,18 @@ class LuSync:
         Values that were set since an array started win over startup defaults. In a tie, the P-VOL's values win.
         """
         peer_state, replica = self._peer_state, self._replica
-        if peer_state is None or self._unit is None or replica.role is PairRole.SMPL:
+        if peer_state is None or replica.role is PairRole.SMPL:
             return
         peer_wins = (
             replica.role is PairRole.S_VOL if peer_state.is_current is self.is_current else peer_state.is_current
         )
         self._peer_state = None
-        self._apply(self._unit, peer_state.parameters if peer_wins else UnitParameters())
+        self._apply(peer_state.parameters if peer_wins else UnitParameters())
 
-    def _apply(self, unit: SharedUnit, parameters: UnitParameters) -> None:
+    def _apply(self, parameters: UnitParameters) -> None:
         """Set the local LU's mode pages and started state, with a unit attention if a mode page changes.
 
         A quorum volume gets no unit attention, because that could make a host's RESERVE fail.
         """
-        unit.set_parameters(parameters, notify_hosts=not self._replica.identity.is_quorum)
+        self._unit.set_parameters(parameters, notify_hosts=not self._replica.identity.is_quorum)
         self.is_current = True

@@ -1,14 +1,15 @@
 """The components of one pair at this array, and the checks that a volume must pass before a pair change. [C]"""
 
 from collections.abc import Callable
+from typing import Protocol
 
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import PairRole, Refusal
 from target.replication.control.handshake import Handshake
-from target.replication.control.lu_sync import LuSync
+from target.replication.control.lu_sync import LuSync, SharedUnit
 from target.replication.control.reservations import PairReservations
 from target.replication.control.scsi2_reserve import ReserveHolder
-from target.replication.data_path.forwarded_commands import CommandForwarder
+from target.replication.data_path.forwarded_commands import CommandForwarder, ForwardingUnit
 from target.replication.data_path.intent_cleaner import IntentCleaner
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.s_vol import SecondaryVolume
@@ -17,25 +18,26 @@ from target.replication.resync.resync import Resync
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 
+class PairedUnit(SharedUnit, ForwardingUnit, Protocol):
+    """The local logical unit, to which the peer's forwarded commands, resets and mode page changes are applied."""
+
+
 class Pair:
-    """A replica with its data path, handshake, resync and reservations.
+    """A replica with its data path, handshake, resync and reservations."""
 
-    ``reservations`` is None in tests and models that have no persistent reservations.
-    """
-
-    def __init__(self, replica: Replica, reservations: PairReservations | None, wait_for: WaitWithTimeout[int]) -> None:
+    def __init__(
+        self, replica: Replica, reservations: PairReservations, unit: PairedUnit, wait_for: WaitWithTimeout[int]
+    ) -> None:
         self.replica = replica
         self.reservations = reservations
         self.tasks = BackgroundTasks(f"pair {replica.identity.name}")
         self.p_vol = PrimaryVolume(replica)
         self.s_vol = SecondaryVolume(replica)
         self.intent_cleaner = IntentCleaner(replica.dirty, self.p_vol, self.tasks)
-        self.forwarding = CommandForwarder(replica, self.p_vol, self.s_vol)
-        self.lu_sync = LuSync(replica, self.tasks, wait_for)
+        self.forwarding = CommandForwarder(replica, self.p_vol, self.s_vol, unit)
+        self.lu_sync = LuSync(replica, unit, self.tasks, wait_for)
         self.resync = Resync(replica, self.p_vol, self.tasks, lambda value: self.on_copy_done(value))
-        self.reserve_holder = (
-            None if reservations is None else ReserveHolder(replica.identity.name, reservations, self.tasks, wait_for)
-        )
+        self.reserve_holder = ReserveHolder(replica.identity.name, reservations, self.tasks, wait_for)
         self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
         self.last_s_vol_epoch = -1
         """The latest epoch since the array's start that made or kept this replica the S-VOL."""
@@ -55,8 +57,7 @@ class Pair:
         if self.replica.role is PairRole.S_VOL:
             self.last_s_vol_epoch = value.epoch
         self.resync.start(value)
-        if self.reservations is not None:
-            self.reservations.on_epoch_applied()
+        self.reservations.on_epoch_applied()
         self.lu_sync.on_epoch_applied()
         self.release_if_withdrawn()
         self.start_growth()
@@ -67,8 +68,7 @@ class Pair:
         The caller holds ``change_lock``. At the leader this may wait for the peer. Raises PairRefused if the update
         stays in doubt.
         """
-        if self.reservations is not None:
-            await self.reservations.resolve_in_doubt()
+        await self.reservations.resolve_in_doubt()
 
 
 def check_pairable(replica: Replica, *, is_source: bool, is_forced: bool) -> None:

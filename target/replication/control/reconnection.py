@@ -20,17 +20,24 @@ log = logging.getLogger("pairvol.pair")
 class Reconnection:
     """The handshake of all pairs of one group. ``group`` is its name."""
 
-    def __init__(self, group: str, pairs: Mapping[str, Pair], replicas: ReplicaGroup, votes: Votes) -> None:
+    def __init__(
+        self,
+        group: str,
+        pairs: Mapping[str, Pair],
+        replicas: ReplicaGroup,
+        votes: Votes,
+        on_connected: Callable[[], None],
+    ) -> None:
+        """``on_connected`` is called after a handshake in which both arrays have the same epoch for every pair.
+
+        It runs after the attempt to resolve in-doubt pair changes.
+        """
         self._group_name = group
         self._pairs = pairs
         self._replicas = replicas
         self._votes = votes
         self._peer_statuses: dict[str, PeerStatus] = {}
-        self.on_connected: Callable[[], None] = lambda: None
-        """Callback for the end of a handshake in which both arrays have the same committed epoch for every pair.
-
-        It runs after the attempt to resolve in-doubt pair changes.
-        """
+        self._on_connected = on_connected
 
     def discard_statuses(self) -> None:
         """Discard the unfinished batch of statuses from an earlier connection."""
@@ -86,11 +93,10 @@ class Reconnection:
         for pair in self._without_removed(pairs).values():
             pair.release_if_withdrawn()
             pair.start_growth()
-            if pair.reserve_holder is not None:
-                pair.reserve_holder.release_if_orphaned()
+            pair.reserve_holder.release_if_orphaned()
         # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.
         if agreed:
-            self.on_connected()
+            self._on_connected()
 
     def _without_removed(self, pairs: Mapping[str, Pair]) -> dict[str, Pair]:
         """Return ``pairs`` without those that a reload has removed from the group in the meantime."""

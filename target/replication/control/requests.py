@@ -424,8 +424,7 @@ class Requests:
         claims = request.claim is not None and request.verb is not PairVerb.RELEASE
         unpairs = request.verb is PairVerb.DELETE and not request.force
         for name in names if unpairs else [change.pair_name] if claims else ():
-            reservations = self._pairs[name].reservations
-            if reservations is not None and reservations.is_in_use:
+            if self._pairs[name].reservations.is_in_use:
                 raise PairRefused(Refusal.RESERVED)
 
     async def _check_new_pairs(self, epochs: EpochsByPair, *, is_forced: bool) -> None:

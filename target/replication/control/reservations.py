@@ -124,12 +124,13 @@ class _ReservationConflict(Exception):
 
 
 class PairReservations:
-    """The replicated reservation state of one pair. Call :meth:`attach` before hosts are served."""
+    """The replicated reservation state of one pair, enforced on ``unit``. In SMPL, ``record`` is discarded."""
 
-    unit: ReservationUnit
-
-    def __init__(self, replica: Replica, record: ReservationRecord, store: ReservationRecordStore) -> None:
+    def __init__(
+        self, replica: Replica, record: ReservationRecord, store: ReservationRecordStore, unit: ReservationUnit
+    ) -> None:
         self._replica = replica
+        self.unit = unit
         self.record = record
         self._store = store
         self._first_port = target_port_offset(replica.identity.serial, replica.identity.peer_serial)
@@ -143,10 +144,6 @@ class PairReservations:
 
         A local SCSI-2 reservation of this or an earlier version is void, because its session ended with the restart.
         """
-
-    def attach(self, unit: ReservationUnit) -> None:
-        """Enforce the persisted reservations on ``unit``. In SMPL they are discarded."""
-        self.unit = unit
         if self._replica.role is PairRole.SMPL:
             self.record = ReservationRecord()
         self._update_unit()

@@ -76,18 +76,14 @@ class ForwardingUnit(Protocol):
 class CommandForwarder:
     """Both ends of forwarding for one pair: sends commands at the S-VOL and executes them at the P-VOL."""
 
-    def __init__(self, replica: Replica, p_vol: PrimaryVolume, s_vol: SecondaryVolume) -> None:
+    def __init__(self, replica: Replica, p_vol: PrimaryVolume, s_vol: SecondaryVolume, unit: ForwardingUnit) -> None:
         self._awaited_writes = s_vol.awaited_writes
         self._forwarded_writes = s_vol.forwarded_writes
         self._replica = replica
         self._p_vol = p_vol
-        self._unit: ForwardingUnit | None = None
+        self._unit = unit
         self._link_losses = 0
         self._incoming_limit = InflightLimit(*_INCOMING_LIMITS)
-
-    def attach(self, unit: ForwardingUnit) -> None:
-        """Set the logical unit that executes the peer's commands. Call before hosts are served."""
-        self._unit = unit
 
     def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
         """Return True at a stretched S-VOL for every write, and for reads unless the pair is in PAIR.
@@ -192,7 +188,7 @@ class CommandForwarder:
         command = ForwardedCommand.decode(frame.payload, frame.data_in_length)
         if frame.epoch > replica.record.committed.epoch:
             await self._wait_for_growth()
-        if self._unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
+        if replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         if not self._is_admission_current(frame, command.reservation_version):
             return Frame(FrameType.ANSWER, payload=_BUSY_OUTCOME.encode())
@@ -228,7 +224,7 @@ class CommandForwarder:
         number, reservation_version, writes = ForwardedBatch.decode(frame.payload, frame.write_count)
         if frame.epoch > replica.record.committed.epoch:
             await self._wait_for_growth()
-        if unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
+        if replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
             return
         self._check_ranges(writes)
@@ -293,8 +289,7 @@ class CommandForwarder:
         """Abort the peer's commands, whose replies can no longer be delivered. Their hosts retry them."""
         self._link_losses += 1
         self._p_vol.local_writes.on_link_down()
-        if self._unit is not None:
-            self._unit.abort_forwarded()
+        self._unit.abort_forwarded()
 
 
 def _set_reply(future: "asyncio.Future[Frame | LinkDown]", reply: Frame | LinkDown) -> None:

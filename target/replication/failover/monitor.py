@@ -226,7 +226,7 @@ def enable_failover(
     def prepare_pair(pair: Pair) -> None:
         pair.replica.peer.use_heartbeat(heartbeat)
         pair.replica.saving.clean.enable()
-        if pair.replica.identity.is_quorum and pair.reserve_holder is not None:
+        if pair.replica.identity.is_quorum:
             pair.reserve_holder.allow_defence(sleep)
 
     group.for_each_pair(prepare_pair)
@@ -259,8 +259,7 @@ def enable_failover(
     tasks.add(create_task(selection.watch()))
     tasks.add(create_task(ForcedTakeover(group.replicas, witness, sleep).watch()))
     tasks.add(create_task(flush_when_idle(group.replicas, sleep)))
-    if group.auto_resync is not None:
-        tasks.add(create_task(group.auto_resync.retry_forever()))
+    tasks.add(create_task(group.auto_resync.retry_forever()))
     return selection
 
 

@@ -37,25 +37,6 @@ class UnitNexuses(Protocol):
         ...
 
 
-class _NoNexuses:
-    """A stand-in for the logical unit's session list, used until the logical unit is attached.
-
-    It reports every nexus as active, so no new session can take over the ownership of a quorum volume.
-    """
-
-    def is_active(self, nexus: ITNexus) -> bool:
-        return True
-
-    def is_draining(self, nexus: ITNexus) -> bool:
-        return False
-
-    def reserve_for(self, nexus: ITNexus) -> None:
-        """Do nothing: there is no logical unit to reserve yet."""
-
-    def ping(self, nexus: ITNexus) -> None:
-        """Do nothing: there is no session to ping before the logical unit is attached."""
-
-
 class OwnerNexus:
     """The owner's nexus as ``recorded`` in the epoch, and the ``current`` nexus that acts for it.
 
@@ -64,24 +45,17 @@ class OwnerNexus:
     same initiator name inherits ownership only after the previous nexus and all of its commands are gone.
     """
 
-    def __init__(self, pair: str) -> None:
+    def __init__(self, pair: str, nexuses: UnitNexuses) -> None:
         self.recorded: ITNexus | None = None
         self.current: ITNexus | None = None
         self.reserve_holder: Owner | None = None
         """The owner of a stretched quorum volume, at either array. Its ownership ends with its session."""
-        self._nexuses: UnitNexuses = _NoNexuses()
+        self._nexuses = nexuses
         self._pair_name = pair
 
     def continue_from(self, before: "OwnerNexus") -> None:
         """Keep the nexus that acted for the owner in ``before``, which this object replaces."""
         self.current = before.current
-
-    def attach(self, nexuses: UnitNexuses) -> None:
-        """Start using the logical unit's sessions to decide whether the owner has logged out.
-
-        Call before serving hosts.
-        """
-        self._nexuses = nexuses
 
     def set_owner(self, owner: ITNexus | None) -> None:
         """Set the owner's nexus from the committed epoch; None if no host at this array is the owner.

@@ -33,7 +33,7 @@ from storage_model.volume import Buffer, InTransition, Volume, VolumeError
 from target.replication.link.interface import LinkDown, ReplicationLink
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.disk_health import DiskHealth, DiskWatchdog
-from target.replication.replica.owner_nexus import OwnerNexus
+from target.replication.replica.owner_nexus import OwnerNexus, UnitNexuses
 from target.replication.replica.peer_state import PeerState
 from target.replication.replica.save_state import SaveState
 from target.replication.replica.throttle import CopyControl, Throttle
@@ -54,7 +54,7 @@ async def _run_inline(work: Callable[[], Any]) -> Any:
 
 @dataclass(slots=True)
 class ReplicaHooks:
-    """Callbacks from a replica to the array and the logical unit that contain it."""
+    """Callbacks from a replica to the array and the logical unit that contain it. The defaults do nothing."""
 
     is_busy: Callable[[], bool] = lambda: False
     """Returns True while mirroring must not start: SANITIZE or FORMAT UNIT is running or has failed, a reload is
@@ -111,17 +111,18 @@ class Replica:
         dirty: DirtyRegions,
         group: ConsistencyGroup,
         link: ReplicationLink,
-        hooks: ReplicaHooks | None = None,
+        hooks: ReplicaHooks,
         *,
-        throttle: Throttle | None = None,
-        grace_seconds: float = 0.0,
+        nexuses: UnitNexuses,
+        throttle: Throttle,
+        grace_seconds: float,
     ) -> None:
         self.identity = identity
         self.volume = volume
         self.dirty = dirty
         self.group = group
         self.link = link
-        self.hooks = hooks or ReplicaHooks()
+        self.hooks = hooks
         self.watched_disk = DiskWatchdog(
             identity.name,
             volume,
@@ -135,8 +136,8 @@ class Replica:
         Use it for I/O that hosts await.
         """
         self.disk_health = DiskHealth(volume)
-        self.owner = OwnerNexus(identity.name)
-        self.copy = CopyControl(throttle or Throttle(), UnreadableBlocks(identity.name, volume.size_bytes))
+        self.owner = OwnerNexus(identity.name, nexuses)
+        self.copy = CopyControl(throttle, UnreadableBlocks(identity.name, volume.size_bytes))
         self.peer = PeerState(self.copy.throttle.clock, grace_seconds, lambda: self.hooks.on_access_changed())
         self.saving = SaveState(record, self._save)
         self.reservation_seq = 0

@@ -98,7 +98,7 @@ class ReplicaGroup(dict[str, Replica]):
         self.tiebreak: Tiebreaker | None = None
         """The tiebreak of a stretched group; None for other groups."""
         self.images: GroupImages | None = None
-        """The group's resync images; None in tests and models that have no snapshots."""
+        """The group's resync images; None in a group from :meth:`make_detached`, and in the model checker."""
         self.get_protection: Callable[[], Protection] = _not_stretched
         """Returns whether a failover would succeed now (``target.replication.failover.monitor``)."""
         self.on_saved: Callable[[], None] | None = None

@@ -246,7 +246,6 @@ class Array:
 
     def _create_group(self, name: str) -> PairGroup:
         group = self.groups[name] = self._assembly.create_group(name)
-        assert group.auto_resync is not None
         start = group.auto_resync.start
         group.auto_resync.start = lambda: start() if self._resync_sleep else None  # type: ignore[method-assign]
         return group
