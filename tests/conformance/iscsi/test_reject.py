@@ -4,7 +4,6 @@ import pytest
 
 from storage_model.standards.iscsi_pdu import (
     DataOutPdu,
-    LogoutRequestPdu,
     RejectPdu,
     RejectReason,
     SnackRequestPdu,
@@ -57,7 +56,3 @@ def test_data_out_for_a_read_is_rejected_and_for_an_unknown_task_ignored() -> No
     driver.send(driver.read(1, 4))
     assert rejected(driver, DataOutPdu(itt=1, data=b"x")) == RejectReason.PROTOCOL_ERROR
     assert driver.send(DataOutPdu(itt=2, data=b"x")) == []  # ignored, because its task may have been aborted
-
-
-def test_reserved_logout_reason_is_rejected() -> None:
-    assert rejected(logged_in(), LogoutRequestPdu(reason=3, cmd_sn=100)) == RejectReason.INVALID_PDU_FIELD

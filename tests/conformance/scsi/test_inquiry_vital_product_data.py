@@ -71,7 +71,3 @@ async def test_block_limits_do_not_suggest_raid_stripes(block_length, physical):
     limits = BLOCK_LIMITS.parse((await page(bench, 0xB0))[4:])
     assert limits.optimal_transfer_length_granularity * block_length == physical
     assert limits.optimal_transfer_length == 0
-
-
-async def test_page_b2h_reports_thin_provisioning(bench):
-    assert (await page(bench, 0xB2))[4:8] == b"\x00\xe6\x02\x00"

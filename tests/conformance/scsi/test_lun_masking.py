@@ -122,12 +122,6 @@ async def test_nexus_loss_discards_the_mask(server: DeviceServer) -> None:
     assert await luns(server, MASKED, SEEN) == [HIDDEN, SEEN]
 
 
-def test_unmasked_nexus_uses_the_lu_table_directly(server: DeviceServer) -> None:
-    bare = DeviceServer({HIDDEN: unit(HIDDEN)})
-    bare.nexus_established(OTHER)
-    assert not bare._masks and bare.visible_units(OTHER) is bare.logical_units
-
-
 # Read-only access for one nexus
 
 

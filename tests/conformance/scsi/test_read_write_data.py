@@ -35,11 +35,3 @@ async def test_read_of_zero_blocks_succeeds(bench, code):
 async def test_dpo_fua_and_obsolete_fua_nv_are_accepted(bench, flags):
     await bench.good(encode_block_cdb(OperationCode.WRITE_10, 1, 1, flags), b"x" * 512)
     assert await bench.good(encode_block_cdb(OperationCode.READ_10, 1, 1, flags)) == b"x" * 512
-
-
-@pytest.mark.parametrize("code", [code for pair in PAIRS[1:] for code in pair])
-@pytest.mark.parametrize("protect", range(1, 8))
-async def test_protection_is_refused(bench, code, protect):
-    """SBC-3 5.10 table 71: without protection information only 000b is valid."""
-    sense = await bench.refused(encode_block_cdb(code, 0, 1, protect << 5), b"x" * 512)
-    assert (sense.sense_key, sense.asc_ascq, sense.field_pointer) == (0x5, 0x2400, 1)

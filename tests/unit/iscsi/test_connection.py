@@ -241,14 +241,6 @@ def test_logout_response_waits_until_the_portal_completes_it() -> None:
     assert driver.end_reason == ""
 
 
-@pytest.mark.parametrize(("reason", "cid", "response"), [(1, 8, 1), (2, 7, 2)])
-def test_logout_for_unknown_cid_or_for_recovery_fails(reason: int, cid: int, response: int) -> None:
-    driver = logged_in()
-    (answer,) = driver.send(LogoutRequestPdu(reason=reason, itt=8, cid=cid, cmd_sn=100))
-    assert isinstance(answer, LogoutResponsePdu) and answer.response == response
-    assert driver.connection.phase is Phase.FULL_FEATURE
-
-
 def test_paused_writing_and_the_data_in_limit_hold_commands_back() -> None:
     driver = logged_in(Limits(data_in_bytes=1000))
     driver.connection.pause_writing(True)

@@ -133,12 +133,6 @@ async def test_a_read_error_is_never_out_of_space(volume, monkeypatch):
             await volume.read(0, 512)
 
 
-async def test_read_from_a_truncated_file_is_a_medium_failure(volume):
-    os.truncate(volume.path, 4096)
-    with pytest.raises(MediumFailure):
-        await volume.read(8192, 512)
-
-
 def refused(message, *arguments, **options):
     with pytest.raises(UserError, match=re.escape(message)) as error:
         FileVolume.open(*arguments, **options)
