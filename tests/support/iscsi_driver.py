@@ -154,3 +154,12 @@ def good(task: ScsiTask) -> TaskOutcome:
     """Return GOOD status; a read gets the bytes 0, 1, 2, ... up to the requested length, at most 64 KiB."""
     data = bytes(index & 0xFF for index in range(min(task.data_in_length, 65536)))
     return TaskOutcome(data_in=data, transfer_length_bytes=len(data) or len(task.data_out))
+
+
+def logged_in(
+    execute: Callable[[ScsiTask], TaskOutcome] | None = None, *, limits: Limits | None = None, **pairs: str
+) -> Driver:
+    """Return a driver in the full feature phase, whose login has offered the keys in ``pairs``."""
+    driver = Driver(execute, limits=limits)
+    driver.login(**pairs)
+    return driver

@@ -12,15 +12,9 @@ from storage_model.standards.iscsi_pdu import (
 )
 from target.iscsi.connection import Phase
 from target.iscsi.events import LogoutReceived
-from tests.support.iscsi_driver import Driver
+from tests.support.iscsi_driver import Driver, logged_in
 
 OWN_CID = 7  # the CID that Driver logs in with
-
-
-def logged_in() -> Driver:
-    driver = Driver()
-    driver.login()
-    return driver
 
 
 @pytest.mark.parametrize(

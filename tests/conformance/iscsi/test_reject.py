@@ -9,13 +9,7 @@ from storage_model.standards.iscsi_pdu import (
     SnackRequestPdu,
 )
 from storage_model.standards.iscsi_stream import EncodablePdu, RawPdu
-from tests.support.iscsi_driver import Driver
-
-
-def logged_in() -> Driver:
-    driver = Driver()
-    driver.login()
-    return driver
+from tests.support.iscsi_driver import Driver, logged_in
 
 
 def rejected(driver: Driver, pdu: EncodablePdu) -> int:

@@ -26,13 +26,7 @@ from target.iscsi.events import Limits, LogoutReceived
 from target.iscsi.outstanding_commands import BufferUsage
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.campaigns import examples
-from tests.support.iscsi_driver import INITIATOR, IQN, Driver, good
-
-
-def logged_in(limits: Limits | None = None, **pairs: str) -> Driver:
-    driver = Driver(good, limits=limits)
-    driver.login(**pairs)
-    return driver
+from tests.support.iscsi_driver import INITIATOR, IQN, Driver, good, logged_in
 
 
 def discovery() -> Driver:
@@ -46,7 +40,9 @@ def discovery() -> Driver:
 
 @pytest.mark.parametrize("digest", ["None", "CRC32C"])
 def test_read_is_split_into_segments_and_bursts_and_ends_with_status(digest: str) -> None:
-    driver = logged_in(MaxRecvDataSegmentLength="600", MaxBurstLength="1024", HeaderDigest=digest, DataDigest=digest)
+    driver = logged_in(
+        good, MaxRecvDataSegmentLength="600", MaxBurstLength="1024", HeaderDigest=digest, DataDigest=digest
+    )
     answers = driver.send(driver.read(5, 2050))
     assert all(isinstance(pdu, DataInPdu) for pdu in answers)
     data_in = [pdu for pdu in answers if isinstance(pdu, DataInPdu)]
@@ -74,6 +70,7 @@ def test_write_succeeds_with_any_initial_r2t_and_immediate_data_setting(
     initial_r2t: bool, immediate_data: bool, digests: bool, length: int, outstanding: int
 ) -> None:
     driver = logged_in(
+        good,
         InitialR2T="Yes" if initial_r2t else "No",
         ImmediateData="Yes" if immediate_data else "No",
         FirstBurstLength="700",
@@ -108,20 +105,20 @@ def test_write_succeeds_with_any_initial_r2t_and_immediate_data_setting(
 
 
 def test_one_receive_of_many_commands_is_answered_in_one_batch() -> None:
-    driver = logged_in()
+    driver = logged_in(good)
     assert len(driver.send(*(driver.read(itt, 64) for itt in range(50)))) == 50
     answers = driver.send(*(driver.read(itt, 64) for itt in range(3)))
     assert [pdu.stat_sn for pdu in answers if isinstance(pdu, DataInPdu)] == [51, 52, 53]
 
 
 def test_header_digest_error_drops_the_connection() -> None:
-    driver = logged_in(HeaderDigest="CRC32C", DataDigest="CRC32C")
+    driver = logged_in(good, HeaderDigest="CRC32C", DataDigest="CRC32C")
     assert driver.send_bytes(driver.write(3, 4, b"abcd").encode_bhs() + bytes(4)) == []
     assert driver.end_reason == "header digest does not match"
 
 
 def test_damaged_data_out_fails_its_command() -> None:
-    driver = logged_in(DataDigest="CRC32C", InitialR2T="Yes", ImmediateData="No")
+    driver = logged_in(good, DataDigest="CRC32C", InitialR2T="Yes", ImmediateData="No")
     (r2t,) = driver.send(driver.write(3, 8))
     assert isinstance(r2t, R2TPdu)
     data_out = DataOutPdu(itt=3, ttt=r2t.ttt, data=b"12345678")
@@ -133,7 +130,7 @@ def test_damaged_data_out_fails_its_command() -> None:
 
 
 def test_nop_out_is_echoed_up_to_initiator_segment_length() -> None:
-    driver = logged_in(MaxRecvDataSegmentLength="512")
+    driver = logged_in(good, MaxRecvDataSegmentLength="512")
     (echo,) = driver.send(NopOutPdu(immediate=True, itt=77, cmd_sn=100, data=bytes(range(256)) * 3))
     assert isinstance(echo, NopInPdu)
     assert (echo.itt, echo.ttt, bytes(echo.data)) == (77, RESERVED_TAG, bytes(range(256)) * 2)
@@ -141,7 +138,7 @@ def test_nop_out_is_echoed_up_to_initiator_segment_length() -> None:
 
 
 def test_unanswered_keepalive_ends_the_connection() -> None:
-    driver = logged_in(Limits(nop_interval=30, nop_timeout=10))
+    driver = logged_in(good, limits=Limits(nop_interval=30, nop_timeout=10))
     assert driver.connection.next_deadline() == 30
     driver.connection.handle_deadline(30)
     (ping,) = driver.received()
@@ -157,7 +154,7 @@ def test_unanswered_keepalive_ends_the_connection() -> None:
 
 def test_probe_pings_early_and_ends_an_unresponsive_connection() -> None:
     """A host that lost power may return as a new I_T nexus, which the old one would block until the next ping."""
-    driver = logged_in(Limits(nop_interval=60, probe_idle_time=2, probe_timeout=5))
+    driver = logged_in(good, limits=Limits(nop_interval=60, probe_idle_time=2, probe_timeout=5))
     connection = driver.connection
     connection.request_probe()
     assert connection.next_deadline() == 2
@@ -192,7 +189,7 @@ def test_discovery_session_answers_send_targets_and_rejects_scsi_commands() -> N
     ],
 )
 def test_send_targets_in_normal_session_reports_only_its_own_target(value: str, answer: list[tuple[str, str]]) -> None:
-    driver = logged_in()
+    driver = logged_in(good)
     (response,) = driver.send(TextRequestPdu(itt=4, cmd_sn=100, data=format_text({"SendTargets": value})))
     assert isinstance(response, TextResponsePdu) and parse_pairs(response.data) == answer
 
@@ -218,7 +215,7 @@ def test_text_request_and_response_may_span_several_pdus() -> None:
 
 
 def test_text_request_updates_segment_length_and_invalid_requests_are_rejected() -> None:
-    driver = logged_in(Limits(text_bytes=100))
+    driver = logged_in(good, limits=Limits(text_bytes=100))
     (response,) = driver.send(TextRequestPdu(itt=4, cmd_sn=100, data=format_text({"MaxRecvDataSegmentLength": "1024"})))
     assert isinstance(response, TextResponsePdu) and response.data == b""
     assert driver.connection.parameters.initiator_max_recv_data_segment_length == 1024
@@ -231,7 +228,7 @@ def test_text_request_updates_segment_length_and_invalid_requests_are_rejected()
 
 
 def test_logout_response_waits_until_the_portal_completes_it() -> None:
-    driver = logged_in()
+    driver = logged_in(good)
     assert driver.send(LogoutRequestPdu(reason=0, itt=8, cid=7, cmd_sn=100)) == []
     assert isinstance(driver.events[-1], LogoutReceived)
     assert driver.send(driver.read(9, 10)) == []  # no command runs after a logout request
@@ -242,7 +239,7 @@ def test_logout_response_waits_until_the_portal_completes_it() -> None:
 
 
 def test_paused_writing_and_the_data_in_limit_hold_commands_back() -> None:
-    driver = logged_in(Limits(data_in_bytes=1000))
+    driver = logged_in(good, limits=Limits(data_in_bytes=1000))
     driver.connection.pause_writing(True)
     assert driver.send(driver.read(1, 600), driver.read(2, 600), driver.read(3, 600)) == []
     driver.connection.pause_writing(False)
@@ -306,7 +303,7 @@ def test_completion_after_connection_end_is_ignored() -> None:
 @examples(150)
 @given(st.lists(st.binary(min_size=1, max_size=120), min_size=1, max_size=6), st.booleans())
 def test_random_bytes_never_raise(noise: list[bytes], login: bool) -> None:
-    driver = logged_in() if login else Driver(good)
+    driver = logged_in(good) if login else Driver(good)
     for piece in noise:
         try:
             driver.send_bytes(piece)
@@ -321,7 +318,7 @@ def test_random_bytes_never_raise(noise: list[bytes], login: bool) -> None:
     st.binary(max_size=40),
 )
 def test_random_pdu_with_valid_cmd_sn_does_not_drop_the_connection(opcode: int, noise: bytes, data: bytes) -> None:
-    driver = logged_in()
+    driver = logged_in(good)
     lengths = len(data).to_bytes(4)
     bhs = bytearray(bytes((opcode,)) + noise[:3] + lengths + noise[3:])
     bhs[24:28] = driver.cmd_sn.to_bytes(4)
@@ -330,7 +327,7 @@ def test_random_pdu_with_valid_cmd_sn_does_not_drop_the_connection(opcode: int, 
 
 
 def test_extended_cdb_is_assembled_from_ahs() -> None:
-    driver = logged_in()
+    driver = logged_in(good)
     driver.send(driver.command(1, cdb=b"\x7f" + bytes(15), ahs=bytes.fromhex("0011 01 00") + bytes(range(16))))
     assert driver.tasks[0].cdb == b"\x7f" + bytes(15) + bytes(range(16))
     driver.send(driver.command(2, ahs=bytes.fromhex("0005 02 00 00000010")))
@@ -338,7 +335,7 @@ def test_extended_cdb_is_assembled_from_ahs() -> None:
 
 
 def test_task_carries_the_nexus() -> None:
-    driver = logged_in()
+    driver = logged_in(good)
     driver.send(driver.read(7, 100, lun=bytes.fromhex("4101000000000000"), attribute=2))
     (task,) = driver.tasks
     assert isinstance(task, ScsiTask)
