@@ -42,7 +42,7 @@ class Backend:
     is_persistent: bool = True
     path: Path | None = None
     """The file or block device, if the store is one."""
-    file: Path | None = None
+    regular_file: Path | None = None
     """The same as ``path``, but None for a block device."""
     key: KeyFile | MemoryKey | None = None
     """The key of an encrypted volume."""
@@ -116,7 +116,7 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
         thin=config.thin,
         free_space=free_space,
     )
-    return Backend(store, store.volume_id, path=path, file=None if is_block_device(path) else path, key=key)
+    return Backend(store, store.volume_id, path=path, regular_file=None if is_block_device(path) else path, key=key)
 
 
 async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:

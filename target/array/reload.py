@@ -263,7 +263,7 @@ async def _change_pairs(array: Array, new: ArrayConfig, pairs: PairChanges, size
                 array.events.remove_pair(pair.name)
         try:
             for name, size_bytes in sizes.items():
-                if size_bytes != volumes[name].size_bytes:
+                if size_bytes > volumes[name].size_bytes:  # an RBD image can have grown by itself meanwhile
                     await volumes[name].grow(size_bytes)
             volumes.set_config(new)
             volumes.attach_pairs(pairs.added, peer)

@@ -21,7 +21,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -122,13 +122,13 @@ class ServedVolume:
         ``stored`` is the metadata of its ``pair``, if that has been created. The volume owns ``backend`` once
         this returns. Call ``ClosedVolumes.clear`` before its first write.
         """
-        has_changed = context.storage.closed_volumes.has_changed(backend.volume_id, backend.file)
+        has_changed = context.storage.closed_volumes.has_changed(backend.volume_id, backend.regular_file)
         if has_changed and pair and stored and _save_rolled_back(context.storage, pair, stored):
             log.error(
                 "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
                 " host I/O until you choose the resync source (see pairctl status)",
                 pair.name,
-                backend.file,
+                backend.regular_file,
             )
         problem = "the volume file was modified or restored while the array did not serve it" if has_changed else ""
         snapshot_filter, side_files = await _open_filter(context, config, backend, problem)
@@ -317,12 +317,12 @@ class ServedVolume:
         if has_crashed:
             return
         has_snapshots = bool(context.snapshots.list_records(volume=self.name))
-        # A start or reload that fails may not have attached the pair.
+        # A failed start or reload leaves a replica without its pair. After a deletion, the record is unused.
         is_replica = self._was_replica if self.control is None else self.control.replica.role is not PairRole.SMPL
         if not backend.is_persistent:
             await context.snapshots.forget(self.name)
-        elif has_snapshots or (is_replica and backend.file is not None):
-            await context.storage.closed_volumes.record(self.name, backend.volume_id, backend.file)
+        elif has_snapshots or (is_replica and backend.regular_file is not None):
+            await context.storage.closed_volumes.record(self.name, backend.volume_id, backend.regular_file)
 
 
 def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
@@ -343,7 +343,8 @@ async def open_store(
 ) -> Backend:
     """Open the backing store of a volume of ``array``, and check it against the ``stored`` pairs, by name.
 
-    ``served`` lists the volumes of the configuration in effect. Raises UserError, VolumeError or OSError.
+    ``served`` lists the volumes of the configuration in effect. Call this inside ``ClosedVolumes.opening``, unless the
+    old data does not matter. Raises UserError, VolumeError or OSError.
     """
     storage, pair = context.storage, array.find_pair(config)
     path = None if config.file is None else base_directory(array) / config.file
@@ -353,11 +354,7 @@ async def open_store(
     if path is not None and not storage.is_durable and not config.write_protected:
         check_has_no_side_files(config.name, path)
     old_size_bytes = storage.served_files.size_before_growth(config)
-    changing_file: AbstractAsyncContextManager[None] = nullcontext()
-    if path is not None and (old_size_bytes is not None or not config.thin):
-        changing_file = storage.closed_volumes.allocating(config.name, path)
-    async with changing_file:
-        backend = await storage.open_backend(config, array, old_size_bytes, context.free_space)
+    backend = await storage.open_backend(config, array, old_size_bytes, context.free_space)
     try:
         check_backing_store(array, config, backend.persistent_id, backend.store.size_bytes, stored)
     except UserError:
@@ -389,7 +386,8 @@ def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: 
     size_bytes, parameters = path.stat().st_size, stored.parameters
     if not 0 < size_bytes < parameters.size_bytes or read_volume_id(path) not in (None, parameters.volume):
         return  # an empty file gets a new volume ID; another pair's file is rejected later
-    if not storage.closed_volumes.has_changed(parameters.volume, path):  # otherwise the record of its close covers it
+    # If the recorded mtime differs, the next open marks the replica, unless the original file is back by then.
+    if not storage.closed_volumes.has_changed(parameters.volume, path):
         _save_rolled_back(storage, pair, stored)
     raise UserError(
         f"volume file {path}: it has {size_bytes} bytes, but pair {pair.name} was created with {parameters.size_bytes}"
@@ -416,7 +414,7 @@ async def _open_filter(
     """
     name, store, snapshots = config.name, backend.store, context.snapshots
     if not backend.is_persistent:
-        await snapshots.forget(name)  # they were of the previous process's data
+        await snapshots.forget(name)  # the data of its snapshots ended with the previous process
     old_name = context.storage.closed_volumes.get_name(backend.volume_id)
     if old_name and old_name not in (name, *snapshots.volumes) and not snapshots.list_records(volume=name):
         await snapshots.rename(old_name, name)

@@ -28,7 +28,7 @@ METADATA_FILE = "metadata.sqlite"
 
 
 class Storage:
-    """The only way in which an array reaches its disks. The simulator and ``--check`` override the ``open_*`` methods.
+    """The only way in which an array reaches its disks. The simulator and ``--check`` substitute subclasses.
 
     The object owns ``metadata`` and the locked ``directory``.
     """
@@ -87,7 +87,7 @@ class Storage:
         """Return the storage for the side files of a volume's snapshots. Raises UserError."""
         if not backend.is_persistent:
             return MemorySideFiles()
-        beside = None if backend.file is None else directory_beside(backend.file)
+        beside = None if backend.regular_file is None else directory_beside(backend.regular_file)
         if self.state_dir is None:
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
         directory = beside or self.state_dir / "snapshots" / backend.volume_id

@@ -36,6 +36,7 @@ from target.array.storage import Storage
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import check_sizes, check_state_directory, find_conflicts
 from target.configuration.pairs import PairConfig
+from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.device_server import DeviceServer
@@ -178,8 +179,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         context, backends = self._context, dict[VolumeConfig, Backend]()
         stored = context.storage.metadata.load_known_pairs()
         try:
-            for volume in added:
-                backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
+            async with context.storage.closed_volumes.opening(_list_files(config, added)):
+                for volume in added:
+                    backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
             sizes = self._check_together(config, backends, retained_sizes)
             attached = {volume.pair.config.name for volume in self.values() if volume.pair is not None}
             for pair in config.pairs:
@@ -212,13 +214,14 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         conflicts = find_conflicts(config, stored)
         contradicted, failures = {volume_of[name] for name in conflicts}, dict[str, UserError]()
         try:
-            for volume in (volume for volume in volumes if volume.name not in contradicted):
-                try:
-                    backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
-                except (UserError, VolumeError, OSError) as error:
-                    if volume.name not in volume_of.values() and context.storage.served_files.find(volume) is None:
-                        raise
-                    failures[volume.name] = UserError.of(error)
+            async with context.storage.closed_volumes.opening(_list_files(config, volumes)):
+                for volume in (volume for volume in volumes if volume.name not in contradicted):
+                    try:
+                        backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
+                    except (UserError, VolumeError, OSError) as error:
+                        if volume.name not in volume_of.values() and context.storage.served_files.find(volume) is None:
+                            raise
+                        failures[volume.name] = UserError.of(error)
             offline = find_offline(config, stored, volume_of, conflicts, failures)
             await self._close_unused({each: backends.pop(each) for each in offline.volumes if each in backends})
             yield offline, backends
@@ -393,3 +396,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 await self.snapshots.get_snapshots(name).invalidate(number, reason)
 
         self._context.tasks.add(asyncio.create_task(invalidate()))
+
+
+def _list_files(config: ArrayConfig, volumes: Iterable[VolumeConfig]) -> dict[str, Path]:
+    return {volume.name: base_directory(config) / volume.file for volume in volumes if volume.file is not None}

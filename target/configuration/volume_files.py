@@ -26,12 +26,6 @@ def base_directory(config: ArrayConfig) -> Path:
     return Path(config.source).parent if config.state_dir is None else Path(config.state_dir)
 
 
-def paired_files(config: ArrayConfig) -> dict[str, Path]:
-    """Return the path of each file-backed replica, by pair name."""
-    files = {volume.name: volume.file for volume in config.volumes}
-    return {pair.name: base_directory(config) / file for pair in config.pairs if (file := files[pair.volume])}
-
-
 def check_no_misplaced_files(config: ArrayConfig) -> None:
     """Raise UserError if a volume's file is missing and a file that probably holds its data exists elsewhere.
 

@@ -12,9 +12,10 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.state.metadata_store import ClosedVolume, MetadataStore
 from target.volumes.volume_identity import read_volume_id
@@ -41,38 +42,44 @@ class ClosedVolumes:
         return bool(path and closed and closed.stat and _is_unchanged(path, closed.stat) is False)
 
     @asynccontextmanager
-    async def allocating(self, name: str, path: Path) -> AsyncIterator[None]:
-        """Accept the preallocation or growth of a file in the body, which changes its mtime. Raises MediumFailure."""
-        volume_id = read_volume_id(path) if self._closed else None
-        unchanged = {
-            key: closed
-            for key, closed in self._closed.items()
-            if (key == volume_id or closed.name == name) and closed.stat and _is_unchanged(path, closed.stat)
-        }
-        await self._save({key: ClosedVolume(closed.name, None) for key, closed in unchanged.items()})
+    async def opening(self, files: Mapping[str, Path]) -> AsyncIterator[None]:
+        """Accept the changes that opening ``files``, by volume name, makes in the body. Raises MediumFailure.
+
+        Preallocation and growth change a file's mtime. The records of unchanged files therefore have no mtime during
+        the body, and get the current one afterwards.
+        """
+        ids_by_name = {closed.name: volume_id for volume_id, closed in self._closed.items()}
+        unchanged: dict[str, tuple[ClosedVolume, Path]] = {}
+        for name, path in files.items() if self._closed else ():
+            volume_id = ids_by_name.get(name, "")  # for a file that does not store its ID
+            with suppress(UserError):  # opening the file reports it
+                volume_id = read_volume_id(path) or volume_id
+            if (closed := self._closed.get(volume_id)) and closed.stat and _is_unchanged(path, closed.stat):
+                unchanged[volume_id] = closed, path
+        await self._save({key: ClosedVolume(closed.name, None) for key, (closed, _) in unchanged.items()})
         try:
             yield
         except asyncio.CancelledError:
-            unchanged.clear()  # a thread may still be changing the file
+            unchanged.clear()  # a thread may still be changing a file
             raise
         finally:
-            for key, closed in unchanged.items():
-                await self.record(closed.name, key, path)
+            if unchanged:
+                await self._save(await asyncio.to_thread(_renew, unchanged))
 
-    async def clear(self, volume_ids: Mapping[str, str]) -> None:
-        """Durably delete the records with these names (the keys) or IDs. Raises MediumFailure.
+    async def clear(self, ids_by_name: Mapping[str, str]) -> None:
+        """Durably delete the records with one of these volume names or IDs. Raises MediumFailure.
 
         Call this before the first write to the volumes.
         """
-        ids = set(volume_ids.values())
-        await self._save({key: None for key, closed in self._closed.items() if key in ids or closed.name in volume_ids})
+        names, ids = ids_by_name.keys(), set(ids_by_name.values())
+        await self._save({key: None for key, closed in self._closed.items() if key in ids or closed.name in names})
 
     async def record(self, name: str, volume_id: str, path: Path | None) -> None:
-        """Store the record of a volume after its last write, unless it still has one from an earlier close."""
-        if (earlier := self._closed.get(volume_id)) is not None and earlier.stat is not None:
-            return
-        closed = ClosedVolume(name, None if path is None else await asyncio.to_thread(_sync_and_stat, path))
-        self._closed[volume_id] = closed
+        """Store the record of a volume after its last write. An mtime that has not been cleared is kept."""
+        stat = self._closed[volume_id].stat if volume_id in self._closed else None
+        if stat is None and path is not None:
+            stat = await asyncio.to_thread(_sync_and_stat, path)
+        closed = self._closed[volume_id] = ClosedVolume(name, stat)
         try:
             await self._store.save_closed_volumes({volume_id: closed})
         except VolumeError as error:
@@ -85,6 +92,14 @@ class ClosedVolumes:
                 del self._closed[volume_id]
             else:
                 self._closed[volume_id] = closed
+
+
+def _renew(records: Mapping[str, tuple[ClosedVolume, Path]]) -> dict[str, ClosedVolume]:
+    """Return the records with the current size and mtime of their files. Blocks."""
+    return {
+        key: closed if closed.stat and _is_unchanged(path, closed.stat) else closed._replace(stat=_sync_and_stat(path))
+        for key, (closed, path) in records.items()
+    }
 
 
 def _is_unchanged(path: Path, recorded: tuple[int, int]) -> bool | None:

@@ -11,6 +11,7 @@ import pytest
 from storage_model.errors import UserError
 from target.state.closed_volumes import ClosedVolumes
 from target.state.metadata_store import MetadataStore
+from target.volumes.volume_identity import read_volume_id, sidecar_path
 
 SECOND = 10**9
 WRITTEN = 1_800_000_000 * SECOND + 123_456_789
@@ -55,7 +56,7 @@ async def test_change_is_found_at_each_start_until_it_is_cleared(store: Metadata
     os.truncate(file, 8192)
     os.utime(file, ns=(0, WRITTEN))
     closed = ClosedVolumes(store)
-    async with closed.allocating("data", file):
+    async with closed.opening({"data": file}):
         os.utime(file)
     await closed.record("data", ID, file)
     assert ClosedVolumes(store).has_changed(ID, file)
@@ -65,7 +66,7 @@ async def test_change_is_found_at_each_start_until_it_is_cleared(store: Metadata
 
 async def test_file_missing_at_one_start_is_checked_at_the_next(store: MetadataStore, file: Path) -> None:
     away = file.rename(file.with_name("away"))
-    async with (closed := ClosedVolumes(store)).allocating("data", file):
+    async with (closed := ClosedVolumes(store)).opening({"data": file}):
         assert not closed.has_changed(ID, file)
     away.rename(file).write_bytes(b"x" * 4096)
     assert ClosedVolumes(store).has_changed(ID, file)
@@ -76,7 +77,7 @@ async def test_allocation_is_no_change_and_later_changes_are_found(
     store: MetadataStore, file: Path, fails: bool
 ) -> None:
     with suppress(UserError):
-        async with ClosedVolumes(store).allocating("data", file):
+        async with ClosedVolumes(store).opening({"data": file}):
             os.truncate(file, 8192)
             assert not ClosedVolumes(store).has_changed(ID, file), "after a crash during the allocation"
             if fails:
@@ -88,7 +89,24 @@ async def test_allocation_is_no_change_and_later_changes_are_found(
 
 async def test_allocation_that_outlives_its_cancellation_is_no_change(store: MetadataStore, file: Path) -> None:
     with suppress(asyncio.CancelledError):
-        async with ClosedVolumes(store).allocating("data", file):
+        async with ClosedVolumes(store).opening({"data": file}):
             raise asyncio.CancelledError
     os.truncate(file, 8192)
     assert not ClosedVolumes(store).has_changed(ID, file)
+
+
+async def test_record_is_saved_again_after_a_clear_with_an_unknown_result(store: MetadataStore, file: Path) -> None:
+    """The clear was cancelled, but its transaction has committed. The volume was renamed meanwhile."""
+    closed = ClosedVolumes(store)
+    await store.save_closed_volumes({ID: None})
+    await closed.record("renamed", ID, file)
+    os.utime(file, ns=(0, WRITTEN + 1))
+    assert ClosedVolumes(store).has_changed(ID, file) and ClosedVolumes(store).get_name(ID) == "renamed"
+
+
+async def test_file_with_a_damaged_id_does_not_keep_the_others_from_opening(store: MetadataStore, file: Path) -> None:
+    sidecar_path(file).write_text("damaged")
+    with pytest.raises(UserError):
+        read_volume_id(file)
+    async with ClosedVolumes(store).opening({"data": file}):
+        pass
