@@ -99,5 +99,7 @@ def test_invalid_source_of_the_witness_password_is_rejected_without_showing_it(k
     link = "".join(f'{key} = "{value}"\n' for key, value in BASE.items())
     witness = f'endpoints = ["https://192.0.2.9"]\nuser = "pairvol"\n{keys}'
     with pytest.raises(UserError) as error:
-        parse_config(f'[array]\nserial = "30095"\n[remote_copy]\n{link}[witness]\n{witness}', "f.toml")
+        parse_config(
+            f'[array]\nserial = "30095"\nstate_dir = "state"\n[remote_copy]\n{link}[witness]\n{witness}', "f.toml"
+        )
     assert str(error.value) == f"f.toml: witness.{problem}"
