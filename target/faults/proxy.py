@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 from enum import Enum
 
+from target.runtime.background_tasks import RunningTasks
+
 _READ_BYTES = 262144
 _LIMITED_READ_BYTES = 32768
 _BURST_SECONDS = 0.05
@@ -44,7 +46,7 @@ class LinkProxy:
         self._forwarding = {direction: asyncio.Event() for direction in Direction}
         self._resume_all()
         self._cut_mode: CutMode | None = None
-        self._relays: set[asyncio.Task[None]] = set()
+        self._relays = RunningTasks()
 
     async def listen(self, port: int = 0) -> Address:
         """Listen on loopback ``port`` (0: any free port) and return the address."""
@@ -67,7 +69,7 @@ class LinkProxy:
         self._cut_mode = mode
         self.hold(*Direction)
         if mode is CutMode.RESET:
-            self._drop_all()
+            self._relays.cancel()
 
     def hold(self, *directions: Direction) -> None:
         """Silently stall traffic in ``directions``. Stalling only one direction simulates a half-open connection.
@@ -86,7 +88,7 @@ class LinkProxy:
     def restore(self) -> None:
         """End the partition. Connections stalled by a silent cut are dropped, as their endpoints have timed out."""
         if self._cut_mode is CutMode.SILENT:
-            self._drop_all()
+            self._relays.cancel()
         self.release()
 
     def _resume_all(self) -> None:
@@ -98,21 +100,13 @@ class LinkProxy:
         if self._server is not None:
             self._server.close()
             await self._server.wait_closed()
-        relays = list(self._relays)
-        self._drop_all()
-        await asyncio.gather(*relays, return_exceptions=True)
-
-    def _drop_all(self) -> None:
-        for relay in self._relays:
-            relay.cancel()
+        await self._relays.stop()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._cut_mode is CutMode.RESET or len(self._relays) >= _MAX_CONNECTIONS:
             writer.transport.abort()
             return
-        relay = asyncio.create_task(self._relay(reader, writer))
-        self._relays.add(relay)
-        relay.add_done_callback(self._relays.discard)
+        self._relays.add(asyncio.create_task(self._relay(reader, writer)))
 
     async def _relay(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
         target_writer: asyncio.StreamWriter | None = None

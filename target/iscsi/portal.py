@@ -27,6 +27,7 @@ from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
 from target.iscsi.session import SessionKey, SessionTable
 from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
+from target.runtime.background_tasks import RunningTasks
 from target.runtime.memory_tuning import MallocTrimmer
 from target.scsi.unit.lun_mask import LunMask, Role
 
@@ -133,7 +134,7 @@ class IscsiPortal:
         self._connection_limits: ConnectionLimits[PortalConnection] = ConnectionLimits(
             _to_connection_limits(self.limits), lambda connection: connection.is_unidentified, _evict
         )
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = RunningTasks()
         self._last_sender: PortalConnection | None = None  # the connection that most recently received data
         self._consecutive_receives = 0
         self._is_stopping = False
@@ -273,8 +274,8 @@ class IscsiPortal:
             connection.abort()
 
     async def _wait_closed(self, seconds: float) -> None:
-        waiting = {asyncio.ensure_future(connection.closed.wait()) for connection in self._connections} | self._tasks
-        if waiting:
+        closings = [asyncio.ensure_future(connection.closed.wait()) for connection in self._connections]
+        if waiting := [*closings, *self._tasks]:
             await asyncio.wait(waiting, timeout=seconds)
 
     def admit(self, connection: PortalConnection) -> bool:
@@ -310,7 +311,6 @@ class IscsiPortal:
     def track_task(self, task: "asyncio.Task[None]") -> None:
         """Keep a strong reference to ``task`` until it finishes, because asyncio holds only a weak one."""
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     def remove_connection(self, connection: PortalConnection) -> None:
         """Unregister a closed connection and release its share of the connection limits."""

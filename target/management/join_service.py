@@ -44,6 +44,7 @@ from target.management.setup.site_directory import (
 )
 from target.management.setup.token import JoinToken, renewal_hint
 from target.management.site import accept_replacement, check_can_rebuild
+from target.runtime.background_tasks import RunningTasks
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
 log = logging.getLogger("pairvol.join")
@@ -65,7 +66,7 @@ class JoinService:
         self._server = JoinServer(self._load_tls, self._handle)
         self._record = SetupRecord()
         self._retry_at = 0.0
-        self._tasks: set[asyncio.Task[object]] = set()
+        self._tasks = RunningTasks()
         self._listen_problem = ""
 
     async def start(self) -> None:
@@ -77,9 +78,7 @@ class JoinService:
 
     async def stop(self) -> None:
         """Stop listening, and cancel the joins in progress."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
         await self._server.stop()
 
     async def _run(self) -> None:
@@ -165,7 +164,6 @@ class JoinService:
         return await asyncio.shield(task)
 
     def _on_admit_done(self, task: asyncio.Task[object]) -> None:
-        self._tasks.discard(task)
         _ = task.cancelled() or task.exception()  # the connection that reports it may be gone
 
     async def _check_token(self, request: JoinRequest) -> tuple[SetupRecord, IssuedToken]:

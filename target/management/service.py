@@ -32,6 +32,7 @@ from target.iscsi.transport import PortalConnection
 from target.management.context import LOCK, UNLOCK, Arguments, Command, Context, require_trusted_link
 from target.management.monitoring import keep_peer_events, record_health_changes
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
+from target.runtime.background_tasks import RunningTasks
 from target.runtime.machine_identity import is_this_machine
 from target.scsi.check_condition import build_check_condition
 from target.scsi.unit.lun_mask import Privilege
@@ -82,7 +83,7 @@ class ManagementService:
         self._lock = asyncio.Lock()
         self._peer_locks: dict[str, _PeerLock] = {}
         self._jobs: WeakKeyDictionary[PortalConnection, _Job] = WeakKeyDictionary()
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = RunningTasks()
         self._is_started = asyncio.Event()
         self._is_stopping = False
         self.handlers = ManagementHandlers(self._execute_task, self._execute_call)
@@ -96,9 +97,7 @@ class ManagementService:
     async def stop(self) -> None:
         """Cancel all commands and steps. Repeating a command after the next start completes it."""
         self._is_stopping = True
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     def new_context(
         self, origin: str, *, is_local: bool = False, progress: Callable[[str], None] | None = None
@@ -108,7 +107,6 @@ class ManagementService:
     def _spawn(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
         if self._is_stopping:
             task.cancel()
         return task

@@ -14,6 +14,7 @@ from storage_model.errors import UserError
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.protocol.management import JsonObject, decode_object
 from target.replication.link.interface import LinkDown
+from target.runtime.background_tasks import RunningTasks
 
 log = logging.getLogger("pairvol.link")
 
@@ -36,7 +37,7 @@ class RpcConnection:
         self._send = send
         self._handler = handler
         self._replies: dict[str, asyncio.Future[JsonObject | None]] = {}  # by call ID; None if the connection ended
-        self._running: set[asyncio.Task[None]] = set()
+        self._running = RunningTasks()
         self.closed = asyncio.Event()
 
     async def call(self, method: str, arguments: JsonObject) -> JsonObject:
@@ -72,9 +73,7 @@ class RpcConnection:
             case {"id": str(call_id), "method": str()} if not self._can_run(call_id):
                 self._send_message(id=call_id, error="too many commands are running at the peer; try again later")
             case {"id": str(call_id), "method": str(method), "arguments": dict(arguments)}:
-                task = asyncio.create_task(self._execute(call_id, method, arguments))
-                self._running.add(task)
-                task.add_done_callback(self._running.discard)
+                self._running.add(asyncio.create_task(self._execute(call_id, method, arguments)))
             case {"id": str(call_id)} if call_id in self._replies and not self._replies[call_id].done():
                 self._replies[call_id].set_result(message)
 

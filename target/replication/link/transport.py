@@ -48,6 +48,7 @@ from target.replication.link.probe import LinkProbe
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.tls import LinkTls
 from target.runtime import eager
+from target.runtime.background_tasks import RunningTasks
 
 log = logging.getLogger("pairvol.link")
 
@@ -182,7 +183,7 @@ class LinkTransport:
             FrameType.FORWARD_WRITES: forwarded,
         }
         # Not counted as handlers, because they need reading to continue.
-        self._queued_requests: set[asyncio.Task[None]] = set()
+        self._queued_requests = RunningTasks()
         self.connections: dict[LinkConnection, str] = {}  # connection -> remote address, oldest first
         self.tasks: dict[asyncio.Task[None], int] = {}
         """The running frame handlers, each with the number of payload bytes that it holds."""
@@ -346,7 +347,6 @@ class LinkTransport:
                 self._run_handler(self._send_request_limited(limit, connection, frame, on_reply), connection)
             )
             self._queued_requests.add(task)
-            task.add_done_callback(self._queued_requests.discard)
 
     def call_soon(self, call: Callable[[], None]) -> None:
         """Schedule ``call`` to run after the current event-loop iteration."""
