@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from storage_model.standards.iscsi_bhs import WRITE
 from storage_model.volume import Buffer
-from target.iscsi.outstanding_commands import Command, OutstandingCommands
+from target.iscsi.outstanding_commands import OutstandingCommand, OutstandingCommands
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 _unpack_tags: Final = Struct(">16xI28x").iter_unpack
@@ -26,9 +26,9 @@ class BatchCallbacks:
 
     on_batch_done: Callable[[], None]
     """Called when the responses of a whole batch have been queued."""
-    on_command_done: Callable[[Command, TaskOutcome | Exception], None]
+    on_command_done: Callable[[OutstandingCommand, TaskOutcome | Exception], None]
     """Called for each command of a batch that was split."""
-    on_retry: Callable[[Sequence[Command]], None]
+    on_retry: Callable[[Sequence[OutstandingCommand]], None]
     """Receives commands that must be executed again individually."""
 
 
@@ -66,7 +66,7 @@ class CommandBatch:
         self._writes = writes
         self._data_in_bytes = data_in_bytes
         self._tags = [tag for (tag,) in _unpack_tags(headers)]
-        self._commands: list[Command] | None = None
+        self._commands: list[OutstandingCommand] | None = None
         outstanding.add_batch(self._tags, data_in_bytes)
 
     def __len__(self) -> int:
@@ -98,12 +98,12 @@ class CommandBatch:
         """Queue the commands for the general path, because the device server has not accepted the batch."""
         self._outstanding.requeue(self._split_with_data())
 
-    def _split(self) -> list[Command]:
+    def _split(self) -> list[OutstandingCommand]:
         if self._commands is None:
             self._commands = self._outstanding.split_batch(self._tags, self._headers)
         return self._commands
 
-    def _split_with_data(self) -> list[Command]:
+    def _split_with_data(self) -> list[OutstandingCommand]:
         data, commands = memoryview(b"".join([data for _, data in self._writes])), self._split()
         for command in commands if data else ():
             command.task.data_out, data = data[: command.expected_length], data[command.expected_length :]

@@ -52,7 +52,7 @@ from target.iscsi.fast_path import FastPath, FastPathProvider
 from target.iscsi.fast_path_digests import DigestFastPath
 from target.iscsi.login import LoginNegotiation, LoginPhase
 from target.iscsi.outgoing import SendQueue
-from target.iscsi.outstanding_commands import BufferUsage, Command, OutstandingCommands
+from target.iscsi.outstanding_commands import BufferUsage, OutstandingCommand, OutstandingCommands
 from target.iscsi.session import CommandWindow, SessionParameters
 from target.iscsi.task_management import TaskManagementRequests
 from target.iscsi.text_phase import TextPhase
@@ -62,9 +62,15 @@ from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import OUTCOME_UNKNOWN, InjectedOutcome, ScsiTask, TaskOutcome, TaskResult
 
 Event: TypeAlias = (
-    Command | TaskManagementReceived | LoginCompleted | LogoutReceived | PingAnswered | ConnectionEnded | PduRejected
+    OutstandingCommand
+    | TaskManagementReceived
+    | LoginCompleted
+    | LogoutReceived
+    | PingAnswered
+    | ConnectionEnded
+    | PduRejected
 )
-"""An event of a connection. For a :class:`Command`, execute its task and then call :meth:`Connection.complete`."""
+"""An event of a connection. Execute the task of an ``OutstandingCommand``, then call :meth:`Connection.complete`."""
 BeginTask: TypeAlias = Callable[[ScsiTask], TaskResult]
 """The type of ``ScsiTarget.begin``, which starts a SCSI task."""
 T = TypeVar("T")
@@ -135,7 +141,7 @@ class Connection:
         self._buffer_usage = buffer_usage
         self._can_zero_copy = can_zero_copy
         self.fast_path: FastPath | DigestFastPath | None = None
-        self.current_command: Command | None = None
+        self.current_command: OutstandingCommand | None = None
         """The command that :meth:`run_commands` is starting right now, which may block on disk I/O."""
         self.request_filter: RequestFilter | None = None
         self._login_itt: int | None = None  # of the first Login Request, until the login has ended
@@ -246,7 +252,7 @@ class Connection:
         self,
         events: Iterator[Event],
         begin: BeginTask,
-        on_command_done: Callable[[Command, TaskOutcome | Exception], None],
+        on_command_done: Callable[[OutstandingCommand, TaskOutcome | Exception], None],
     ) -> "tuple[Event | None, Coroutine[Any, Any, TaskOutcome] | None]":
         """Start the commands at the front of ``events``, stopping at the first event that the caller must handle.
 
@@ -254,7 +260,7 @@ class Connection:
         (None, None) when ``events`` is exhausted. ``on_command_done`` is called for commands that complete by callback.
         """
         for event in events:
-            if type(event) is not Command:
+            if type(event) is not OutstandingCommand:
                 return event, None
             self.current_command = event
             result = begin(event.task)
@@ -423,7 +429,7 @@ class Connection:
         if self.phase is Phase.ESTABLISHING:
             self._end_with(self._login_phase.reject(status, reason))
 
-    def complete(self, command: Command, outcome: TaskOutcome) -> None:
+    def complete(self, command: OutstandingCommand, outcome: TaskOutcome) -> None:
         """Send the command's data and status. An aborted command gets no SCSI Response (§4.2.3.3)."""
         assert self._tasks is not None
         if command.task.is_aborted or self.phase is not _FULL_FEATURE:

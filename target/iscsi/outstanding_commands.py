@@ -65,7 +65,7 @@ _MAX_BATCH_BYTES: Final = 512 << 10
 decode_lun: Final = lru_cache(256)(lun_from_bytes)  # a session uses the same few LUN fields repeatedly
 
 
-class Command:
+class OutstandingCommand:
     """An outstanding SCSI command, with the field names of §11.3. As an event: execute ``task``, then complete it.
 
     ``transfer`` is set if the command needs Data-Out PDUs. ``task`` has no data until that transfer is done.
@@ -162,11 +162,11 @@ class OutstandingCommands:
         self._parameters = parameters
         self._outgoing = outgoing
         self._limits = limits
-        self._commands: dict[int, Command] = {}
+        self._commands: dict[int, OutstandingCommand] = {}
         self._batched_tags: set[int] = set()  # the ITTs of commands that are still in a CommandBatch
         self._immediate_count = 0
-        self._ready: deque[Command] = deque()
-        self._soliciting: dict[int, Command] = {}  # commands that may still need an R2T, oldest first
+        self._ready: deque[OutstandingCommand] = deque()
+        self._soliciting: dict[int, OutstandingCommand] = {}  # commands that may still need an R2T, oldest first
         self._data_in_reserved = 0
         self._data_out_reserved = 0
         self._last_ttt = 0
@@ -206,7 +206,7 @@ class OutstandingCommands:
 
     def begin(self, raw: RawPdu) -> None:
         """Accept the next SCSI Command PDU in CmdSN order. Raises RemoteProtocolError with a RejectReason."""
-        command = Command(raw, self.nexus)
+        command = OutstandingCommand(raw, self.nexus)
         itt, flags, length = command.itt, command.flags, len(raw.data)
         if itt in self:
             raise RemoteProtocolError(f"ITT {itt:08X}h is in use", RejectReason.TASK_IN_PROGRESS)
@@ -243,21 +243,22 @@ class OutstandingCommands:
         self._outgoing.window.active += len(tags)
         self._reserve_data_in(data_in_bytes)
 
-    def split_batch(self, tags: Sequence[int], headers: bytes) -> list[Command]:
-        """Create and return a running ``Command`` for each command of a batch, so that each can get its own status.
+    def split_batch(self, tags: Sequence[int], headers: bytes) -> list[OutstandingCommand]:
+        """Create and return a running command for each tag of a batch, so that each can get its own status.
 
         ``headers`` holds their 48-byte PDU headers, concatenated. The caller must complete or requeue each command.
         """
         self._batched_tags.difference_update(tags)
         commands = [
-            Command(RawPdu(headers[at : at + BHS_LENGTH]), self.nexus) for at in range(0, len(headers), BHS_LENGTH)
+            OutstandingCommand(RawPdu(headers[at : at + BHS_LENGTH]), self.nexus)
+            for at in range(0, len(headers), BHS_LENGTH)
         ]
         for command in commands:
             command.is_running = True
             self._commands[command.itt] = command
         return commands
 
-    def requeue(self, commands: Sequence[Command]) -> None:
+    def requeue(self, commands: Sequence[OutstandingCommand]) -> None:
         """Queue commands from :meth:`split_batch` that never started, so that :meth:`next_commands` returns them."""
         for command in commands:
             command.is_running = False
@@ -308,7 +309,7 @@ class OutstandingCommands:
         last, self._last_zero_copy_stat_sn = self._last_zero_copy_stat_sn, None
         return last is not None and not serial_lt(last, int.from_bytes(raw.bhs[28:32]))
 
-    def _begin_transfer(self, command: Command) -> None:
+    def _begin_transfer(self, command: OutstandingCommand) -> None:
         immediate, command.task.data_out = command.task.data_out, b""
         transfer = command.transfer = WriteTransfer(
             command.expected_length,
@@ -388,7 +389,7 @@ class OutstandingCommands:
                     )
                 )
 
-    def _on_transfer_done(self, command: Command, transfer: WriteTransfer) -> None:
+    def _on_transfer_done(self, command: OutstandingCommand, transfer: WriteTransfer) -> None:
         if transfer.failure is None:
             command.task.data_out = transfer.data
             self._ready.append(command)
@@ -396,12 +397,12 @@ class OutstandingCommands:
         sense = encode_sense(SenseData(*transfer.failure))
         self.complete(command, TaskOutcome(ScsiStatus.CHECK_CONDITION, sense=sense))
 
-    def next_commands(self) -> list[Command]:
+    def next_commands(self) -> list[OutstandingCommand]:
         """Dequeue and return the commands that may start now, and reserve buffer space for their Data-In.
 
         One call stops after ``_MAX_BATCH_BYTES`` of Data-In, so that responses are sent in between.
         """
-        started: list[Command] = []
+        started: list[OutstandingCommand] = []
         ready, limits, usage, batch = self._ready, self._limits, self._buffer_usage, 0
         while ready and batch < _MAX_BATCH_BYTES and not self.is_writing_paused:
             command = ready[0]
@@ -422,7 +423,7 @@ class OutstandingCommands:
             started.append(command)
         return started
 
-    def complete(self, command: Command, outcome: TaskOutcome) -> None:
+    def complete(self, command: OutstandingCommand, outcome: TaskOutcome) -> None:
         """Send the command's Data-In and status, unless it has already ended, and free its resources."""
         if not self._end(command):
             return
@@ -461,7 +462,7 @@ class OutstandingCommands:
         )  # fmt: skip
 
     def _send_data_in(
-        self, command: Command, data: Sendable, with_status: bool, residual_flag: int, residual_count: int
+        self, command: OutstandingCommand, data: Sendable, with_status: bool, residual_flag: int, residual_count: int
     ) -> int:
         """Send ``data`` as Data-In PDUs and return their number.
 
@@ -488,7 +489,7 @@ class OutstandingCommands:
             data_sn += 1
         return data_sn
 
-    def _end(self, command: Command) -> bool:
+    def _end(self, command: OutstandingCommand) -> bool:
         """Free the command's tag, window slot and buffers. Return False if it had already ended or been aborted."""
         itt = command.itt
         if self._commands.get(itt) is not command:
@@ -510,7 +511,7 @@ class OutstandingCommands:
                 self._send_r2ts()
         return True
 
-    def drop(self, command: Command) -> None:
+    def drop(self, command: OutstandingCommand) -> None:
         """End an aborted command without sending status (SAM-5 5.3.1, RFC 7143 §11.5.1)."""
         self._end(command)
 
@@ -524,7 +525,7 @@ class OutstandingCommands:
         for command in [command for command in self._commands.values() if command.task.is_aborted]:
             self._end(command)
 
-    def abort_queued(self, matches: Callable[[Command], bool]) -> int:
+    def abort_queued(self, matches: Callable[[OutstandingCommand], bool]) -> int:
         """Drop the matching commands that have not reached the device server. Return their number."""
         aborted = [command for command in self._commands.values() if not command.is_running and matches(command)]
         for command in aborted:

@@ -16,7 +16,7 @@ from storage_model.standards.pcapng import TcpConversation, file_header, packet_
 from storage_model.standards.scsi_cdb import cdb_length
 from target.faults.history import RequestHistory, RequestRecord
 from target.iscsi.connection import Connection
-from target.iscsi.transport import ConnectionOwner, PortalConnection
+from target.iscsi.transport import PortalConnection, PortalConnectionOwner
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges
 from target.scsi.fault_effects import describe_command
@@ -38,7 +38,7 @@ class Trace:
         self.logs_commands = TRACE_CDB in destinations
         self.files = [_new_capture(Path(destination)) for destination in destinations if destination != TRACE_CDB]
 
-    def create_connection(self, portal: ConnectionOwner, portal_group_tag: int) -> PortalConnection:
+    def create_connection(self, portal: PortalConnectionOwner, portal_group_tag: int) -> PortalConnection:
         """Create a traced connection, in place of an ordinary ``PortalConnection``."""
         return TracedConnection(portal, portal_group_tag, self)
 
@@ -66,7 +66,7 @@ def _new_capture(path: Path) -> BinaryIO:
 class TracedConnection(PortalConnection):
     """A portal connection that captures its traffic and logs or records its SCSI commands."""
 
-    def __init__(self, portal: ConnectionOwner, portal_group_tag: int, trace: Trace) -> None:
+    def __init__(self, portal: PortalConnectionOwner, portal_group_tag: int, trace: Trace) -> None:
         super().__init__(portal, portal_group_tag)
         self._trace = trace
         self._tcp_stream: TcpConversation | None = None

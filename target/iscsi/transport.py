@@ -32,7 +32,7 @@ from target.iscsi.events import (
     TaskManagementReceived,
 )
 from target.iscsi.fault_effects import RequestFaults
-from target.iscsi.outstanding_commands import BufferUsage, Command
+from target.iscsi.outstanding_commands import BufferUsage, OutstandingCommand
 from target.iscsi.session import SessionKey, SessionParameters, SessionTable
 from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
@@ -206,7 +206,7 @@ def socket_address(name: Any) -> str:
     return format_address((name[0], name[1]))
 
 
-class ConnectionOwner(Protocol):
+class PortalConnectionOwner(Protocol):
     """The state and services that all connections of a portal share. ``IscsiPortal`` implements and documents them."""
 
     scsi_target: ScsiTarget
@@ -233,7 +233,7 @@ class ConnectionOwner(Protocol):
 class PortalConnection(asyncio.BufferedProtocol):
     """The asyncio protocol for one accepted TCP connection and its iSCSI session."""
 
-    def __init__(self, portal: ConnectionOwner, portal_group_tag: int) -> None:
+    def __init__(self, portal: PortalConnectionOwner, portal_group_tag: int) -> None:
         self.portal_group_tag = portal_group_tag
         self.closed = asyncio.Event()  # set when the connection and its nexus are gone
         self._portal = portal
@@ -486,7 +486,7 @@ class PortalConnection(asyncio.BufferedProtocol):
                     event, begun = connection.run_commands(todo, self._begin, self._on_command_done)
                     if event is None:
                         break
-                    if begun is not None and type(event) is Command:
+                    if begun is not None and type(event) is OutstandingCommand:
                         self._step_command(connection, event, begun)
                     else:
                         _HANDLERS[type(event)](self, event)
@@ -664,7 +664,9 @@ class PortalConnection(asyncio.BufferedProtocol):
         if self._connection is not None:
             self._connection.abort_queued(luns)
 
-    def _step_command(self, connection: Connection, command: Command, begun: Coroutine[Any, Any, TaskOutcome]) -> None:
+    def _step_command(
+        self, connection: Connection, command: OutstandingCommand, begun: Coroutine[Any, Any, TaskOutcome]
+    ) -> None:
         """Run the first step of a command's coroutine. Create a Task only if it suspends, which most never do."""
         try:
             waits_for = begun.send(None)
@@ -673,7 +675,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         else:
             self._track_task(eager.resume_in_task(begun, waits_for, partial(self._complete_command, command)))
 
-    def _on_command_done(self, command: Command, outcome: TaskOutcome | Exception) -> None:
+    def _on_command_done(self, command: OutstandingCommand, outcome: TaskOutcome | Exception) -> None:
         try:
             if isinstance(outcome, Exception):
                 raise outcome
@@ -681,7 +683,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         except Exception as error:  # a bug ends only this session
             self._on_internal_error(error)
 
-    def _complete_command(self, command: Command, outcome: TaskOutcome) -> None:
+    def _complete_command(self, command: OutstandingCommand, outcome: TaskOutcome) -> None:
         assert self._connection is not None
         self._connection.complete(command, outcome)
         self._schedule_resume()

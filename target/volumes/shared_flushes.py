@@ -34,7 +34,7 @@ _Outcome: TypeAlias = "Exception | Future[_Outcome] | None"
 """The result of one command of a group: None, its error, or a future of it if a backlog dissolved the group."""
 
 
-class WriteCache(Protocol):
+class FlushableVolume(Protocol):
     """The volume whose flushes are shared."""
 
     unflushed: UnflushedWrites
@@ -50,7 +50,7 @@ class SharedFlushes:
     """The flush groups of ``volume``. ``flush_disk`` makes all completed writes durable; its calls may overlap."""
 
     def __init__(
-        self, volume: WriteCache, flush_disk: Callable[[], Awaitable[None]], clock: Callable[[], float]
+        self, volume: FlushableVolume, flush_disk: Callable[[], Awaitable[None]], clock: Callable[[], float]
     ) -> None:
         self._volume = volume
         self._flush_disk = flush_disk

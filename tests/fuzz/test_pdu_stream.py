@@ -20,7 +20,7 @@ from target.iscsi.events import (
     LogoutReceived,
     TaskManagementReceived,
 )
-from target.iscsi.outstanding_commands import Command
+from target.iscsi.outstanding_commands import OutstandingCommand
 from target.scsi.unit.task import TaskOutcome
 from tests.fuzz.pdu_streams import StreamState, stream_bytes
 from tests.fuzz.units_of_every_kind import LUNS, NEXUSES, EveryKind
@@ -55,7 +55,7 @@ class Wire:
         self.segment_length = int(terms["MaxRecvDataSegmentLength"])
         self.every = EveryKind()
         self.answers: list[Pdu] = []
-        self.held: list[Command] = []
+        self.held: list[OutstandingCommand] = []
         self._slow = slow
         self._chance = rng
         self._stream = PduStream(1 << 24)
@@ -74,7 +74,7 @@ class Wire:
 
     async def _one(self, event: Event) -> None:
         match event:
-            case Command():
+            case OutstandingCommand():
                 if self._chance.random() < self._slow:
                     self.held.append(event)
                 else:
@@ -93,11 +93,11 @@ class Wire:
             case LogoutReceived():
                 self.connection.complete_logout()
 
-    async def _outcome(self, event: Command) -> TaskOutcome:
+    async def _outcome(self, event: OutstandingCommand) -> TaskOutcome:
         async with asyncio.timeout(10):
             return await self.every.server.execute(event.task)
 
-    async def finish(self, event: Command) -> None:
+    async def finish(self, event: OutstandingCommand) -> None:
         outcome = await self._outcome(event)
         self.connection.complete(event, outcome)
 

@@ -17,7 +17,7 @@ from storage_model.standards.iscsi_pdu import NopInPdu, NopOutPdu, Pdu, ScsiComm
 from storage_model.volume import Buffer
 from target.iscsi.connection import Connection, Phase
 from target.iscsi.events import Limits, TargetDescription
-from target.iscsi.outstanding_commands import Command
+from target.iscsi.outstanding_commands import OutstandingCommand
 from target.iscsi.portal import IscsiPortal
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
@@ -185,10 +185,10 @@ class GatedArray:
 
 
 def live_objects() -> dict[str, int]:
-    """Return the nonzero counts of live Connection and Command objects."""
-    counts = {"Connection": 0, "Command": 0}
+    """Return the nonzero counts of live Connection and OutstandingCommand objects."""
+    counts = {"Connection": 0, "OutstandingCommand": 0}
     for thing in gc.get_objects():
-        if isinstance(thing, Connection | Command):
+        if isinstance(thing, Connection | OutstandingCommand):
             counts[type(thing).__name__] += 1
     return {name: count for name, count in counts.items() if count}
 

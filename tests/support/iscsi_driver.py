@@ -23,7 +23,7 @@ from target.iscsi.events import (
     LoginCompleted,
     TargetDescription,
 )
-from target.iscsi.outstanding_commands import BufferUsage, Command
+from target.iscsi.outstanding_commands import BufferUsage, OutstandingCommand
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 IQN = "iqn.2026-11.org.pairvol:test"
@@ -59,7 +59,7 @@ class Driver:
         )
         self.now = 0.0
         self.events: list[Event] = []
-        self.commands: list[Command] = []
+        self.commands: list[OutstandingCommand] = []
         self.tasks: list[ScsiTask] = []
         self.cmd_sn = 100
         self.header_digest = self.data_digest = False
@@ -89,7 +89,7 @@ class Driver:
         while events:
             for event in events:
                 self.events.append(event)
-                if isinstance(event, Command):
+                if isinstance(event, OutstandingCommand):
                     self.tasks.append(event.task)
                     if self._execute is None:
                         self.commands.append(event)
@@ -97,7 +97,9 @@ class Driver:
                         self.connection.complete(event, self._execute(event.task))
             events = self.connection.next_events()
 
-    def complete(self, event: Command, outcome: TaskOutcome | None = None, aborted: bool = False) -> list[Pdu]:
+    def complete(
+        self, event: OutstandingCommand, outcome: TaskOutcome | None = None, aborted: bool = False
+    ) -> list[Pdu]:
         event.task.is_aborted = aborted
         self.connection.complete(event, outcome or TaskOutcome())
         self._handle(self.connection.next_events())

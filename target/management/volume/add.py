@@ -27,7 +27,7 @@ from target.management.volume.steps import (
     LOCAL,
     REPLICATED,
     STRETCHED,
-    Site,
+    CommandSite,
     SiteFacts,
     VolumeFacts,
     find_control,
@@ -42,7 +42,7 @@ PAIR_CHANGE_SECONDS = 20.0  # how long a command retries a pair change that is r
 WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
 SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
 
-_Facts = Mapping[Site, SiteFacts]
+_Facts = Mapping[CommandSite, SiteFacts]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,13 +55,13 @@ class _Request:
     file: str | None
     peer_file: str | None
 
-    def file_at(self, site: Site) -> str | None:
+    def file_at(self, site: CommandSite) -> str | None:
         return self.file if site.peer is None else self.peer_file
 
 
 async def add_volume(context: Context, arguments: Arguments) -> JsonObject:
     """Add a volume, or complete an earlier attempt. Return its LUN, WWID and URLs once it is protected."""
-    request, here = _parse_request(context, arguments), Site(context)
+    request, here = _parse_request(context, arguments), CommandSite(context)
     _ = context.drop_ins  # fails without a state directory
     if request.settings["mode"] == LOCAL:
         async with context.this_site():
@@ -71,7 +71,7 @@ async def add_volume(context: Context, arguments: Arguments) -> JsonObject:
             await _configure(request, here, request.settings, numbers[here])
             return _describe_result(request, {here: await here.inspect(request.name)}, facts)
     async with context.both_sites() as peer:
-        sites = Site(context, peer), here
+        sites = CommandSite(context, peer), here
         before = await _inspect(sites, request.name)
         await _add_pair(context, request, before)
         for site in sites:
@@ -111,7 +111,7 @@ def _parse_request(context: Context, arguments: Arguments) -> _Request:
     return _Request(name, {"size": format_exact_size(size_bytes), **settings}, lun, file or None, peer_file or None)
 
 
-async def _inspect(sites: Sequence[Site], name: str) -> dict[Site, SiteFacts]:
+async def _inspect(sites: Sequence[CommandSite], name: str) -> dict[CommandSite, SiteFacts]:
     return {site: await site.inspect(name) for site in sites}
 
 
@@ -123,7 +123,7 @@ async def _ask_peer(context: Context, name: str) -> list[SiteFacts]:
         return []
 
 
-def _list_volumes(facts: _Facts) -> dict[Site, VolumeFacts]:
+def _list_volumes(facts: _Facts) -> dict[CommandSite, VolumeFacts]:
     return {site: each.volume for site, each in facts.items() if each.volume is not None}
 
 
@@ -150,7 +150,9 @@ def _check_existing(request: _Request, facts: _Facts) -> None:
         raise UserError(f"pair {name} exists, but only one site has it in its configuration", fix="see pairctl health")
 
 
-def _choose_numbers(request: _Request, facts: _Facts, others: Sequence[SiteFacts] = ()) -> dict[Site, tuple[int, int]]:
+def _choose_numbers(
+    request: _Request, facts: _Facts, others: Sequence[SiteFacts] = ()
+) -> dict[CommandSite, tuple[int, int]]:
     """Return the LUN and LDEV for each site. A new volume gets the LUN of its other replica if that is free."""
     known = (*facts.values(), *others)
     luns, ldevs = {lun for each in known for lun in each.luns}, {ldev for each in known for ldev in each.ldevs}
@@ -168,7 +170,7 @@ def _choose_numbers(request: _Request, facts: _Facts, others: Sequence[SiteFacts
     return numbers
 
 
-async def _configure(request: _Request, site: Site, settings: JsonObject, numbers: tuple[int, int]) -> bool:
+async def _configure(request: _Request, site: CommandSite, settings: JsonObject, numbers: tuple[int, int]) -> bool:
     """Configure the volume at one site. Return True if that has created its file."""
     lun, ldev = numbers
     arguments = {"name": request.name, "settings": settings, "lun": lun, "ldev": ldev, "file": request.file_at(site)}
@@ -179,7 +181,7 @@ async def _add_pair(context: Context, request: _Request, before: _Facts) -> None
     """Configure the volume at both sites and create its pair. On a refusal, undo what this call has configured."""
     _check_existing(request, before)
     _check_group(context, request)
-    numbers, created = _choose_numbers(request, before), dict[Site, bool]()
+    numbers, created = _choose_numbers(request, before), dict[CommandSite, bool]()
     physical = next((volume.settings["physical"] for volume in _list_volumes(before).values()), None)
     try:
         for site in before:
@@ -198,7 +200,7 @@ async def _add_pair(context: Context, request: _Request, before: _Facts) -> None
         raise
 
 
-async def _undo(site: Site, name: str, before: VolumeFacts | None, *, erase: bool) -> None:
+async def _undo(site: CommandSite, name: str, before: VolumeFacts | None, *, erase: bool) -> None:
     if before is None:
         await site.run("volume.drop", name=name, erase=erase)
     elif not before.has_pair:

@@ -16,7 +16,7 @@ from storage_model.protocol.management import JsonObject
 from target.configuration.volumes import Pending
 from target.management.context import Arguments, Context, PeerUnavailable
 from target.management.volume.add import PAIR_CHANGE_SECONDS, POLL_SECONDS, change_pair
-from target.management.volume.steps import Site, VolumeFacts, describe_volume, find_pair, find_volume, take_name
+from target.management.volume.steps import CommandSite, VolumeFacts, describe_volume, find_pair, find_volume, take_name
 
 
 async def list_volumes(context: Context, arguments: Arguments) -> JsonObject:
@@ -41,12 +41,12 @@ async def remove_volume(context: Context, arguments: Arguments) -> JsonObject:
         arguments.take("force", bool, False),
     )
     arguments.reject_unknown_keys()
-    config, here = context.reloader.config, Site(context)
+    config, here = context.reloader.config, CommandSite(context)
     # Without the volume, the peer may still have its half of an interrupted command.
     needs_peer = find_pair(config, name) or (find_volume(config, name) is None and config.remote_copy is not None)
     async with AsyncExitStack() as locks:
         if needs_peer:
-            sites = [Site(context, await locks.enter_async_context(context.both_sites())), here]
+            sites = [CommandSite(context, await locks.enter_async_context(context.both_sites())), here]
         else:
             await locks.enter_async_context(context.this_site())
             sites = [here]
@@ -78,7 +78,7 @@ async def remove_volume(context: Context, arguments: Arguments) -> JsonObject:
     }
 
 
-def _check_removable(name: str, site: Site, volume: VolumeFacts, source: str, *, erase: bool) -> None:
+def _check_removable(name: str, site: CommandSite, volume: VolumeFacts, source: str, *, erase: bool) -> None:
     """Raise UserError unless a command may remove the volume, or at least the pair that a command has given it."""
     where = f"volume {name} at {site.name}"
     if not (volume.is_pair_managed if volume.has_pair else volume.is_managed) or (erase and not volume.is_managed):
@@ -96,7 +96,7 @@ def _check_removable(name: str, site: Site, volume: VolumeFacts, source: str, *,
         raise UserError(f"{where}: --erase deletes only regular files, not {volume.location}", fix="omit the option")
 
 
-def _check_unused(name: str, site: Site, volume: VolumeFacts, *, force: bool) -> None:
+def _check_unused(name: str, site: CommandSite, volume: VolumeFacts, *, force: bool) -> None:
     if volume.reserved_by:
         raise UserError(
             f"volume {name} is reserved or registered by {', '.join(volume.reserved_by)}",
@@ -110,7 +110,7 @@ def _check_unused(name: str, site: Site, volume: VolumeFacts, *, force: bool) ->
         )
 
 
-async def _hide_and_unpair(context: Context, name: str, volumes: Mapping[Site, VolumeFacts]) -> None:
+async def _hide_and_unpair(context: Context, name: str, volumes: Mapping[CommandSite, VolumeFacts]) -> None:
     """Hide the volume from hosts and delete its pair. If that is refused, serve the volume as before."""
     try:
         for site in volumes:

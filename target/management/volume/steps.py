@@ -99,7 +99,7 @@ class SiteFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class CommandSite:
     """One of the arrays that a command changes: the peer, or else this array."""
 
     context: Context

@@ -67,7 +67,7 @@ class Verdict(Enum):
     NEEDS_OPERATOR = "NOT READY (2/04/03) until an operator chooses the resync source"
 
 
-class AccessRule(NamedTuple):
+class AccessVerdicts(NamedTuple):
     """The verdicts for reads and writes in one :class:`AccessCase`."""
 
     reads: Verdict
@@ -75,21 +75,21 @@ class AccessRule(NamedTuple):
 
 
 ACCESS_TABLE = {
-    AccessCase.SMPL: AccessRule(Verdict.ALLOW, Verdict.ALLOW),
-    AccessCase.P_VOL: AccessRule(Verdict.ALLOW, Verdict.ALLOW),
-    AccessCase.OWNER_IN_DOUBT: AccessRule(Verdict.ALLOW, Verdict.WAIT_FOR_LINK),
-    AccessCase.ROLE_IN_DOUBT: AccessRule(Verdict.WAIT_FOR_LINK, Verdict.WAIT_FOR_LINK),
-    AccessCase.P_VOL_INCONSISTENT: AccessRule(Verdict.ALLOW_IF_IN_SYNC, Verdict.NO_DATA),
-    AccessCase.P_VOL_YIELDING: AccessRule(Verdict.IN_TRANSITION, Verdict.IN_TRANSITION),
-    AccessCase.P_VOL_FENCE_LEVEL: AccessRule(Verdict.ALLOW, Verdict.RETRY_THEN_PROTECT),
-    AccessCase.S_VOL: AccessRule(Verdict.ALLOW, Verdict.READ_ONLY),
-    AccessCase.S_VOL_WRITABLE: AccessRule(Verdict.ALLOW, Verdict.ALLOW),
-    AccessCase.S_VOL_NOT_CURRENT: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
-    AccessCase.S_VOL_STRETCHED: AccessRule(Verdict.ALLOW, Verdict.ALLOW),
-    AccessCase.FENCED: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
-    AccessCase.ISOLATED: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
-    AccessCase.ROLLED_BACK: AccessRule(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
-    AccessCase.RESTORING: AccessRule(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
+    AccessCase.SMPL: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
+    AccessCase.P_VOL: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
+    AccessCase.OWNER_IN_DOUBT: AccessVerdicts(Verdict.ALLOW, Verdict.WAIT_FOR_LINK),
+    AccessCase.ROLE_IN_DOUBT: AccessVerdicts(Verdict.WAIT_FOR_LINK, Verdict.WAIT_FOR_LINK),
+    AccessCase.P_VOL_INCONSISTENT: AccessVerdicts(Verdict.ALLOW_IF_IN_SYNC, Verdict.NO_DATA),
+    AccessCase.P_VOL_YIELDING: AccessVerdicts(Verdict.IN_TRANSITION, Verdict.IN_TRANSITION),
+    AccessCase.P_VOL_FENCE_LEVEL: AccessVerdicts(Verdict.ALLOW, Verdict.RETRY_THEN_PROTECT),
+    AccessCase.S_VOL: AccessVerdicts(Verdict.ALLOW, Verdict.READ_ONLY),
+    AccessCase.S_VOL_WRITABLE: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
+    AccessCase.S_VOL_NOT_CURRENT: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
+    AccessCase.S_VOL_STRETCHED: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
+    AccessCase.FENCED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
+    AccessCase.ISOLATED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
+    AccessCase.ROLLED_BACK: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
+    AccessCase.RESTORING: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
 }
 _NOT_CURRENT = frozenset(
     case for case, rule in ACCESS_TABLE.items() if rule.reads in (Verdict.NO_DATA, Verdict.NEEDS_OPERATOR)

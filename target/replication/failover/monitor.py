@@ -62,7 +62,7 @@ from target.replication.control.pair import Pair
 from target.replication.failover.arbiter_selection import ArbiterSelection, WitnessHealth
 from target.replication.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
 from target.replication.failover.self_fencing import SelfFencing
-from target.replication.failover.tiebreak import PartitionClaims, Tiebreak, Witness
+from target.replication.failover.tiebreak import PartitionClaims, Tiebreak, TiebreakRegisters
 from target.replication.link.heartbeat import Heartbeat
 from target.replication.link.interface import ReplicationLink
 from target.replication.replica.replica import Replica
@@ -73,7 +73,7 @@ from target.runtime.background_tasks import BackgroundTasks
 log = logging.getLogger("pairvol.pair")
 
 
-class StretchedWitness(Witness, WitnessHealth, TakeoverRegisters, Protocol):
+class StretchedWitness(TiebreakRegisters, WitnessHealth, TakeoverRegisters, Protocol):
     """All witness operations that the failover tasks of a group use."""
 
 
@@ -214,7 +214,7 @@ def enable_failover(
     sleep: Callable[[float], Awaitable[None]],
     can_save: Callable[[], bool] = lambda: True,
     controls: Mapping[str, PairControl] = MappingProxyType({}),
-    claims: Witness | None = None,
+    claims: TiebreakRegisters | None = None,
 ) -> ArbiterSelection:
     """Give a stretched group its tiebreak and start its polling loops.
 

@@ -42,7 +42,7 @@ from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 log = logging.getLogger("pairvol.pair")
 
 
-class Witness(Protocol):
+class TiebreakRegisters(Protocol):
     """Write-once registers at the witness, each holding the serial number of the array that won a tiebreak."""
 
     async def set_if_absent(self, register: str, value: str) -> str | None:
@@ -68,7 +68,7 @@ class Tiebreak:
         self,
         replicas: ReplicaGroup,
         votes: Votes,
-        witness: Witness,
+        witness: TiebreakRegisters,
         sleep: Callable[[float], Awaitable[None]],
         wait_for: WaitWithTimeout[Any],
         on_reconnected: Callable[[], None],
@@ -354,7 +354,7 @@ def _required_registers(ready: Sequence[Replica]) -> list[str] | None:
 
 
 class PartitionClaims:
-    """The ``Witness`` that all tiebreaks of an array share. ``controls`` is the live mapping of all pairs, by name.
+    """The ``TiebreakRegisters`` that all tiebreaks of an array share. ``controls`` has all current pairs, by name.
 
     Each group has its own register and its own tiebreak. If each also sent its own request, both arrays could win some
     of the groups, and an application with several volumes would run at neither site. The first tiebreak that reaches
@@ -366,7 +366,7 @@ class PartitionClaims:
 
     def __init__(
         self,
-        witness: Witness,
+        witness: TiebreakRegisters,
         controls: Mapping[str, PairControl],
         link: ReplicationLink,
         sleep: Callable[[float], Awaitable[None]],

@@ -91,7 +91,7 @@ class AnswerBacklog:
             self._bytes -= self._answers.popleft()[1]
 
 
-class ConnectionOwner(Protocol):
+class LinkConnectionOwner(Protocol):
     """The state and services that all connections of a link share. ``LinkTransport`` implements and documents them."""
 
     hello: Hello
@@ -130,7 +130,7 @@ class LinkConnection(asyncio.BufferedProtocol):
     """
 
     def __init__(
-        self, owner: ConnectionOwner, dialed_address: tuple[str, int] = ("", 0), *, is_probe: bool = False
+        self, owner: LinkConnectionOwner, dialed_address: tuple[str, int] = ("", 0), *, is_probe: bool = False
     ) -> None:
         self._owner = owner
         self.dialed_address = dialed_address

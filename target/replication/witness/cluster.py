@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 from storage_model.pair.timeouts import WITNESS_ENDPOINT_CHECK_SECONDS
-from target.replication.witness.member import Document, Member
+from target.replication.witness.member import Document, EtcdMember
 from target.replication.witness.registers import StoreUnreachable
 from target.runtime.background_tasks import BackgroundTasks
 
@@ -22,15 +22,15 @@ log = logging.getLogger("pairvol.witness")
 class Cluster:
     """The configured members. ``read`` performs a linearizable read of a key at one of them."""
 
-    def __init__(self, members: Sequence[Member], read: Callable[[Member, str], Awaitable[str | None]]) -> None:
+    def __init__(self, members: Sequence[EtcdMember], read: Callable[[EtcdMember, str], Awaitable[str | None]]) -> None:
         self.members = members
         self._read = read
-        self._active: Member | None = None
+        self._active: EtcdMember | None = None
         self._probe_key = "pairvol/"  # any key tests that a member responds
         self._is_check_due = asyncio.Event()
         self._is_checking = False
         self._conflict = ""
-        self._reported: set[Member] = set()
+        self._reported: set[EtcdMember] = set()
         self._tasks = BackgroundTasks("witness")
 
     async def request(self, path: str, request: Document) -> Document:
@@ -65,11 +65,11 @@ class Cluster:
         for member in self.members:
             await member.close()
 
-    def _failed_members(self) -> list[Member]:
+    def _failed_members(self) -> list[EtcdMember]:
         is_any_working = any(member.error == "" for member in self.members)
         return [member for member in self.members if member.error and is_any_working]
 
-    async def _find_working_member(self) -> Member:
+    async def _find_working_member(self) -> EtcdMember:
         """Return the first member that completes a read. The other reads continue, to keep their connections open."""
         reads = [asyncio.create_task(self._read_at([member], self._probe_key)) for member in self.members]
         for read in reads:
@@ -79,7 +79,7 @@ class Cluster:
                 return next(iter(values))
         raise StoreUnreachable("; ".join(f"{member.endpoint.url}: {member.error}" for member in self.members))
 
-    async def _read_at(self, members: Sequence[Member], key: str) -> dict[Member, str | None]:
+    async def _read_at(self, members: Sequence[EtcdMember], key: str) -> dict[EtcdMember, str | None]:
         """Return the value of ``key`` at each of ``members`` that responds."""
         values = await asyncio.gather(*(self._read(member, key) for member in members), return_exceptions=True)
         return {
@@ -117,5 +117,5 @@ class Cluster:
             log.info("witness: endpoint %s has recovered", member.endpoint.url)
 
 
-def _describe_failure(member: Member) -> str:
+def _describe_failure(member: EtcdMember) -> str:
     return f"witness: endpoint {member.endpoint.url} has failed: {member.error}; the other endpoints are used"

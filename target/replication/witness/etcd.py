@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import NamedTuple, Self
 
 from target.replication.witness.cluster import Cluster
-from target.replication.witness.member import NOT_ETCD_MESSAGE, Credentials, Document, Member
+from target.replication.witness.member import NOT_ETCD_MESSAGE, Credentials, Document, EtcdMember
 from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
 from target.runtime.batching import Batcher
 
@@ -37,7 +37,7 @@ class Etcd:
 
     def __init__(self, endpoints: Sequence[Endpoint], credentials: Credentials | None = None) -> None:
         self._credentials = credentials or Credentials()
-        members = [Member(endpoint, self._credentials) for endpoint in dict.fromkeys(endpoints)]
+        members = [EtcdMember(endpoint, self._credentials) for endpoint in dict.fromkeys(endpoints)]
         self._cluster = Cluster(members, _read_at_member)
         self._reads = Batcher(self._read_all, _MAX_READS)
         self._creates = Batcher(self._create_all, _MAX_CREATES)
@@ -126,7 +126,7 @@ class Etcd:
             }
 
 
-async def _read_at_member(member: Member, key: str) -> str | None:
+async def _read_at_member(member: EtcdMember, key: str) -> str | None:
     response = await member.request("kv/range", {"key": _to_base64(key)})
     with _parsing():
         return _value(response)

@@ -129,7 +129,7 @@ class _Connector(aiohttp.TCPConnector):
         return connection
 
 
-class Member:
+class EtcdMember:
     """One etcd member, to which requests are sent one at a time over one persistent connection."""
 
     def __init__(self, endpoint: Endpoint, credentials: Credentials) -> None:

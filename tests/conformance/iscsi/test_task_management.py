@@ -17,7 +17,7 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.iscsi.connection import Phase
 from target.iscsi.events import Limits, TaskManagementReceived
-from target.iscsi.outstanding_commands import Command
+from target.iscsi.outstanding_commands import OutstandingCommand
 from target.scsi.unit.task import OUTCOME_UNKNOWN, TaskOutcome
 from tests.support.iscsi_driver import Driver
 
@@ -84,9 +84,9 @@ def test_task_set_functions_dispatch_earlier_commands_and_spare_later_ones(funct
     request = TaskManagementRequestPdu(function=function, itt=50, cmd_sn=102)
     responses = driver.send(driver.read(2, 4, lun=b"\0\1" + bytes(6)), request, driver.write(3, 4))
     assert [pdu.itt for pdu in responses if isinstance(pdu, R2TPdu)] == [3]
-    commands = [event for event in driver.events if isinstance(event, Command | TaskManagementReceived)]
+    commands = [event for event in driver.events if isinstance(event, OutstandingCommand | TaskManagementReceived)]
     if function < 6:  # a command for another LU is not affected
-        assert isinstance(commands[0], Command) and commands[0].task.tag == 2
+        assert isinstance(commands[0], OutstandingCommand) and commands[0].task.tag == 2
     assert isinstance(commands[-1], TaskManagementReceived) and commands[-1].function == function
 
 

@@ -20,7 +20,7 @@ from target.replication.link.tls import read_certificates
 from target.replication.witness import cluster, member
 from target.replication.witness.embedded import EmbeddedWitness
 from target.replication.witness.etcd import Etcd
-from target.replication.witness.member import Credentials, Member
+from target.replication.witness.member import Credentials, EtcdMember
 from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
@@ -36,13 +36,13 @@ async def stack() -> AsyncIterator[AsyncExitStack]:
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The path of each HTTP request that any client sends."""
     paths: list[str] = []
-    exchange = Member._exchange
+    exchange = EtcdMember._exchange
 
-    async def record(self: Member, path: str, *more: Any) -> Any:
+    async def record(self: EtcdMember, path: str, *more: Any) -> Any:
         paths.append(path)
         return await exchange(self, path, *more)
 
-    monkeypatch.setattr(Member, "_exchange", record)
+    monkeypatch.setattr(EtcdMember, "_exchange", record)
     return paths
 
 
