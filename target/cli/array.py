@@ -13,12 +13,11 @@ from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import NoReturn
 
 from msgspec.structs import replace
 
 from storage_model import __version__, checksum
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
 from storage_model.process.locations import default_state_dir
@@ -29,6 +28,7 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
 from target.array.reload import Reloader
+from target.cli.parser import OneLineParser
 from target.configuration.access import check_luns, parse_access_option, parse_discovery_option
 from target.configuration.config import (
     DEFAULT_PORTAL,
@@ -149,15 +149,6 @@ def import_deferred_modules() -> None:
         import_module(name)
 
 
-class _Parser(argparse.ArgumentParser):
-    """An argument parser that raises a one-line UserError instead of printing the usage text."""
-
-    def error(self, message: str) -> NoReturn:
-        _, unknown, unrecognized = message.partition("unrecognized arguments: ")
-        guess = did_you_mean(unrecognized.split()[0], self._option_string_actions) if unknown else ""
-        raise UserError(f"{message}{guess} (see --help)")
-
-
 def find_examples() -> dict[str, Path]:
     """Return the paths of the commented example configurations, by name."""
     package = Path(__file__).parents[1]
@@ -168,7 +159,7 @@ def find_examples() -> dict[str, Path]:
 
 def argument_parser(program: str = "pairvol-array") -> argparse.ArgumentParser:
     """Build the argument parser, which is also the source of the manual page and the shell completion."""
-    parser = _Parser(
+    parser = OneLineParser(
         program,
         allow_abbrev=False,
         description="A user-space iSCSI target with optional synchronous replication to a second array.",

@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NoReturn
 
 from storage_model import __version__
 from storage_model.errors import UserError
@@ -16,6 +15,7 @@ from storage_model.options.address import ISCSI_PORT
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
+from target.cli.parser import OneLineParser
 from target.management.setup.options import LINK_PORT, WITNESS_OPTIONS
 
 _EPILOG = """\
@@ -51,16 +51,9 @@ exit status:
 """
 
 
-class _Parser(argparse.ArgumentParser):
-    """An argument parser that raises a one-line UserError instead of printing the usage text."""
-
-    def error(self, message: str) -> NoReturn:
-        raise UserError(f"{message} (see {self.prog} --help)")
-
-
 def argument_parser() -> argparse.ArgumentParser:
     """Build the argument parser, which is also the source of the manual page and the shell completion."""
-    parser = _Parser(
+    parser = OneLineParser(
         "pairvol",
         allow_abbrev=False,
         description="Set up two replicating sites, or run a command against a temporary array.",
