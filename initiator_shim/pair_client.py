@@ -10,6 +10,7 @@ from storage_model.pair.states import Refusal
 from storage_model.protocol.array_report import MAX_REPORT_BYTES, ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairIn, encode_pair_control_in, encode_report_status
 from storage_model.protocol.pair_status import PairStatus
+from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey
 from storage_model.standards.scsi_sense_codes import format_sense
 from storage_model.standards.scsi_task import ScsiStatus
@@ -48,6 +49,10 @@ class PairRefused(SessionError):
         self.sense = sense
         self.refusal = None if sense is None else _REFUSALS.get((sense.sense_key, sense.asc_ascq))
         super().__init__(self.refusal.text if self.refusal else _describe_status(status, sense))
+
+    def describe(self, sites: SiteNames) -> str:
+        """Return the message with the names of the sites."""
+        return str(self) if self.refusal is None else self.refusal.describe(sites)
 
     @property
     def is_unsupported(self) -> bool:

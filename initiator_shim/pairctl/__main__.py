@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -136,15 +136,6 @@ def _print_error(text: str) -> None:
     print(f"pairctl: {text}", file=sys.stderr)
 
 
-def _name_sites(units: list[PairUnit], text: str) -> str:
-    return units[0].status.site_names.apply(text) if units else text
-
-
-def _error_printer(units: list[PairUnit]) -> Callable[[str], None]:
-    """Return a function that prints an error about ``units``, with the names of their sites."""
-    return lambda text: _print_error(_name_sites(units, text))
-
-
 def _select_units(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
     selected_name(args)
     return select_by_name(units, args.name) if args.name is not None else select_group(units, args.group, args.pair)
@@ -221,7 +212,7 @@ async def _cmd_display(session: IscsiSession, args: argparse.Namespace) -> int:
     elif args.cli:
         print(format_cli_table(units, args.columns, local=args.local), end="")
     else:
-        notes = [_name_sites(units, line) for line in format_table_notes(units, peer_asked=bool(args.peer))]
+        notes = format_table_notes(units, peer_asked=bool(args.peer))
         notes += format_findings(await _fetch_health(session, args))
         print(format_pair_table(units) + "".join(f"{line}\n" for line in notes), end="")
         if args.verbose:
@@ -230,7 +221,7 @@ async def _cmd_display(session: IscsiSession, args: argparse.Namespace) -> int:
 
 
 def _print_details(units: list[PairUnit]) -> None:
-    print(_name_sites(units, format_owners(units) + format_copy_details(units)), end="")
+    print(format_owners(units) + format_copy_details(units), end="")
 
 
 async def _cmd_volchk(session: IscsiSession, args: argparse.Namespace) -> int:
@@ -299,7 +290,7 @@ async def _cmd_watch(session: IscsiSession, args: argparse.Namespace) -> int:
             shown = lines
         if not is_copying_or_verifying(units) and not args.follow:
             for line in () if args.json else format_protection(units):
-                print(_name_sites(units, line))
+                print(line)
             return OK
         await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, args.interval))
         units = await _refresh_status(session, units, args)
@@ -311,11 +302,11 @@ async def _wait_until_protected(session: IscsiSession, args: argparse.Namespace)
     deadline = loop.time() + args.timeout
     while pending := [unit for unit in units if unit.status.protection is not Protection.PROTECTED]:
         if never := [unit.status.pair_name for unit in pending if unit.status.protection is Protection.NONE]:
-            _print_error(f"{label}: {never[0]} cannot become protected: {Protection.NONE.text}")
+            _print_error(f"{label}: {never[0]} cannot become protected: the pair is not stretched, or not created")
             return WAIT_TIMED_OUT
         if loop.time() >= deadline:
             reasons = "; ".join((*format_protection(pending), *await _fetch_problems(session, pending, args)))
-            _error_printer(units)(f"{label}: timed out after {args.timeout:g} s; {reasons}")
+            _print_error(f"{label}: timed out after {args.timeout:g} s; {reasons}")
             return WAIT_TIMED_OUT
         await asyncio.sleep(min(_POLL_SECONDS, max(0.0, deadline - loop.time())))
         units = await _refresh_status(session, units, args)
@@ -357,11 +348,10 @@ async def _cmd_wait(session: IscsiSession, args: argparse.Namespace) -> int:
 
 async def _cmd_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
     units, command = await _find_selected(session, args), build_pair_command(args)
-    print_error = _error_printer(units)
     losses = await list_delete_losses(session, units, command, args.timeout_seconds)
-    exit_code = await change_pairs(session, units, command, args.verb, args.timeout_seconds, print_error)
+    exit_code = await change_pairs(session, units, command, args.verb, args.timeout_seconds, _print_error)
     for line in losses if exit_code == OK else ():
-        print_error(line)
+        _print_error(line)
     if exit_code == OK and args.json:
         units = await _refresh_status(session, units, args)
         while getattr(args, "wait", False) and is_copying_or_verifying(units):
@@ -382,7 +372,7 @@ async def _cmd_change_pair(session: IscsiSession, args: argparse.Namespace) -> i
 
 async def _cmd_verify(session: IscsiSession, args: argparse.Namespace) -> int:
     units = await _find_selected(session, args)
-    exit_code = await start_verify(session, units, args.timeout_seconds, _error_printer(units))
+    exit_code = await start_verify(session, units, args.timeout_seconds, _print_error)
     if exit_code != OK:
         return exit_code
     units = await _refresh_status(session, units, args)
@@ -402,7 +392,7 @@ async def _cmd_verify(session: IscsiSession, args: argparse.Namespace) -> int:
 async def _cmd_rate(session: IscsiSession, args: argparse.Namespace) -> int:
     rate = parse_copy_rate(args.rate, "RATE")
     units = await _find_selected(session, args)
-    return await set_copy_rate(session, units, rate, args.timeout_seconds, _error_printer(units))
+    return await set_copy_rate(session, units, rate, args.timeout_seconds, _print_error)
 
 
 def _encode_faults(args: argparse.Namespace) -> bytes:
@@ -468,13 +458,13 @@ async def _cmd_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
         session,
         units,
         args.timeout_seconds,
-        _error_printer(units),
+        _print_error,
         force=args.force,
         incomplete=args.incomplete,
         owner=_parse_owner(args.owner),
     )
     if not args.incomplete and max(results.values()) <= TakeoverResult.PVOL_PSUE:
-        exit_code = await wait_for_restore(session, units, args.timeout_seconds, _error_printer(units))
+        exit_code = await wait_for_restore(session, units, args.timeout_seconds, _print_error)
         results = {name: exit_code or result for name, result in results.items()}
     if args.json:
         after = await _refresh_status(session, units, args)

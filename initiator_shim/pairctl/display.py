@@ -172,22 +172,20 @@ def format_table_notes(units: Sequence[PairUnit], *, peer_asked: bool) -> list[s
     inferred = [unit.status for unit in units if unit.peer is None]
     if not inferred:
         return []
-    note = f"(R) lines are inferred by array {inferred[0].serial}"
+    sites = inferred[0].sites
+    note = f"(R) lines are inferred by {sites.of(sites.serial)}"
     if not peer_asked:
-        return [f"{note}; use --peer to query the peer"]
+        return [f"{note}; use --peer to query {sites.peer}"]
     return [f"{list_names([status.pair_name for status in inferred])}: the --peer array has no such pair", note]
 
 
 def format_protection(units: Sequence[PairUnit]) -> list[str]:
     """Return one line for the stretched pairs that are protected, and one for each reason why others are not."""
-    names: dict[Protection, list[str]] = {}
-    for unit in units:
-        if unit.status.protection is not Protection.NONE:
-            names.setdefault(unit.status.protection, []).append(unit.status.pair_name)
-    return [
-        f"{list_names(pairs)}: {'protected' if each is Protection.PROTECTED else 'NOT PROTECTED'}: {each.text}"
-        for each, pairs in names.items()
-    ]
+    names: dict[str, list[str]] = {}
+    for status in (unit.status for unit in units if unit.status.protection is not Protection.NONE):
+        label = "protected" if status.protection is Protection.PROTECTED else "NOT PROTECTED"
+        names.setdefault(f"{label}: {status.protection.describe(status.sites.peer)}", []).append(status.pair_name)
+    return [f"{list_names(pairs)}: {text}" for text, pairs in names.items()]
 
 
 _ARBITER_DESCRIPTIONS = {
@@ -203,7 +201,7 @@ def format_owners(units: Sequence[PairUnit]) -> str:
         status = unit.status
         if status.flags & StatusFlag.QUORUM:
             owner = (
-                f"owner {status.owner.initiator_port_name} at array {status.owner_serial}"
+                f"owner {status.owner.initiator_port_name} at {status.sites.of(status.owner_serial)}"
                 if status.owner
                 else "no owner"
             )

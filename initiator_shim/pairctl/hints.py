@@ -51,15 +51,13 @@ _DEFAULT_HINTS = {
     Refusal.HAS_DATA: "; to discard that data, add --overwrite",
     Refusal.HAS_HOSTS: "; log them out (pairctl array lists them), or add --overwrite",
     Refusal.WRONG_DIRECTION: (
-        "; to copy in the other direction, run the same command at array {serial}. To discard the data, add --overwrite"
+        "; to copy in the other direction, run the same command at {peer_name}. To discard the data, add --overwrite"
     ),
     Refusal.FENCES_DIFFER: "; choose one with --fence",
     Refusal.DISK_FAILED: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
 }
 _NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusal.INCONSISTENT, Refusal.ROLLED_BACK)
-_ISOLATION_ADVICE = (
-    "free space in that directory or repair its disk, and the array rejoins by itself; until then, use the peer"
-)
+_ISOLATION_ADVICE = "free space in that directory or repair its disk, and the array rejoins by itself"
 _SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
 
 
@@ -84,7 +82,7 @@ def resync_hint(status: PairStatus, name: str = "") -> str:
 
 def _site_of(status: PairStatus, side: str) -> str:
     is_local = (side == "p") is (status.role is PairRole.P_VOL)
-    return f"array {status.serial if is_local else status.peer_serial}"
+    return status.sites.of(status.serial if is_local else status.peer_serial)
 
 
 def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: str = "") -> str:
@@ -96,15 +94,15 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
         return ""
     if refusal is Refusal.ISOLATED or (status.is_isolated and refusal is Refusal.PEER_UNREACHABLE):
         cause = "" if refusal is Refusal.ISOLATED else f", because {Refusal.ISOLATED.text}"
-        return f"{cause}; {_ISOLATION_ADVICE}"
+        return f"{cause}; {_ISOLATION_ADVICE}; until then, use {status.sites.peer}"
     if refusal is Refusal.NOT_PAIRED and status.flags & StatusFlag.ROLLED_BACK:
-        return f"; {describe_lost_record('it was created before', status.peer_serial)}"
+        return f"; {describe_lost_record('it was created before', status.peer_name)}"
     name, good = name or status.pair_name, good_side(status)
     is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)
     if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
         peer = status.peer_site or status.peer_serial
-        return hint.format(peer=peer, serial=status.peer_serial, name=name, volume=status.volume_name)
+        return hint.format(peer=peer, peer_name=status.peer_name, name=name, volume=status.volume_name)
     valid = f"; only the {_SIDE_LABELS[good]} at {_site_of(status, good)} is a valid source" if good else ""
     link = "" if StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
     return f"{valid}; run {resync_hint(status, name)}{link}"
@@ -120,7 +118,7 @@ def _link_down_hint(status: PairStatus) -> str:
 
     A resync needs the link, because both arrays must agree on which replica is the source.
     """
-    return f", once array {status.peer_serial} is reachable: the link to it is down"
+    return f", once {status.peer_name} is reachable: the link to it is down"
 
 
 def format_suspended_since(status: PairStatus) -> str:

@@ -42,7 +42,7 @@ _VERBS = {
 """The two pair state transitions for each service action: without and with an explicit resync source (``--good``)."""
 
 _DELETED_ON_BOTH = "on both arrays"
-_DELETED_LOCALLY = "on this array only, because the pair is disconnected; the peer deletes it after reconnecting"
+_DELETED_LOCALLY = "on this array only, because the pair is disconnected; {peer} deletes it after reconnecting"
 _NONE_CHANGED = "no pair of the group was changed"
 
 Reporter = Callable[[str], None]
@@ -86,7 +86,7 @@ async def change_pairs(
     for unit in units if group and not may_suspend else ():
         refusal = _predict_refusal(command, unit.status)
         if refusal is not None:
-            text = f"{refusal.text}; {_NONE_CHANGED}"
+            text = f"{refusal.describe(unit.status.sites)}; {_NONE_CHANGED}"
             return _report_refusal(report, verb, unit.status.pair_name, refusal, text, unit.status)
     if group and _needs_separate_deletes(command, units):
         return await _delete_one_by_one(executor, units, command, verb, timeout, report)
@@ -96,7 +96,7 @@ async def change_pairs(
     try:
         await send_pair_control(executor, addressed.lun, command, b"", timeout)
     except PairRefused as refused:
-        name, text = (group, _describe_group_refusal(refused)) if group else (addressed.status.pair_name, str(refused))
+        name, text = group or addressed.status.pair_name, _describe_refusal(refused, addressed.status, group)
         damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
         if len({good_side(status) for status in damaged}) > 1:
             text += "; its pairs need different resync sources, so resync them one by one"
@@ -159,16 +159,17 @@ async def _delete_one_by_one(
     """Delete each pair separately and report each result. Returns the first nonzero exit status, or 0."""
     first = OK
     for unit in units:
-        name = unit.status.pair_name
+        name, sites = unit.status.pair_name, unit.status.sites
         try:
             await send_pair_control(executor, unit.lun, command, b"", timeout)
         except PairRefused as refused:
             exit_code = _report_refusal(
-                report, verb, name, refused.refusal, str(refused), unit.status, "; it was not changed"
+                report, verb, name, refused.refusal, refused.describe(sites), unit.status, "; it was not changed"
             )
             first = first or exit_code
         else:
-            report(f"{verb} {name}: deleted " + (_DELETED_ON_BOTH if _is_connected(unit) else _DELETED_LOCALLY))
+            where = _DELETED_ON_BOTH if _is_connected(unit) else _DELETED_LOCALLY.format(peer=sites.peer)
+            report(f"{verb} {name}: deleted {where}")
     return first
 
 
@@ -178,9 +179,10 @@ def _common_group_name(units: Sequence[PairUnit]) -> str:
     return names.pop() if len(units) > 1 and len(names) == 1 else ""
 
 
-def _describe_group_refusal(refused: PairRefused) -> str:
-    unknown = (None, Refusal.NO_VOTE, Refusal.IN_DOUBT, Refusal.ISOLATED)
-    return str(refused) if refused.refusal in unknown else f"{refused}; {_NONE_CHANGED}"
+def _describe_refusal(refused: PairRefused, status: PairStatus, group: str) -> str:
+    """Return the message for the refusal of a command to the pair of ``status``, or to ``group`` unless that is ""."""
+    text, unknown = refused.describe(status.sites), (None, Refusal.NO_VOTE, Refusal.IN_DOUBT, Refusal.ISOLATED)
+    return f"{text}; {_NONE_CHANGED}" if group and refused.refusal not in unknown else text
 
 
 def _predict_refusal(command: PairControlOut, status: PairStatus) -> Refusal | None:
@@ -306,7 +308,7 @@ async def _take_over_group(
 
 def _warn_of_data_loss(report: Reporter, status: PairStatus) -> None:
     if status.role is PairRole.S_VOL or status.host_service in (HostService.HELD, HostService.NONE):
-        cause = f"no contact with array {status.peer_serial}{format_suspended_since(status)}"
+        cause = f"no contact with {status.peer_name}{format_suspended_since(status)}"
         effect = "this replica may be stale: any later writes on that array are missing here"
         report(f"takeover {status.pair_name}: warning: {cause}; {effect}")
 
@@ -334,7 +336,7 @@ async def _send_takeover_step(
         await send_pair_control(executor, unit.lun, conditional, claim, timeout)
     except PairRefused as refused:
         exit_code = takeover_exit_code(refused.refusal)
-        text = _describe_group_refusal(refused) if name else str(refused)
+        text = _describe_refusal(refused, unit.status, name)
         text += refusal_hint("takeover", refused.refusal, unit.status, name)
         _report_takeover_error(report, name or unit.status.pair_name, exit_code, text)
         return exit_code
@@ -386,8 +388,8 @@ async def _send_to_each(
             await send_pair_control(executor, unit.lun, command, parameter_list, timeout)
         except PairRefused as refused:
             exit_code = refusal_exit_code(refused.refusal)
-            hint = refusal_hint(verb, refused.refusal, unit.status)
-            report(f"{verb} {unit.status.pair_name}: {exit_code} {exit_code_text(exit_code)}: {refused}{hint}")
+            text = refused.describe(unit.status.sites) + refusal_hint(verb, refused.refusal, unit.status)
+            report(f"{verb} {unit.status.pair_name}: {exit_code} {exit_code_text(exit_code)}: {text}")
             return exit_code
     return OK
 

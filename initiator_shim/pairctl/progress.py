@@ -76,7 +76,7 @@ def format_copy_details(units: Sequence[PairUnit]) -> str:
         limit = f"copy_rate {format_bytes(status.copy_rate)}/s" if status.copy_rate else "copy_rate unlimited"
         parts = [limit]
         if not status.is_progress_known:
-            parts.append(f"amount to copy unknown here; see the status at array {status.peer_serial}")
+            parts.append(f"amount to copy unknown here; see the status at {status.peer_name}")
         elif status.state is PairState.COPY:
             parts.append(f"{format_bytes(status.differing_bytes)} to copy{_format_rate_and_eta(status)}")
         if status.verify is not VerifyState.NONE:

@@ -67,12 +67,10 @@ class TakeoverImpossible(Exception):
         self.exit_code = exit_code
 
 
-_NEEDS_FORCE_MESSAGE = "the peer is unreachable; use takeover --force, which may lose the peer's latest writes"
-
-
 def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
     """Plan the takeover of one pair. ``force`` allows a forced takeover. Raises TakeoverImpossible."""
-    linked = bool(status.flags & StatusFlag.LINK_UP)
+    linked, peer = bool(status.flags & StatusFlag.LINK_UP), status.sites.peer
+    needs_force = f"{peer} is unreachable; use takeover --force, which may lose {peer}'s latest writes"
     if status.host_service is HostService.OFFLINE:
         raise _refusal_error(EX_VOLCUR, Refusal.OFFLINE, status)
     if status.role is PairRole.SMPL:
@@ -91,12 +89,12 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
             raise _refusal_error(EX_INVSTP, Refusal.SUSPENDED_BY_ERROR, status)
         if not force:
             raise TakeoverImpossible(
-                EX_INVSTP, f"fence level {status.fence.name.lower()} blocks writes, and {_NEEDS_FORCE_MESSAGE}"
+                EX_INVSTP, f"fence level {status.fence.name.lower()} blocks writes, and {needs_force}"
             )
         return TakeoverPlan(TakeoverMethod.FORCE, TakeoverResult.PVOL_PSUE)
     if not linked:
         if not force:
-            raise TakeoverImpossible(EX_VOLCUR, _NEEDS_FORCE_MESSAGE)
+            raise TakeoverImpossible(EX_VOLCUR, needs_force)
         return TakeoverPlan(
             TakeoverMethod.FORCE, TakeoverResult.SVOL if status.role is PairRole.S_VOL else TakeoverResult.PVOL_PSUE
         )
@@ -106,8 +104,8 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
         if status.owner is not None and not status.is_stretched:  # the split would succeed, but not the swap
             raise TakeoverImpossible(
                 EX_INVSTP,
-                f"{Refusal.OWNED.text}, {status.owner.initiator_port_name} at array {status.owner_serial}: its P-VOL"
-                " moves when a host of this site wins a RESERVE",
+                f"{Refusal.OWNED.text}, {status.owner.initiator_port_name} at {status.sites.of(status.owner_serial)}:"
+                " its P-VOL moves when a host of this site wins a RESERVE",
             )
         # A failover-ready pair swaps in PAIR. A split would leave it without an arbiter.
         method = TakeoverMethod.SWAP if status.arbiter else TakeoverMethod.SPLIT_AND_SWAP
@@ -117,7 +115,7 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
 
 
 def _refusal_error(exit_code: int, refusal: Refusal, status: PairStatus) -> TakeoverImpossible:
-    return TakeoverImpossible(exit_code, refusal.text + refusal_hint("takeover", refusal, status))
+    return TakeoverImpossible(exit_code, refusal.describe(status.sites) + refusal_hint("takeover", refusal, status))
 
 
 def takeover_exit_code(refusal: Refusal | None) -> int:

@@ -45,7 +45,7 @@ def check_protection(view: VolumeView) -> Iterator[Finding]:
     if status is None or status.state is not PairState.PAIR or not view.link.is_up:
         return
     if status.protection not in (Protection.NONE, Protection.PROTECTED):
-        reason = status.protection.text.replace("this array", view.site).replace("the peer", view.peer)
+        reason = status.protection.describe(view.peer, view.site)
         yield view.report(Kind.NOT_PROTECTED, "not protected against the loss of a site", reason)
 
 

@@ -4,12 +4,13 @@ from storage_model.pair.record import PairEpoch, PairRecord, is_handover
 from storage_model.pair.replica_state import DataState, PairIdentity, compute_replica_state
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
+from storage_model.site_names import SiteNames
 
 _DATA_CAUSES = {
     DataState.ROLLED_BACK: "this replica may have been restored to an earlier state",
     DataState.FAILED: "the local disk has lost acknowledged writes",
-    DataState.STALE: "the peer has acknowledged writes that this replica lacks",
-    DataState.UNKNOWN: "the peer may have newer data",
+    DataState.STALE: "{peer} has acknowledged writes that this replica lacks",
+    DataState.UNKNOWN: "{peer} may have newer data",
 }
 
 
@@ -24,22 +25,23 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
     if not changes:
         return ""
     if before.committed != after.committed:
-        cause = _epoch_cause(before, after.committed)
+        cause = _epoch_cause(before, after.committed, identity.sites)
     elif before.state is not after.state:
         is_suspended = after.state is PairState.PSUE
         cause = f"{fault or 'unknown fault'}; mirroring is suspended" if is_suspended else "the copy is complete"
     elif before.is_restoring and not after.is_restoring:
         cause = "the resync image was restored"
     else:
-        cause = _DATA_CAUSES.get(compute_replica_state(after, identity).data, "the lost blocks were rewritten")
+        template = _DATA_CAUSES.get(compute_replica_state(after, identity).data, "the lost blocks were rewritten")
+        cause = template.format(peer=identity.sites.peer)
     return f"{', '.join(changes)}: {cause}"
 
 
-def describe_lost_record(evidence: str, peer_serial: str) -> str:
+def describe_lost_record(evidence: str, peer_name: str) -> str:
     """Return the message for a volume that is not served because its array has no record of an existing pair."""
     return (
         f"this array has no record of the pair, but {evidence}; the volume rejects host I/O until it is rebuilt."
-        f" After pairctl site replace, that starts by itself. Otherwise, at array {peer_serial}, run the resync command"
+        f" After pairctl site replace, that starts by itself. Otherwise, at {peer_name}, run the resync command"
         " that pairctl status shows there; WWIDs and reservations stay. If the pair was deleted there, run pairctl"
         " create instead"
     )
@@ -55,13 +57,13 @@ def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]
         "": record.state.name,
         "role": state.role.label,
         "data": state.data.name,
-        "owner": epoch.owner or "none",
+        "owner": "none" if epoch.owner is None else epoch.owner.describe(identity.sites),
         "arbiter": arbiter,
         "epoch": epoch.epoch,
     }
 
 
-def _epoch_cause(before: PairRecord, new: PairEpoch) -> str:
+def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
     """Return text for the log that names the operation, such as a split or a resync, that led to the epoch ``new``.
 
     If this array missed epochs in between, the text describes their net effect.
@@ -70,10 +72,10 @@ def _epoch_cause(before: PairRecord, new: PairEpoch) -> str:
     if new.state is PairState.SMPL:
         return "the pair was deleted"
     if new.empty_at and not old.empty_at:
-        return f"array {new.empty_at} was replaced; its replica is empty until a resync"
+        return f"{sites.of(new.empty_at)} was replaced; its replica is empty until a resync"
     if new.superseded and new.superseded != old.superseded:
         is_automatic = new.arbiter and not new.is_forced
-        return f"{'automatic' if is_automatic else 'forced'} takeover by array {new.p_serial}"
+        return f"{'automatic' if is_automatic else 'forced'} takeover by {sites.of(new.p_serial)}"
     if old.state is PairState.SMPL:
         return "the pair was created"
     if new.size_bytes > old.size_bytes and new.epoch == old.epoch + 1:
@@ -86,11 +88,11 @@ def _epoch_cause(before: PairRecord, new: PairEpoch) -> str:
         kind = "resync" if new.p_serial == old.p_serial else "swap resync"
         return f"{'forced ' if new.is_forced else ''}{kind} from the {new.source.label}"
     if new.state is PairState.PSUE and (before.state is PairState.PAIR or is_handover(old, new)):
-        return f"handover to array {new.p_serial}, because its peer is stopping or has a failed disk"
+        return f"handover to {sites.of(new.p_serial)}, because its peer is stopping or has a failed disk"
     if new.state is PairState.PSUS:
         return "the pair was split"
     if new.state is PairState.PAIR and new.p_serial != old.p_serial:
-        return f"planned takeover by array {new.p_serial}"
+        return f"planned takeover by {sites.of(new.p_serial)}"
     if new.state is not PairState.PAIR or new.arbiter == old.arbiter:
         return "the arrays committed a new epoch"
     if is_p_vol_arbiter(new.arbiter):

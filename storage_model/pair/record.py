@@ -15,6 +15,7 @@ from typing import Any
 from storage_model.nexus import ITNexus, check_uint32, nexus_from_json, nexus_to_json
 from storage_model.pair.extents import Extents, decode_extents
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal, Side
+from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_target_port_groups import AccessState
 
 MAX_PAIRED_BYTES = 12 << 40
@@ -24,9 +25,15 @@ MAX_PAIRED_BYTES = 12 << 40
 class PairRefused(Exception):
     """The rejection of a pair-control request. ``refusal`` gives the sense code; ``detail`` extends the message."""
 
-    def __init__(self, refusal: Refusal, detail: str = "") -> None:
-        super().__init__(refusal.text + (f" ({detail})" if detail else ""))
+    def __init__(self, refusal: Refusal, detail: "str | Owner" = "") -> None:
         self.refusal = refusal
+        self._detail = detail
+        super().__init__(self.describe(SiteNames()))
+
+    def describe(self, sites: SiteNames) -> str:
+        """Return the message with the names of the sites, which the code that refuses a request may not have."""
+        detail = self._detail.describe(sites) if isinstance(self._detail, Owner) else self._detail
+        return self.refusal.describe(sites) + (f" ({detail})" if detail else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +46,9 @@ class Owner:
     serial: str
     nexus: ITNexus
 
-    def __str__(self) -> str:
-        return f"{self.nexus.initiator_name} at array {self.serial}"
+    def describe(self, sites: SiteNames) -> str:
+        """Return the host and its site, for a message."""
+        return f"{self.nexus.initiator_name} at {sites.of(self.serial)}"
 
 
 @dataclass(frozen=True, slots=True)

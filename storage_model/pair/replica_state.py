@@ -5,13 +5,14 @@ independent, like DRBD's role, disk state and replication state. The read and wr
 that ``target.replication.data_path.host_access`` has admitted; that check can also reject a command that has a path.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from storage_model.pair.agreement import leader_serial
 from storage_model.pair.record import MIRRORED_STATES, PairRecord
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Side
 from storage_model.pair.tiebreak import is_failover_ready, is_p_vol_arbiter, registers_to_win
+from storage_model.site_names import SiteNames
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +39,13 @@ class PairIdentity:
     """The physical block length that hosts see, in bytes; 0 if it equals the logical block length."""
     has_atomic_writes: bool = False
     """True if the local volume supports WRITE ATOMIC, which it then keeps while it is paired."""
+    sites: SiteNames = field(default_factory=SiteNames, compare=False)
+    """The names of both sites, for messages."""
+
+    @property
+    def peer_name(self) -> str:
+        """The name of the peer's site, or else ``array SERIAL``."""
+        return self.sites.of(self.peer_serial)
 
     @property
     def is_won_by_claim(self) -> bool:

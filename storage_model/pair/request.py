@@ -164,7 +164,7 @@ def next_epoch(
         return _release_epoch(base, record, request)
     assert request.verb in _RESYNC_VERBS, f"unhandled verb {request.verb}"
     if new_role is not role and committed.owner is not None and request.claim is None:
-        raise PairRefused(Refusal.OWNED, str(committed.owner))
+        raise PairRefused(Refusal.OWNED, committed.owner)
     return _resync_epoch(base, record, request, new_role, p_vol_written)
 
 
@@ -181,7 +181,7 @@ def is_swap_in_pair(record: PairRecord, request: PairRequest) -> bool:
 
 def _check_can_delete(record: PairRecord) -> None:
     if record.committed.owner is not None:
-        raise PairRefused(Refusal.OWNED, str(record.committed.owner))  # any host could write the unpaired volume
+        raise PairRefused(Refusal.OWNED, record.committed.owner)  # any host could write the unpaired volume
     if _p_vol_lacks_data(record):
         # Hosts of the P-VOL would lose the regions that it has not fetched yet.
         copying = record.state is PairState.COPY

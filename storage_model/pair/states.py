@@ -7,6 +7,8 @@ test of Figure 4 and the documentation all use it.
 
 from enum import Enum, IntEnum
 
+from storage_model.site_names import SiteNames
+
 
 class PairRole(IntEnum):
     """The role of a volume in a pair: unpaired (SMPL), primary (P-VOL) or secondary (S-VOL)."""
@@ -82,8 +84,12 @@ class PairVerb(Enum):
     RELEASE = "release by the owner"
     TAKEOVER = "forced takeover"
     SELECT_ARBITER = "arbiter selection"
-    HAND_OVER = "handover to the peer"
+    HAND_OVER = "handover to {peer}"
     GROW = "growth"
+
+    def describe(self, sites: SiteNames) -> str:
+        """Return the name of the operation for the log."""
+        return self.value.format(peer=sites.peer)
 
 
 class Refusal(Enum):
@@ -103,13 +109,13 @@ class Refusal(Enum):
     EPOCH_CHANGED = (0x5, 0x8007, "the pair changed since its epoch was read")
     ALREADY_PAIRED = (0x5, 0x8008, "the volume is already paired")
     ALREADY_SUSPENDED = (0x5, 0x8009, "the pair is already suspended (PSUS)")
-    NOT_CONFIGURED = (0x5, 0x800A, "the pair is not configured on this array or on the peer")
+    NOT_CONFIGURED = (0x5, 0x800A, "the pair is not configured on this array or on {peer}")
     BOTH_WRITTEN = (0x5, 0x800B, "both replicas were written while suspended: specify the resync source")
     OWNED = (0x5, 0x800C, "the quorum volume has an owner")
     VOLUMES_DIFFER = (0x5, 0x800D, "the two volumes differ in size, block length, provisioning or kind")
     NOT_QUORUM = (0x5, 0x800E, "only a quorum volume can have an owner")
     STALE = (0x5, 0x800F, "the replica to be promoted is superseded, stale or inconsistent")
-    PEER_REACHABLE = (0x5, 0x8014, "a forced takeover is not allowed while the peer is reachable")
+    PEER_REACHABLE = (0x5, 0x8014, "a forced takeover is not allowed while {peer} is reachable")
     GROUP_DIVIDED = (0x5, 0x8015, "the group has P-VOLs on both arrays: change its pairs one by one")
     RESERVED = (0x5, 0x8016, "the volume has persistent registrations or is reserved by a host")
     INCONSISTENT = (0x5, 0x8018, "the resync source is inconsistent, and the other replica is complete")
@@ -122,17 +128,26 @@ class Refusal(Enum):
     HAS_DATA = (0x5, 0x8030, "the volume that would become the S-VOL has data, which the copy would overwrite")
     HAS_HOSTS = (0x5, 0x8031, "hosts are using the volume that would become the S-VOL, and would lose it")
     WRONG_DIRECTION = (0x5, 0x8032, "an empty volume would overwrite one that has data or hosts")
-    PEER_UNREACHABLE = (0x2, 0x8010, "the peer is unreachable")
+    PEER_UNREACHABLE = (0x2, 0x8010, "{peer} is unreachable")
     IN_DOUBT = (0x2, 0x8011, "an earlier change of this pair is in doubt")
-    NO_VOTE = (0x2, 0x8012, "the peer did not confirm the change in time")
+    NO_VOTE = (0x2, 0x8012, "{peer} did not confirm the change in time")
     BUSY = (0x2, 0x8013, "another change of this pair is in progress")
     RESTORING = (0x2, 0x8033, "the restore of the resync image has not finished")
     ISOLATED = (0x2, 0x8029, "the array cannot write to its state directory")
 
-    def __init__(self, sense_key: int, asc_ascq: int, text: str) -> None:
+    def __init__(self, sense_key: int, asc_ascq: int, template: str) -> None:
         self.sense_key = sense_key
         self.asc_ascq = asc_ascq
-        self.text = text
+        self._template = template
+
+    @property
+    def text(self) -> str:
+        """The message for a reader that does not know the names of the sites."""
+        return self.describe(SiteNames())
+
+    def describe(self, sites: SiteNames) -> str:
+        """Return the message."""
+        return self._template.format(peer=sites.peer)
 
 
 _COPY, _PAIR, _PSUS, _PSUE = PairState.COPY, PairState.PAIR, PairState.PSUS, PairState.PSUE

@@ -128,10 +128,9 @@ class Protection(IntEnum):
     WITNESS_UNUSABLE_AT_PEER = 6
     ARBITER_PENDING = 7
 
-    @property
-    def text(self) -> str:
-        """The explanation for operators."""
-        return _TEXTS[self]
+    def describe(self, peer: str, site: str = "this array") -> str:
+        """Return the explanation for operators, given the names for the peer and for this array."""
+        return _TEXTS[self].format(site=site, peer=peer)
 
 
 _TEXTS = {
@@ -140,7 +139,7 @@ _TEXTS = {
     Protection.DISCONNECTED: "the replicas are not connected",
     Protection.NOT_IN_SYNC: "the pair, or another pair of its group, is not in PAIR",
     Protection.DISK_FAULT: "a disk of the pair or of its group is stalled or has failed",
-    Protection.WITNESS_UNUSABLE: "this array cannot use the witness",
-    Protection.WITNESS_UNUSABLE_AT_PEER: "the peer cannot use the witness",
+    Protection.WITNESS_UNUSABLE: "{site} cannot use the witness",
+    Protection.WITNESS_UNUSABLE_AT_PEER: "{peer} cannot use the witness",
     Protection.ARBITER_PENDING: "the arrays have not yet committed the witness as the arbiter",
 }

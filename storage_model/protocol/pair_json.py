@@ -6,6 +6,7 @@ from storage_model.pair.extents import Extents
 from storage_model.pair.states import PairRole
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import ImageStatus, PairStatus, StatusFlag, VerifyState
+from storage_model.site_names import SiteNames
 
 OTHER_SIDE: Final = {"p": "s", "s": "p"}
 INCONSISTENT_SIDES: Final = {StatusFlag.P_VOL_INCONSISTENT: "p", StatusFlag.S_VOL_INCONSISTENT: "s"}
@@ -67,7 +68,7 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "protected": status.protection is Protection.PROTECTED,
         "unprotected_reason": None
         if status.protection in (Protection.NONE, Protection.PROTECTED)
-        else status.protection.text,
+        else status.protection.describe(SiteNames().peer),
     }
 
 

@@ -222,9 +222,14 @@ class PairStatus:
     image: ImageStatus | None = None
 
     @property
-    def site_names(self) -> SiteNames:
+    def sites(self) -> SiteNames:
         """The configured names of both sites."""
         return SiteNames(self.serial, self.site, self.peer_serial, self.peer_site)
+
+    @property
+    def peer_name(self) -> str:
+        """The name of the peer's site, or else ``array SERIAL``."""
+        return self.sites.of(self.peer_serial)
 
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""

@@ -83,18 +83,19 @@ class Array:
         self.secrets = secrets
         """The secrets and certificates in effect."""
         self.history = EventHistory()
-        self.command_log = CommandLog()
+        self.sites = config.site_names
+        self.command_log = CommandLog(self.sites)
         self.events = _create_event_bus(config)
         visible_units: dict[int, LogicalUnit] = {}
         self.server: DeviceServer = DeviceServer(
             visible_units,
             target_iqn=config.iqn,
+            sites=self.sites,
             faults=faults,
             manage=lambda task: self._management.execute_task(task),
             build_report=self.report,
             audit_pair_control=lambda *command: self.command_log.begin_pair_control(self.portal, *command),
         )
-        self.server.get_site_names = lambda: self.config.site_names
         groups = all_portal_groups(config.portals, config.portal_groups)
         self.server.port_groups.replace({group.tag: group.access_state for group in groups})
         self.volumes = ServedVolumes(config, storage, self.server, visible_units, self._publish)

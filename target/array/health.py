@@ -236,7 +236,7 @@ class HealthMonitor:
         try:
             facts = decode_dataclass(SiteFacts, json.loads(peer.received_facts))
         except (ValueError, RecursionError) as error:
-            log.debug("health: the peer's report cannot be read: %s", error)
+            log.debug("health: %s's report cannot be read: %s", peer.sites.peer, error)
             return None
         return replace(facts, name=self._volumes.config.peer_site_name)
 
@@ -316,12 +316,12 @@ class HealthMonitor:
             pair,
             service,
             self._history.since(("service", name), service, now),
-            cause and self._volumes.config.site_names.apply(cause),
+            cause,
             cause_kind,
             disk,
             self._history.since(("disk", name), disk, now),
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
-            mismatch=mismatch and self._volumes.config.site_names.apply(mismatch),
+            mismatch=mismatch,
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
             stale_lun_sessions=_count_stale_hosts(unit),
@@ -342,19 +342,18 @@ class HealthMonitor:
 
     def _observe_link(self, peer: Peer, now: float) -> LinkFacts:
         link, config = peer.link, self._volumes.config
-        name_sites = config.site_names.apply
         return LinkFacts(
             config.peer_site_name,
             link.hello.peer_serial,
             link.is_up,
             self._history.since("link", link.is_up, now),
-            down_reason=name_sites(link.down_reason),
+            down_reason=link.down_reason,
             pairs_only_here=peer.missing_pairs,
             pairs_only_at_peer=peer.pairs_only_at_peer,
             rebuild_commands=peer.replacement.list_rebuild_commands(),
             is_replacement_awaited=peer.replacement.is_awaited,
-            retirement=name_sites(peer.replacement.retirement),
-            settings_problem=name_sites(link.probe.problem),
+            retirement=peer.replacement.retirement,
+            settings_problem=link.probe.problem,
         )
 
     def _observe_witness(self, peer: Peer, now: float) -> WitnessFacts:
@@ -364,15 +363,10 @@ class HealthMonitor:
         )
         is_needed = any(replica.identity.is_stretched for replica in peer.replicas)
         since = self._history.since("witness", peer.is_witness_responding, now)
-        reason = peer.witness_unusable_reason.removeprefix("witness: ").removeprefix("the witness cannot be used: ")
-        return WitnessFacts(
-            is_needed, peer.is_witness_responding, self._volumes.config.site_names.apply(reason), since, endpoints
-        )
+        return WitnessFacts(is_needed, peer.is_witness_responding, peer.witness_unusable_reason, since, endpoints)
 
     def _list_certificates(self) -> Iterator[CertificateFacts]:
-        config = self._volumes.config
-        for label, expiry in self._remote.list_certificates():
-            name = label.replace("this array", config.site_name).replace("the peer", config.peer_site_name)
+        for name, expiry in self._remote.list_certificates():
             yield CertificateFacts(name, expiry.timestamp())
 
 

@@ -14,6 +14,7 @@ from storage_model.pair.states import Arbiter, FenceLevel, PairRole
 from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT_PERIOD_SECONDS
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.control.alua_sync import AluaSync
@@ -74,7 +75,7 @@ class Peer:
 
     def __init__(
         self,
-        serial: str,
+        sites: SiteNames,
         config: RemoteCopyConfig,
         store: MetadataStore,
         tls: LinkTls | None,
@@ -84,6 +85,7 @@ class Peer:
         rpc_handler: RpcHandler,
         on_hold_changed: Callable[[], None],
     ) -> None:
+        self.sites = sites
         self.rpc: RpcConnection | None = None
         """The channel for management commands; None while the link is down."""
         self._rpc_handler = rpc_handler
@@ -95,13 +97,11 @@ class Peer:
         self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
         """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
         self._barrier = EventBarrier()
-        self.link = self._create_link(Hello(serial, config.peer_serial, (), identity=store.identity), tls)
-        self.replacement = Replacement(self, store, (serial, config.peer_serial), time.monotonic, asyncio.sleep)
+        self.link = self._create_link(Hello(sites.serial, config.peer_serial, (), identity=store.identity), tls)
+        self.replacement = Replacement(self, store, sites, time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
-        self.first_contact = FirstContact(
-            witness, (serial, config.peer_serial), store.identity, asyncio.sleep, on_hold_changed
-        )
+        self.first_contact = FirstContact(witness, sites, store.identity, asyncio.sleep, on_hold_changed)
         self._has_crashed = False
         self._delayed_start: asyncio.Task[None] | None = None
         self._intent_timer: asyncio.Task[None] | None = None
@@ -109,18 +109,19 @@ class Peer:
         self.received_facts = b""
         """The payload of the peer's latest HEALTH frame on this connection."""
         self._published_facts = b""
-        self._generations = GenerationExchange(store, (serial, config.peer_serial), self.link, asyncio.sleep)
+        self._generations = GenerationExchange(store, (sites.serial, config.peer_serial), self.link, asyncio.sleep)
         self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
         self._witness_timer = PollTimer()
         self._registers = WitnessRegisters(
             witness,
             store,
             (store.identity, self._peer_identity or ""),
+            sites,
             lambda: uuid.uuid4().hex,
             self._witness_timer.sleep,
             EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
         )
-        self._self_fencing = SelfFencing(store.watchdog, store.probe, self.link, self.controls, asyncio.sleep)
+        self._self_fencing = SelfFencing(store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep)
         self._registers.retirements = self.replacement
         self._failover = FailoverMonitor(
             self.controls,
@@ -140,6 +141,7 @@ class Peer:
             self._on_link_down,
             self._on_frame,
             self._expected_identity,
+            sites=self.sites,
             write_now=self._try_apply_write,
             on_disk_stall=self._on_write_stalled,
             is_dispensable=self._is_dispensable,
@@ -202,8 +204,8 @@ class Peer:
             return {}
         presented = [self.link.peer_certificate] if self.link.peer_certificate else []
         return {
-            "link certificate of this array": [tls.certificate],
-            "link certificate of the peer": presented,
+            f"link certificate of {self.sites.of(self.sites.serial)}": [tls.certificate],
+            f"link certificate of {self.sites.of(self.sites.peer_serial)}": presented,
             "link CA certificate": [each for each in tls.trusted if each not in presented],
         }
 
@@ -267,7 +269,9 @@ class Peer:
 
     async def _start_link(self, delay_seconds: float) -> None:
         if delay_seconds:
-            log.info("replication link: starting in %g s, so that the peer can take over first", delay_seconds)
+            log.info(
+                "replication link: starting in %g s, so that %s can take over first", delay_seconds, self.sites.peer
+            )
             await asyncio.sleep(delay_seconds)
         await self.link.start(self._config.listen, *self._config.peer_addresses)
 
@@ -287,7 +291,7 @@ class Peer:
             try:
                 await self.link.listen(self._config.listen)
             except UserError as error:
-                log.error("%s; the peer cannot reconnect until a reload sets a usable address", error)
+                log.error("%s; %s cannot reconnect until a reload sets a usable address", error, self.sites.peer)
             raise
         self._config = config
         self.link.reconfigure(config.peer_addresses, tls)
@@ -395,7 +399,7 @@ class Peer:
         """Stop serving each volume that has no record of a pair that the peer has created. Ends the initial hold."""
         for name in hello.created_pairs:
             if control := self.controls.get(name):
-                await control.replica.save_record_lost(f"array {hello.serial} has one")
+                await control.replica.save_record_lost(f"{self.sites.of(hello.serial)} has one")
         self.first_contact.on_contact()
 
     def _on_link_up(self, hello: Hello) -> None:
@@ -426,9 +430,9 @@ class Peer:
         replicas = [replica for replica in self.replicas if replica.role is not PairRole.SMPL]
         if replicas:
             log.error(
-                "array %s: rollback detected: its state is older than before (restored backup or VM snapshot); its"
+                "%s: rollback detected: its state is older than before (restored backup or VM snapshot); its"
                 " replicas of %s reject host I/O until you choose the source of a full resync (see pairctl status)",
-                " and array ".join(sorted(serials)),
+                " and ".join(map(self.sites.of, sorted(serials))),
                 ", ".join(replica.identity.name for replica in replicas),
             )
         for replica in replicas:
@@ -467,7 +471,7 @@ class Peer:
         These pairs handle this like a link loss followed by a reconnection.
         """
         controls = [control for name, control in self.controls.items() if name in changed]
-        await asyncio.gather(*(control.on_link_down("pair reconfigured on the peer") for control in controls))
+        await asyncio.gather(*(control.on_link_down(f"pair reconfigured on {self.sites.peer}") for control in controls))
         if self._peer_pairs is not None:
             for group in self._groups_containing(changed):
                 group.on_link_up(self._peer_pairs, changed)

@@ -319,7 +319,7 @@ def _check_pairs_can_change(volumes: ServedVolumes, pairs: PairChanges, source: 
         if replica.change_lock.locked() or not replica.has_nothing_prepared:
             raise UserError(
                 f"{source}: pair {pair.name} has a state change in progress or in doubt",
-                fix="reload again when it has completed and the peer is connected",
+                fix=f"reload again when it has completed and {replica.sites.peer} is connected",
             )
     for pair in (*pairs.removed, *pairs.added):
         if volumes[pair.volume].unit.reservation.is_in_use:

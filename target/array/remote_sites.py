@@ -44,8 +44,9 @@ class RemoteSites:
         from target.array.peer import Peer  # see import_deferred_modules
 
         ports = self._server.port_groups, self._server.peer_port_groups
-        serial, metadata = self._metadata.serial, self._metadata
-        self.peer = Peer(serial, config, metadata, tls, *ports, self.witness, self._execute_call, self._apply_holds)
+        sites, metadata = self._server.sites, self._metadata
+        sites.peer_serial, sites.peer_site = config.peer_serial, config.peer_site  # a reload sets them only at its end
+        self.peer = Peer(sites, config, metadata, tls, *ports, self.witness, self._execute_call, self._apply_holds)
         return self.peer
 
     def _apply_holds(self) -> None:

@@ -12,6 +12,7 @@ from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import PairEpoch, PairRecord, with_rolled_back
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import PairRole, PairState
+from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Volume
 from target.array.backends import (
@@ -71,7 +72,7 @@ def _may_have_lost_writes(replica: Replica) -> bool:
 
 
 def _make_identity(
-    array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str, volume: Volume
+    array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str, volume: Volume, sites: SiteNames
 ) -> PairIdentity:
     assert array.remote_copy is not None
     return PairIdentity(
@@ -89,6 +90,7 @@ def _make_identity(
         config.thin,
         config.physical_block_length or 0,
         has_atomic_writes(volume),
+        sites,
     )
 
 
@@ -134,7 +136,7 @@ class ServedPair:
         self._store = backend.store
         self._on_changed = on_changed
         self._marker = None if backend.path is None else PairMarker(backend.path)
-        identity = _make_identity(array, volume_config, config, unit.identity.serial, volume)
+        identity = _make_identity(array, volume_config, config, unit.identity.serial, volume, peer.sites)
         record = self._load_record(storage.metadata, identity, backend, volume_config)
         parameters = configured_parameters(
             array, config, volume_config, backend.persistent_id, backend.store.size_bytes
@@ -178,7 +180,7 @@ class ServedPair:
             )
         if self._marker is not None and self._marker.is_set and record.is_blank:
             evidence = f"{backend.path} is marked as a replica"
-            log.error("pair %s: %s", name, describe_lost_record(evidence, identity.peer_serial))
+            log.error("pair %s: %s", name, describe_lost_record(evidence, identity.peer_name))
             record = with_rolled_back(record, serial)
         self._update_marker(record)
         return record

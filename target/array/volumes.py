@@ -78,6 +78,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """The LU of each volume, by LUN. This includes pending volumes and the placeholders of offline ones."""
         self._served: dict[str, ServedVolume] = {}
         self._visible_units = visible_units
+        self._sites = server.sites
         self.snapshots = ArraySnapshots(
             storage.metadata,
             time.time,
@@ -123,6 +124,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     def set_config(self, config: ArrayConfig) -> None:
         """Replace the configuration in effect. The caller applies the changes."""
         self.config = config
+        self._sites.update(config.site_names)
         for volume in config.volumes:
             self[volume.name].config = volume
 

@@ -53,7 +53,6 @@ from target.management.service import ManagementService
 from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import tune_gc, tune_malloc
 from target.runtime.signals import handle_signals
-from target.runtime.site_log import log_site_names
 from target.state.drop_in_store import DropInStore
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 
@@ -410,26 +409,25 @@ async def running_array(
     testbed.attach(array)
     reloader = Reloader(array, partial(build_configuration, options))
     management = ManagementService(array, reloader)
-    with log_site_names(lambda: array.config.site_names):
-        await array.start(management.handlers)
-        tune_gc()
-        management.start()
-        reloading = asyncio.create_task(reloader.reload_on(hang_up))
-        try:
-            testbed.start()
-            await reloader.record_luns()
-            async with (
-                _serve_joins(management, config),
-                _serve_web_ui(management.new_context("the web UI"), config.web),
-                _serve_fault_control(testbed, control_address) as running.control_url,
-            ):
-                yield running
-        finally:
-            await testbed.stop()
-            await management.stop()
-            reloading.cancel()
-            await asyncio.gather(reloading, return_exceptions=True)
-            await array.stop(gracefully=running.stops_gracefully)
+    await array.start(management.handlers)
+    tune_gc()
+    management.start()
+    reloading = asyncio.create_task(reloader.reload_on(hang_up))
+    try:
+        testbed.start()
+        await reloader.record_luns()
+        async with (
+            _serve_joins(management, config),
+            _serve_web_ui(management.new_context("the web UI"), config.web),
+            _serve_fault_control(testbed, control_address) as running.control_url,
+        ):
+            yield running
+    finally:
+        await testbed.stop()
+        await management.stop()
+        reloading.cancel()
+        await asyncio.gather(reloading, return_exceptions=True)
+        await array.stop(gracefully=running.stops_gracefully)
 
 
 async def _serve(options: argparse.Namespace, config: ArrayConfig) -> None:

@@ -9,6 +9,7 @@ from storage_model.pair.states import Refusal
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.site_names import SiteNames
 from target.events.history import make_printable
 from target.iscsi.portal import IscsiPortal
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -19,7 +20,7 @@ _PUBLIC_ARGUMENTS = frozenset(
     ("address", "addresses", "endpoints", "fence", "file", "group", "near", "site", "size", "snapshot", "volumes")
 )
 """The arguments that are logged besides ``name`` and flags. Any other argument may be a secret."""
-_REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal.text for refusal in Refusal}
+_REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}
 _ARBITRATION_ACTIONS = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.WITHDRAW)
 _MAX_VALUE_LENGTH = 223
 
@@ -27,7 +28,8 @@ _MAX_VALUE_LENGTH = 223
 class CommandLog:
     """The log of commands. Refusals are rate-limited, because any host that can log in can provoke them."""
 
-    def __init__(self) -> None:
+    def __init__(self, sites: SiteNames) -> None:
+        self._sites = sites
         self._refusals = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
 
     def log_refusal(self, command: str, origin: str, reason: object) -> None:
@@ -50,7 +52,8 @@ class CommandLog:
             if error is None:
                 log.log(level, "%s by %s: accepted", label, origin)
             elif isinstance(error, CheckCondition):
-                self.log_refusal(label, origin, _REFUSALS.get((error.sense_key, error.asc_ascq), error))
+                refusal = _REFUSALS.get((error.sense_key, error.asc_ascq))
+                self.log_refusal(label, origin, error if refusal is None else refusal.describe(self._sites))
             else:
                 self.log_refusal(label, origin, str(error) or "aborted before its outcome was known")
 

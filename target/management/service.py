@@ -203,7 +203,7 @@ class ManagementService:
             result = await command.handler(context, Arguments(name, arguments))
         except (PairvolError, VolumeError, OSError) as error:
             log.log(level, "%s by %s: failed: %s", label, context.origin, error)
-            raise UserError(self._array.config.site_names.apply(str(error))) from None
+            raise UserError.of(error) from None
         except Exception as error:  # a bug in a command must not stop the array
             failure = f"internal error: {type(error).__name__}: {error}"
             log.error("%s by %s: %s", label, context.origin, failure)

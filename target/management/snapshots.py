@@ -386,7 +386,7 @@ async def _swap_for_peer(context: Context, arguments: Arguments) -> JsonObject:
     try:
         await control.request(PairRequest(PairVerb.SWAP_RESYNC, control.serial, group=True))
     except PairRefused as refused:
-        raise UserError(f"pair {name}: swap refused: {refused}") from None
+        raise UserError(f"pair {name}: swap refused: {refused.describe(peer.sites)}") from None
     return {}
 
 

@@ -63,7 +63,11 @@ async def set_witness(context: Context, arguments: Arguments) -> JsonObject:
     return {
         "endpoints": sorted(context.array.remote.witness.endpoints),
         "protected": [name for name, each in protection.items() if each is Protection.PROTECTED],
-        "unprotected": {name: each.text for name, each in protection.items() if each is not Protection.PROTECTED},
+        "unprotected": {
+            name: each.describe(peer.sites.peer)
+            for name, each in protection.items()
+            if each is not Protection.PROTECTED
+        },
     }
 
 
@@ -118,7 +122,8 @@ async def _test(context: Context, table: Document, *, write: str, expect: str | 
         found = await client.read(key)
         if expect not in (None, found):
             raise UserError(
-                "the endpoints lead to another etcd cluster than at the peer", fix="use addresses of one cluster"
+                f"the endpoints lead to another etcd cluster than at {context.array.sites.peer}",
+                fix="use addresses of one cluster",
             )
         await client.compare_and_swap(key, found, write)
         for url, value in (await client.read_at_each_endpoint(key)).items():

@@ -107,6 +107,7 @@ class DeviceServer:
         *,
         target_iqn: str = "iqn.2026-11.org.pairvol:array",
         port_groups: TargetPortGroups | None = None,
+        sites: SiteNames | None = None,
         faults: FaultInjector | None = None,
         manage: Callable[[ScsiTask], TaskResult | None] = lambda task: None,
         build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport("", "", "", 0, 0, (), ()),
@@ -121,6 +122,7 @@ class DeviceServer:
         """The target port groups that the peer array has reported."""
         self.peer_port_groups.on_change = self._announce_access_changes
         self.target_iqn = target_iqn
+        self.sites = sites or SiteNames()
         self._masks: dict[ITNexus, LunMask] = {}  # a nexus without an entry has full access
         self._admission = Admission(self.port_groups, self._masks)
         self._nexuses: set[ITNexus] = set()
@@ -128,7 +130,6 @@ class DeviceServer:
         self.faults = faults or FaultInjector()
         self.audit_pair_control = audit_pair_control
         self._manage = manage
-        self.get_site_names: Callable[[], SiteNames] = SiteNames
         self.build_report = build_report
 
     @property

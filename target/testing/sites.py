@@ -336,5 +336,5 @@ def _describe_pair(status: PairStatus) -> str:
         f"host I/O {status.host_service.name.lower().replace('_', '-')}",
     ]
     if status.is_stretched:
-        facts.append(status.protection.text)
+        facts.append(status.protection.describe(status.sites.peer))
     return f"pair {status.pair_name} ({', '.join(facts)})"

@@ -44,6 +44,7 @@ _IGNORED_ATTRIBUTES = {
     "_CheckedPortal": frozenset(
         "receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log".split()
     ),
+    "PairIdentity": frozenset({"sites"}),  # only for messages
     "CopyControl": frozenset({"progress"}),  # only for status and log
     "ArbiterSelection": frozenset({"_failed_polls"}),  # without a clock, one failed poll equals many
     "Tiebreak": frozenset({"_result_text"}),  # for status

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from storage_model.protocol.link_frames import Frame
+from storage_model.site_names import SiteNames
 from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
 from tests.model_check.array_machine import SERIALS, DiskImage, Output
 from tests.model_check.stretched_array import WITNESS, Kind, StretchedArray
@@ -35,7 +36,7 @@ class MarkedArray(StretchedArray):
         """The witness generations seen by the last poll."""
         self.looks = True
         serials = SERIALS[site], SERIALS[1 - site]
-        self.registers = WitnessRegisters(self, self, serials, super().new_register, _once, self.together)
+        self.registers = WitnessRegisters(self, self, serials, SiteNames(), super().new_register, _once, self.together)
         self.heard_mark = 0
         self.looking: Task[None] | None = None
         super().__init__(site, image, hosts, kind)

@@ -11,6 +11,7 @@ from typing import Any
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairRole
+from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure
 from target.replication.control.control import PairControl
 from target.replication.data_path.host_access import ACCESS_TABLE, Verdict, classify_access
@@ -62,7 +63,7 @@ class OperatedArray(StretchedArray):
         self.saves_fail = image.saves_fail
         self.stopping: Task[None] | None = None
         controls: dict[str, PairControl] = {}
-        self.fencing = SelfFencing(StateWatchdog(), self._probe, self, controls, self._while_isolated)
+        self.fencing = SelfFencing(StateWatchdog(), self._probe, self, controls, SiteNames(), self._while_isolated)
         super().__init__(site, image, hosts, kind)
         controls |= {name: member.control for name, member in self.members.items()}
 

@@ -11,6 +11,7 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameStream, Frame
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.protocol.proposal_frames import Proposal, decode_request
+from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.model_check.array_machine import LINK, Command, Output
@@ -58,7 +59,7 @@ def describe_frame(data: bytes) -> str:
             return f"PAIR STATUS {PairState(frame.length_bytes).name}, {describe_epoch(decided)}"
         case FrameType.REQUEST:
             request, _ = decode_request(frame.payload)
-            return f"REQUEST {request.verb.value}, expected epoch {request.expected_epoch}"
+            return f"REQUEST {request.verb.describe(SiteNames())}, expected epoch {request.expected_epoch}"
         case FrameType.STATE:
             return f"STATE {PairState(frame.length_bytes).name} in epoch {frame.epoch}"
         case FrameType.ANSWER:

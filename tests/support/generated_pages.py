@@ -20,6 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from scripts.benchmark.report import PAGE_PARTS, PUBLISHED, Report
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
+from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense_codes import AscAscq
 from target.management.web.metrics import render_metrics
 from target.management.web.status import build_status
@@ -54,7 +55,7 @@ def _state_diagram() -> str:
     edges: dict[tuple[str, str], dict[str, None]] = defaultdict(dict)
     for ((_, before), verb), result in TRANSITIONS.items():
         if not isinstance(result, Refusal) and result[1] is not before:
-            edges[before.name, result[1].name][_VERB_LABELS.get(verb, verb.value)] = None
+            edges[before.name, result[1].name][_VERB_LABELS.get(verb, verb.describe(SiteNames()))] = None
     lines = [f'    {before} -->|"{", ".join(labels)}"| {after}\n' for (before, after), labels in edges.items()]
     lines += [f'    {before} -.->|"{label}"| {after}\n' for before, after, label in _AUTOMATIC_TRANSITIONS]
     return f"```mermaid\nflowchart LR\n{''.join(lines)}```\n"

@@ -63,7 +63,8 @@ class RestoredPairs:
                     await self._request(control, verb, as_group=PairState.PSUE not in states)
                     continue
                 except PairRefused as refused:
-                    problem = f"pair {replica.identity.name} cannot be suspended for the restore: {refused}"
+                    reason = refused.describe(replica.sites)
+                    problem = f"pair {replica.identity.name} cannot be suspended for the restore: {reason}"
                     if refused.refusal not in _TRANSIENT_REFUSALS:
                         raise UserError(problem, fix="see pairctl health") from None
             if (waited_seconds := waited_seconds + POLL_SECONDS) > SETTLE_SECONDS:
@@ -142,13 +143,13 @@ def _is_split_p_vol(replica: Replica) -> bool:
 
 def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     """Raise UserError unless ``replica`` accepts writes that the peer lacks, or will after a swap or a split."""
-    name, case = replica.identity.name, classify_access(replica)
+    name, peer, case = replica.identity.name, replica.sites.peer, classify_access(replica)
     if replica.state is PairState.COPY:
         return
     if replica.role is PairRole.S_VOL and replica.state is not PairState.PAIR:
         raise UserError(
             f"pair {name} is suspended, and this site has its S-VOL",
-            fix=f"first resync it (see pairctl health) or, if the peer is lost, run pairctl takeover {name} --force",
+            fix=f"first resync it (see pairctl health) or, if {peer} is lost, run pairctl takeover {name} --force",
         )
     if replica.role is PairRole.S_VOL:
         if not can_swap:
@@ -160,7 +161,7 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     elif case is AccessCase.P_VOL_FENCE_LEVEL:
         raise UserError(
             f"pair {name} is suspended, and its fence level blocks writes",
-            fix=f"first resync it or, if the peer is lost, run pairctl takeover {name} --force",
+            fix=f"first resync it or, if {peer} is lost, run pairctl takeover {name} --force",
         )
     elif case not in (AccessCase.P_VOL, AccessCase.SMPL) or replica.current.data is not DataState.UP_TO_DATE:
         raise UserError(

@@ -281,7 +281,8 @@ async def change_pair(context: Context, name: str, request: PairRequest) -> None
             # The peer may not have completed the handshake yet.
             is_transient = refused.refusal.sense_key == SenseKey.NOT_READY or refused.refusal is Refusal.NOT_CONFIGURED
             if not is_transient or time.monotonic() > deadline:
-                raise UserError(f"cannot {request.verb.value} the pair of volume {name}: {refused}") from None
+                reason = refused.describe(context.array.sites)
+                raise UserError(f"cannot {request.verb.value} the pair of volume {name}: {reason}") from None
             await asyncio.sleep(POLL_SECONDS)
 
 
@@ -314,7 +315,7 @@ async def _wait_until_protected(context: Context, name: str) -> JsonObject:
             is_protected = replica.protection is Protection.PROTECTED
             return {"state": replica.state.name, "is_protected": is_protected, "warning": warning}
         if now - reported_at >= PROGRESS_SECONDS:
-            text, reported_at = f"waiting: {replica.protection.text}", now
+            text, reported_at = f"waiting: {replica.protection.describe(replica.sites.peer)}", now
             if replica.state is not PairState.PAIR:
                 text = f"{replica.state.name}: {build_pair_status(replica).copy_percent}% in sync"
             context.progress(text)
@@ -334,7 +335,7 @@ def _assess(context: Context, replica: Replica) -> tuple[str, float]:
         return "", 0.0
     if config.witness is None:
         return "no automatic failover, because there is no witness; run pairctl witness set URL", 0.0
-    if protection in (Protection.WITNESS_UNUSABLE, Protection.WITNESS_UNUSABLE_AT_PEER):
-        site = config.site_name if protection is Protection.WITNESS_UNUSABLE else config.peer_site_name
-        return f"no automatic failover, because {site} cannot use the witness; see pairctl health", WITNESS_SECONDS
-    return f"no automatic failover, because {protection.text}; see pairctl health", SETTLE_SECONDS
+    reason = protection.describe(config.peer_site_name, config.site_name)
+    needs_witness = protection in (Protection.WITNESS_UNUSABLE, Protection.WITNESS_UNUSABLE_AT_PEER)
+    seconds = WITNESS_SECONDS if needs_witness else SETTLE_SECONDS
+    return f"no automatic failover, because {reason}; see pairctl health", seconds

@@ -424,5 +424,6 @@ async def _arm(control: PairControl) -> None:
     except PairRefused as refused:
         name = control.replica.identity.name
         raise UserError(
-            f"the quorum disk is rebuilt but not armed: {refused}", fix=f"run pairctl split {name}"
+            f"the quorum disk is rebuilt but not armed: {refused.describe(control.replica.sites)}",
+            fix=f"run pairctl split {name}",
         ) from None

@@ -124,7 +124,7 @@ async def _probe_peer(replica: Replica) -> str:
     except LinkDown as error:
         return f"the link failed during a test write: {error}"
     is_failed = reply.flags in (Answer.DISK_STALLED, Answer.MEDIUM_FAILURE, Answer.SPACE_EXHAUSTED)
-    return f"the peer's disk failed a test write ({reply.answer_name})" if is_failed else ""
+    return f"{replica.sites.peer}'s disk failed a test write ({reply.answer_name})" if is_failed else ""
 
 
 class AutoResync:
@@ -191,9 +191,8 @@ class AutoResync:
             if not refused:
                 return
             if not all(error.refusal in _TRANSIENT_REFUSALS for error in refused):
-                log.warning(
-                    "pair %s: automatic resync refused: %s; the pair stays suspended", ", ".join(due), refused[0]
-                )
+                reason = refused[0].describe(replicas[0].sites)
+                log.warning("pair %s: automatic resync refused: %s; the pair stays suspended", ", ".join(due), reason)
                 return
             await self._sleep(RESYNC_RETRY_SECONDS)
 

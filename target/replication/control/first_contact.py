@@ -12,6 +12,7 @@ from contextlib import suppress
 from enum import Enum, auto
 
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS, WITNESS_POLL_INTERVAL_SECONDS
+from storage_model.site_names import SiteNames
 from target.replication.witness.registers import KeyValueStore, StoreUnreachable
 from target.runtime.background_tasks import BackgroundTasks
 
@@ -38,14 +39,14 @@ class FirstContact:
     def __init__(
         self,
         witness: KeyValueStore,
-        serials: tuple[str, str],
+        sites: SiteNames,
         identity: str,
         sleep: Callable[[float], Awaitable[None]],
         on_change: Callable[[], None],
     ) -> None:
         self._witness = witness
-        self._peer_serial = serials[1]
-        self._key = f"pairvol/serial/{'/'.join(serials)}"
+        self._sites = sites
+        self._key = f"pairvol/serial/{sites.serial}/{sites.peer_serial}"
         self._identity = identity
         self._sleep = sleep
         self._has_contact = False
@@ -64,7 +65,7 @@ class FirstContact:
         evidence = ", but the witness knows an earlier array with this serial number"
         return (
             f"the state directory is new{evidence if self.hold is Hold.PREDECESSOR else ''}; volumes that are"
-            f" configured for a pair reject host I/O until array {self._peer_serial} is reachable"
+            f" configured for a pair reject host I/O until {self._sites.of(self._sites.peer_serial)} is reachable"
         )
 
     def start(self, *, knows_peer: bool, uses_witness: bool, must_wait: bool = False) -> None:

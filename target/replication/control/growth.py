@@ -77,9 +77,10 @@ class Growth:
             replica.hooks.on_resized()
         elif self.target_bytes < replica.volume.size_bytes:
             log.info(
-                "pair %s: hosts see %d bytes until the peer is connected and its volume has grown too",
+                "pair %s: hosts see %d bytes until %s is connected and its volume has grown too",
                 replica.identity.name,
                 replica.size_bytes,
+                replica.sites.peer,
             )
         self.start()
 

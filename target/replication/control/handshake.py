@@ -21,9 +21,6 @@ from target.replication.resync.resync import Resync
 log = logging.getLogger("pairvol.pair")
 
 
-_SUSPENDED_OFFLINE_REASON = "the peer suspended the pair while the arrays were disconnected"
-
-
 class Handshake:
     """The exchange of one pair's status with the peer after the link comes up.
 
@@ -123,7 +120,7 @@ class Handshake:
             ("reads", *("lease" if each else "confirmed" for each in (identity.uses_leases, peer.leased))),
         ):
             if local != remote:
-                return f"{key} = {json.dumps(local)} here, {json.dumps(remote)} at array {identity.peer_serial}"
+                return f"{key} = {json.dumps(local)} here, {json.dumps(remote)} at {identity.peer_name}"
         return ""
 
     @property
@@ -234,7 +231,10 @@ class Handshake:
         if lost:
             await replica.save_lost_writes(lost)
         if status.state is PairState.PSUE:
-            await replica.suspend("the peer reports a disk that has lost writes" if lost else _SUSPENDED_OFFLINE_REASON)
+            if lost:
+                await replica.suspend(f"{replica.sites.peer} reports a disk that has lost writes")
+            else:
+                await replica.suspend(f"{replica.sites.peer} suspended the pair while the arrays were disconnected")
         is_suspended = status.state in (PairState.PSUS, PairState.PSUE)
         if is_suspended and status.has_unmirrored_writes and replica.role is PairRole.S_VOL:
             await replica.save_ahead(replica.identity.peer_serial)

@@ -89,10 +89,11 @@ class QuorumOwner:
                 if self._is_owner(nexus):  # retried after the next handshake
                     log.warning(
                         "pair %s: cannot release ownership of the quorum volume, so host %s remains the owner: %s;"
-                        " retrying after the next handshake with the peer",
+                        " retrying after the next handshake with %s",
                         replica.identity.name,
                         nexus.initiator_name,
                         error,
+                        replica.sites.peer,
                     )
                 return
 

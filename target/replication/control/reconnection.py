@@ -61,9 +61,10 @@ class Reconnection:
         if missing := [name for name in unmatched if not self._pairs[name].handshake.reject_reason]:
             log.log(
                 logging.WARNING if is_blocked or not advertised.keys().isdisjoint(missing) else logging.INFO,
-                "pair %s: not configured at the peer, or offline there; %s disconnected until both arrays serve it in"
+                "pair %s: not configured at %s, or offline there; %s disconnected until both arrays serve it in"
                 " the same consistency group",
                 ", ".join(missing),
+                self._replicas.sites.peer,
                 f"all pairs of group {self._group_name} stay" if is_blocked and len(names) > 1 else "it stays",
             )
         if is_blocked:
@@ -164,4 +165,7 @@ class Reconnection:
         try:
             await resolution
         except PairRefused as error:
-            log.warning("pair %s: a prepared change is still in doubt after the handshake: %s", ", ".join(names), error)
+            reason = error.describe(self._replicas.sites)
+            log.warning(
+                "pair %s: a prepared change is still in doubt after the handshake: %s", ", ".join(names), reason
+            )

@@ -20,6 +20,7 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, Refusal, Side
 from storage_model.pair.timeouts import REPLACEMENT_SEEN_SECONDS, REPLACEMENT_WAIT_SECONDS
 from storage_model.protocol.hello_frames import ANY_BLANK_ARRAY, Hello
+from storage_model.site_names import SiteNames
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.replica.replica import Replica
@@ -68,20 +69,21 @@ class PeerConnection(Protocol):
 class Replacement:
     """Both sides of a replacement: the survivor's steps, and the end of service at the retired array.
 
-    ``serials`` is (this array, peer). ``clock`` returns monotonic seconds.
+    ``clock`` returns monotonic seconds.
     """
 
     def __init__(
         self,
         peer: PeerConnection,
         store: ReplacementStore,
-        serials: tuple[str, str],
+        sites: SiteNames,
         clock: Callable[[], float],
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._peer = peer
         self._store = store
-        self._serials = serials
+        self._sites = sites
+        self._serials = sites.serial, sites.peer_serial
         self._clock = clock
         self._sleep = sleep
         self._lock = Lock()
@@ -179,7 +181,8 @@ class Replacement:
             await self._mark_peer_empty(group, rebuild=rebuild)
         await peer.set_identity(ANY_BLANK_ARRAY)
         self._candidate_seen_at = float("-inf")
-        log.warning("array %s: retired; an array with its serial number and no pairs may replace it", self._serials[1])
+        peer_name = self._sites.of(self._serials[1])
+        log.warning("%s: retired; an array with its serial number and no pairs may replace it", peer_name)
 
     def _will_be_decided(self, group: PairGroup) -> bool:
         """Return True if the group has a tiebreak that ends by itself. Without the result, hosts would be fenced."""
@@ -222,8 +225,9 @@ class Replacement:
 
     def _describe_retirement(self) -> str:
         return (
-            f"array {self._serials[1]} has replaced this array with a new one, so the replicas here are stale and"
-            " reject host I/O; stop this array. To read its data under new WWIDs first, run pairctl delete NAME --force"
+            f"{self._sites.of(self._serials[1])} has replaced this array with a new one, so the replicas here are stale"
+            " and reject host I/O; stop this array. To read its data under new WWIDs first, run pairctl delete NAME"
+            " --force"
         )
 
 

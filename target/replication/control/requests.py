@@ -224,7 +224,8 @@ class Requests:
         request, written = decode_request(frame.payload)
         replica = self._replicas[addressed]
         if request.serial != replica.identity.peer_serial or request.verb is PairVerb.TAKEOVER:
-            raise RemoteProtocolError(f"invalid forwarded request: {request.verb.value} from array {request.serial}", 0)
+            verb, sender = request.verb.describe(replica.sites), replica.sites.of(request.serial)
+            raise RemoteProtocolError(f"invalid forwarded request: {verb} from {sender}", 0)
         change = self._make_change(replica, request, written)
         try:
             return Frame(FrameType.ANSWER, epoch=await self._lead(change))
@@ -242,7 +243,12 @@ class Requests:
         except PairRefused as error:
             if replica.is_in_doubt and _is_owner_renewal(replica, request):
                 return replica.record.committed.epoch
-            log.info("pair %s: %s refused: %s", change.pair_name, request.verb.value, error)
+            log.info(
+                "pair %s: %s refused: %s",
+                change.pair_name,
+                request.verb.describe(replica.sites),
+                error.describe(replica.sites),
+            )
             raise
 
     async def _lock_and_commit(self, change: _Change) -> int:
@@ -356,7 +362,7 @@ class Requests:
         """Commit a forced takeover or delete at this array alone; the operator's decision replaces the peer's vote."""
         verb = change.request.verb
         if not self._is_forced(change):
-            raise PairRefused(Refusal.BUSY, "the peer has reconnected")
+            raise PairRefused(Refusal.BUSY, f"{self._replicas.sites.peer} has reconnected")
         if verb is PairVerb.TAKEOVER:
             for name in change.names:
                 self._pairs[name].handshake.check_unreachable()
@@ -366,7 +372,9 @@ class Requests:
         self._check_not_reserved(change, epochs)
         for name in epochs if verb is PairVerb.DELETE else ():
             check_disk_not_stalled(self._replicas[name])
-        log.warning("pair %s: forced %s: committing without the peer", ", ".join(epochs), verb.name.lower())
+        log.warning(
+            "pair %s: forced %s: committing without %s", ", ".join(epochs), verb.name.lower(), self._replicas.sites.peer
+        )
         with self._votes.make_irrevocable():
             await self._votes.apply(epochs, {})
             for name in epochs:
@@ -502,7 +510,7 @@ def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
         return request
     own, advertised = replica.identity.fence, replica.peer.pair
     if advertised is not None and advertised.fence is not own:
-        raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {advertised.fence.name} at the peer")
+        raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {advertised.fence.name} at {replica.sites.peer}")
     return replace(request, fence=own)
 
 

@@ -304,7 +304,7 @@ class PairReservations:
             if replica.record.is_owner_in_doubt:  # like writes, updates continue during any other in-doubt change
                 raise PairRefused(Refusal.IN_DOUBT)
             if replica.is_mirror_source and not replica.is_connected:
-                await replica.suspend("the peer is unreachable")  # imminent anyway; allows a commit alone
+                await replica.suspend(f"{replica.sites.peer} is unreachable")  # imminent anyway; allows a commit alone
             await self.resolve_in_doubt()
             if aborted():
                 raise PairRefused(Refusal.BUSY)  # the peer retries if the request arrived after the preemption
@@ -385,7 +385,7 @@ class PairReservations:
     async def _wait_out_link_loss(self) -> None:
         """Wait until the pair is suspended or its tiebreak is decided. Raises InTransition on a timeout."""
         if not self._replica.is_connected:
-            await self._replica.handle_link_loss("the peer is unreachable")
+            await self._replica.handle_link_loss(f"{self._replica.sites.peer} is unreachable")
         await self._replica.group.wait_for_tiebreak()
 
     async def resolve_in_doubt(self) -> None:
@@ -415,7 +415,7 @@ class PairReservations:
         if reply.flags == Answer.DONE:
             return await self._apply(proposal)
         if reply.flags != Answer.REFUSED:
-            raise PairRefused(Refusal.NO_VOTE, "the peer could not save the reservation update")
+            raise PairRefused(Refusal.NO_VOTE, f"{self._replica.sites.peer} could not save the reservation update")
         details = decode_json(reply.payload)
         peer_update = self.record.committed
         if "entry" in details:
@@ -501,9 +501,10 @@ class PairReservations:
 
     def _report_save_failure(self, error: VolumeError) -> Frame:
         log.error(
-            "pair %s: cannot save a reservation update: %s; the peer's request fails",
+            "pair %s: cannot save a reservation update: %s; %s's request fails",
             self._replica.identity.name,
             error,
+            self._replica.sites.peer,
         )
         return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
 

@@ -63,7 +63,9 @@ async def hand_over_p_vol(control: PairControl) -> None:
     """Move the P-VOLs of a stretched group to the peer, if this array has them in PAIR. Raises UserError."""
     replica = control.replica
     if replica.is_active_active and replica.role is PairRole.P_VOL and not await control.group.hand_over():
-        raise UserError(f"pair {replica.identity.name}: the peer could not take over", fix="repeat the command")
+        raise UserError(
+            f"pair {replica.identity.name}: {replica.sites.peer} could not take over", fix="repeat the command"
+        )
 
 
 @asynccontextmanager
@@ -123,7 +125,8 @@ async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable
         except PairRefused as refused:
             if refused.refusal not in _TRANSIENT_REFUSALS or replica.peer.clock() > deadline:
                 raise UserError(
-                    f"pair {replica.identity.name} has its new store, but the resync did not start: {refused}",
+                    f"pair {replica.identity.name} has its new store, but the resync did not start:"
+                    f" {refused.describe(replica.sites)}",
                     fix="see pairctl health, then repeat the command",
                 ) from None
             await sleep(_RETRY_SECONDS)

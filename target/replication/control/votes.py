@@ -91,7 +91,7 @@ class Votes:
             async with replica.saving.lock:  # a suspension may be waiting for the save of the prepare
                 pass
             if replica.state is PairState.PSUE and not await replica.send_suspended():
-                raise PairRefused(Refusal.NO_VOTE, "the peer did not confirm that the pair is suspended")
+                raise PairRefused(Refusal.NO_VOTE, f"{replica.sites.peer} did not confirm that the pair is suspended")
 
     async def prepare(self, epochs: EpochsByPair) -> None:
         """Phase 1: durably record the epochs as prepared. Only the leader prepares."""
@@ -121,7 +121,7 @@ class Votes:
         except LinkDown as error:
             raise PairRefused(Refusal.NO_VOTE, str(error)) from None
         if reply.flags != Answer.DONE:
-            raise PairRefused(Refusal.NO_VOTE, "the peer rejected the proposal")
+            raise PairRefused(Refusal.NO_VOTE, f"{self._replicas.sites.peer} rejected the proposal")
         await self.apply(epochs, decode_dirty_bitmaps(reply.payload, epochs), has_peer_kept_cache=reply.has_kept_cache)
 
     async def retry_proposal(self, epochs: EpochsByPair) -> None:
@@ -133,7 +133,7 @@ class Votes:
             try:
                 await self.propose(epochs)
             except PairRefused as refused:
-                raise PairRefused(Refusal.IN_DOUBT, str(refused)) from None
+                raise PairRefused(Refusal.IN_DOUBT, refused.describe(self._replicas.sites)) from None
 
     async def apply(
         self,

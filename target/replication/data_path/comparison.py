@@ -67,7 +67,7 @@ async def find_differences(replica: Replica, regions: Sequence[int], flags: Dige
     LinkDown or VolumeError.
     """
     if replica.peer.pair is None:
-        raise LinkDown("the peer no longer serves the pair")
+        raise LinkDown(f"{replica.sites.peer} no longer serves the pair")
     offset, mask = encode_regions(regions)
     units = list_units(regions, flags.unit_bytes, replica.size_bytes)
     answer = replica.link.request(replica.make_frame(FrameType.DIGEST, offset, 0, flags, mask))
@@ -82,8 +82,8 @@ async def find_differences(replica: Replica, regions: Sequence[int], flags: Dige
             )
         replica.copy.set_comparison_epoch(None)
         return units
-    if len(check_done(reply).payload) != len(local):
-        raise LinkDown(f"the peer sent {len(reply.payload)} bytes of digests instead of {len(local)}")
+    if len(check_done(replica, reply).payload) != len(local):
+        raise LinkDown(f"{replica.sites.peer} sent {len(reply.payload)} bytes of digests instead of {len(local)}")
     if DigestFlag.RESYNC in flags:
         replica.copy.count_compared(digest_bytes=len(local))
     return find_differing(units, local, bytes(reply.payload))

@@ -88,7 +88,7 @@ class ConfirmedReads:
         elif self._is_confirmed(reply, epoch):
             return data
         elif reply.flags not in (Answer.DONE, Answer.STALE_EPOCH):
-            await replica.handle_link_loss("the peer is no longer mirroring the pair")
+            await replica.handle_link_loss(f"{replica.sites.peer} is no longer mirroring the pair")
         return None
 
     def confirm(self, extents: Sequence[tuple[int, int]], done: Callable[[bool], None]) -> None:
@@ -138,7 +138,7 @@ class ConfirmedReads:
     def _send_batch(self, batch: _Batch) -> None:
         replica = self._replica
         if replica.peer.pair is None:
-            replica.link.call_soon(partial(self._on_reply, batch, LinkDown("the peer is unreachable")))
+            replica.link.call_soon(partial(self._on_reply, batch, LinkDown(f"{replica.sites.peer} is unreachable")))
             return
         of_s_vol = replica.role is PairRole.S_VOL
         payload = encode_extents(batch.extents) if of_s_vol else b""
@@ -177,7 +177,7 @@ async def check_up_to_date(replica: Replica) -> None:
                     return
                 async with replica.change_lock:  # this array may be saving the peer's newer state
                     continue
-        await replica.handle_link_loss("the peer is unreachable")
+        await replica.handle_link_loss(f"{replica.sites.peer} is unreachable")
     raise PairRefused(Refusal.BUSY if replica.is_connected else Refusal.PEER_UNREACHABLE)
 
 

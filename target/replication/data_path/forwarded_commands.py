@@ -135,7 +135,7 @@ class CommandForwarder:
     async def _wait_for_peer(self, *, writes: bool) -> ForwardedOutcome:
         """Wait for the tiebreak, because the peer is unreachable. Return BUSY, or raise this path's error."""
         replica = self._replica
-        await replica.handle_link_loss("the peer is unreachable")
+        await replica.handle_link_loss(f"{replica.sites.peer} is unreachable")
         await replica.group.wait_for_tiebreak()
         if replica.role is PairRole.S_VOL:
             (check_write if writes else check_read)(replica)
@@ -145,7 +145,9 @@ class CommandForwarder:
         """Return the outcome of a write that may be repeated. Raises InTransition if the outcome is unknown."""
         outcome = await self._receive_outcome(reply) or _BUSY_OUTCOME
         if outcome.status is OUTCOME_UNKNOWN:
-            raise InTransition("the peer did not report the result of a forwarded write; the host must retry")
+            raise InTransition(
+                f"{self._replica.sites.peer} did not report the result of a forwarded write; the host must retry"
+            )
         return outcome
 
     async def _forward_once(
@@ -248,7 +250,7 @@ class CommandForwarder:
         await gate.enter()
         try:
             if self._replica.role is not PairRole.P_VOL:
-                raise InTransition("the P-VOL has moved to the peer; the host must retry")
+                raise InTransition(f"the P-VOL has moved to {self._replica.sites.peer}; the host must retry")
             await self._p_vol.write(offset, len(data), data, fua=fua, kept=kept)
         finally:
             gate.leave()

@@ -71,7 +71,7 @@ class ForwardedWrites:
 
     def _on_submitted_done(self, size: int, done: Callable[[Exception | None], None], reply: Frame | LinkDown) -> None:
         self.limit.release(size)
-        done(None if reply is _APPLIED else _decode_error(reply))
+        done(None if reply is _APPLIED else _decode_error(reply, self._replica.sites.peer))
 
     def send(
         self,
@@ -117,12 +117,12 @@ class ForwardedWrites:
             kept.on_reply(reply)
 
 
-def _decode_error(reply: Frame | LinkDown) -> Exception | None:
+def _decode_error(reply: Frame | LinkDown, peer: str) -> Exception | None:
     """Return the ``BatchVolume`` result for the answer to FORWARD_WRITES."""
     if isinstance(reply, LinkDown):
         return InTransition("the link failed during a forwarded write; the host must retry")
     if reply.flags != _DONE:
-        return NotStarted("the peer does not have the P-VOL")
+        return NotStarted(f"{peer} does not have the P-VOL")
     try:
         outcome = ForwardedOutcome.decode(reply.payload)
         sense = decode_sense(outcome.sense) if outcome.status is ScsiStatus.CHECK_CONDITION else None
@@ -131,11 +131,11 @@ def _decode_error(reply: Frame | LinkDown) -> Exception | None:
     if outcome.status is ScsiStatus.GOOD:
         return None
     if outcome.was_refused:
-        return NotStarted("the peer rejected a batch of forwarded writes")
+        return NotStarted(f"{peer} rejected a batch of forwarded writes")
     if sense is None or sense.asc_ascq == AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION:
-        return InTransition("the peer could not complete a forwarded write; the host must retry")
+        return InTransition(f"{peer} could not complete a forwarded write; the host must retry")
     if sense.asc_ascq == AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT:
-        return SpaceExhausted("the peer has no space for a forwarded write")
+        return SpaceExhausted(f"{peer} has no space for a forwarded write")
     if sense.sense_key == SenseKey.MEDIUM_ERROR:
-        return MediumFailure("a forwarded write failed on the peer's disk")
+        return MediumFailure(f"a forwarded write failed on {peer}'s disk")
     return CheckCondition(sense.sense_key, sense.asc_ascq)

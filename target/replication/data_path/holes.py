@@ -80,13 +80,13 @@ async def send_sparse(replica: Replica, offset_bytes: int, data: Buffer, flags: 
 async def request_done(replica: Replica, frame: Frame) -> Frame:
     """Send a request to the peer's replica and return the answer. Raises LinkDown unless the request succeeded."""
     if replica.peer.pair is None:
-        raise LinkDown("the peer no longer serves the pair")
-    return check_done(await replica.link.request(frame))
+        raise LinkDown(f"{replica.sites.peer} no longer serves the pair")
+    return check_done(replica, await replica.link.request(frame))
 
 
-def check_done(reply: Frame) -> Frame:
+def check_done(replica: Replica, reply: Frame) -> Frame:
     """Return the answer ``reply``. Raises LinkDown unless its request succeeded."""
     if reply.flags != Answer.DONE:
         kind = LinkDown if reply.flags in (Answer.STALE_EPOCH, Answer.NO_SUCH_PAIR) else PeerDiskError
-        raise kind(f"the peer failed the request ({reply.answer_name})")
+        raise kind(f"{replica.sites.peer} failed the request ({reply.answer_name})")
     return reply

@@ -265,11 +265,13 @@ def _raise_no_data(replica: Replica) -> None:
 
 
 def _raise_wait_for_link(replica: Replica) -> None:
-    raise NotReady("a change of the owner, the roles or the resync source is in doubt until the peer reconnects")
+    raise NotReady(
+        f"a change of the owner, the roles or the resync source is in doubt until {replica.sites.peer} reconnects"
+    )
 
 
 def _raise_in_transition(replica: Replica) -> None:
-    raise InTransition("the local disk has failed, and the peer is taking over")
+    raise InTransition(f"the local disk has failed, and {replica.sites.peer} is taking over")
 
 
 def _raise_fence_level(replica: Replica) -> None:

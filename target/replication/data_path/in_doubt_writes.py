@@ -146,4 +146,4 @@ class AwaitedWrites:
         has_taken_over = replica.record.committed.superseded == replica.identity.peer_serial
         if has_taken_over and replica.role is PairRole.P_VOL and not write.may_have_arrived:
             return False
-        raise OutcomeUnknown("the peer did not report the result of a forwarded command")
+        raise OutcomeUnknown(f"{replica.sites.peer} did not report the result of a forwarded command")

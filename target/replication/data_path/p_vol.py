@@ -294,7 +294,7 @@ class PrimaryVolume:
             reply = await pending_reply
             if reply.flags == Answer.DONE:
                 return True
-            reason = f"the peer failed a flush ({reply.answer_name})"
+            reason = f"{replica.sites.peer} failed a flush ({reply.answer_name})"
         except LinkDown as error:
             reason = str(error)
         await replica.suspend(reason)
@@ -347,15 +347,15 @@ class PrimaryVolume:
         then fails if the P-VOL may not acknowledge it alone.
         """
         replica = self._replica
-        fault = "a mirrored write was aborted before the peer acknowledged it"
+        fault = "a mirrored write was aborted before it was acknowledged"
         try:
             reply = await pending_reply
-            if fault := describe_mirror_failure(reply):
+            if fault := describe_mirror_failure(reply, replica.sites):
                 replica.peer.note_rejection(reply)
             elif is_unmap:
                 replica.peer.note_unmapped(reply)
         except LinkDown as error:
-            fault = describe_mirror_failure(error)
+            fault = describe_mirror_failure(error, replica.sites)
         finally:
             replica.dirty.end_write(regions, equal=not fault)
         if fault:
@@ -477,8 +477,8 @@ class PrimaryVolume:
             raise SourceUnreadable(_PEER_CANNOT_READ)
         runs, data = split_at_zeros(reply.zero_mask, length), memoryview(reply.payload)
         if reply.flags != Answer.DONE or len(data) != sum(len(run) for run, is_zero in runs if not is_zero):
-            await replica.suspend(f"the peer failed a read ({reply.answer_name})")
-            raise NotReady("the region is only on the S-VOL, and the peer cannot read it")
+            await replica.suspend(f"{replica.sites.peer} failed a read ({reply.answer_name})")
+            raise NotReady(f"the region is only on the S-VOL, and {replica.sites.peer} cannot read it")
         replica.copy.count_fetched(length_bytes=len(data))
         for run, is_zero in runs:
             if is_zero:

@@ -132,7 +132,7 @@ class PairedVolume:
         if data is not None:
             return data
         if replica.is_stretched_s_vol:
-            raise InTransition("the P-VOL has moved to the peer; the host must retry")
+            raise InTransition(f"the P-VOL has moved to {replica.sites.peer}; the host must retry")
         if replica.is_fenced or replica.group.is_yielding:
             check_read(replica)
         if replica.role is PairRole.P_VOL:
@@ -149,7 +149,7 @@ class PairedVolume:
     def _check_wwid_kept(self) -> None:
         """Fail a command that has waited while a delete gave this replica a new WWID. It was meant for the old one."""
         if self._replica.has_lost_wwid:
-            raise InTransition("the pair was deleted, and the peer has kept the WWID")
+            raise InTransition(f"the pair was deleted, and {self._replica.sites.peer} has kept the WWID")
 
     def submit_reads(
         self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
@@ -228,7 +228,7 @@ class PairedVolume:
             if was_paired:
                 self._check_wwid_kept()
             if replica.is_stretched_s_vol:
-                raise InTransition("the P-VOL has moved to the peer; the host must retry")
+                raise InTransition(f"the P-VOL has moved to {replica.sites.peer}; the host must retry")
             check_write(replica)
             if role is PairRole.S_VOL:
                 await self._secondary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic)

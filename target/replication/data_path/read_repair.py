@@ -55,23 +55,23 @@ class ReadRepair:
         try:
             reply = await replica.link.request(replica.make_frame(FrameType.READ, offset_bytes, length_bytes))
         except LinkDown as error:
-            raise InTransition(f"{fault}; the peer is unreachable: {error}") from None
+            raise InTransition(f"{fault}; {self._replica.sites.peer} is unreachable: {error}") from None
         if reply.flags == Answer.DONE and len(reply.payload) == length_bytes:
             return reply.payload
         if reply.flags == Answer.MEDIUM_FAILURE:
             raise fault
-        raise InTransition(f"{fault}; the peer failed the request ({reply.answer_name})")
+        raise InTransition(f"{fault}; {self._replica.sites.peer} failed the request ({reply.answer_name})")
 
     def _log(self, fault: VolumeError, offset_bytes: int, length_bytes: int) -> None:
         log.log(
             logging.DEBUG if self._has_logged else logging.ERROR,
-            "pair %s: local disk cannot read %d bytes at %d (%s); serving the data from array %s and rewriting the"
+            "pair %s: local disk cannot read %d bytes at %d (%s); serving the data from %s and rewriting the"
             " blocks. Replace the disk if smartctl or dmesg shows more errors",
             self._replica.identity.name,
             length_bytes,
             offset_bytes,
             fault,
-            self._replica.identity.peer_serial,
+            self._replica.identity.peer_name,
         )
         self._has_logged = True
 
@@ -134,6 +134,6 @@ class ReadRepair:
             reply = await replica.link.request(replica.make_frame(FrameType.WRITE, offset_bytes, len(data), 0, data))
         except LinkDown:
             return  # the link-loss handler suspends the pair
-        if fault := describe_mirror_failure(reply):
+        if fault := describe_mirror_failure(reply, replica.sites):
             replica.peer.note_rejection(reply)
             await replica.suspend(fault)

@@ -112,7 +112,9 @@ class SecondaryVolume:
         elif not self.is_stalled:
             self.is_stalled = True
             log.info(
-                "pair %s: local disk is stalled; replicated writes from the peer are waiting", replica.identity.name
+                "pair %s: local disk is stalled; replicated writes from %s are waiting",
+                replica.identity.name,
+                replica.sites.peer,
             )
 
     def _leave_gate(self) -> None:
@@ -330,7 +332,7 @@ class SecondaryVolume:
         """
         replica = self._replica
         if state is PairState.PSUE:
-            await replica.suspend("the peer has suspended the pair")
+            await replica.suspend(f"{replica.sites.peer} has suspended the pair")
             await replica.persist()  # the reply lets the peer continue alone, so a restart must not undo this
         elif state is PairState.COPY:
             if replica.state is PairState.COPY:  # False if this array has restarted since it voted
@@ -370,7 +372,7 @@ class SecondaryVolume:
                 if (await peer_flush).flags == Answer.DONE:
                     return group
         if replica.identity.is_stretched:  # the host may have written through this array too
-            raise InTransition("the peer cannot flush the P-VOL at the moment")
+            raise InTransition(f"{replica.sites.peer} cannot flush the P-VOL at the moment")
         if replica.hooks.has_peer_paths():
             raise write_rejection(replica)
         return group

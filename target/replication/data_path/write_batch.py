@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag, writes_frame
+from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer, DirectVolume, InTransition, VolumeError
 from target.replication.link.interface import LinkDown
 from target.replication.replica.disk_health import DiskStalled
@@ -26,11 +27,11 @@ KeptData: TypeAlias = Callable[[], bytes]
 """For a forwarded write: returns the payload of its FORWARDED frame, or b"" if the peer may have dropped the data."""
 
 
-def describe_mirror_failure(reply: Frame | LinkDown) -> str:
+def describe_mirror_failure(reply: Frame | LinkDown, sites: SiteNames) -> str:
     """Return the reason why a mirrored write failed at the peer, or "" if it succeeded."""
     if not isinstance(reply, Frame):
         return str(reply) or "the replication link went down"  # some connection errors have no message
-    return "" if reply.flags == _DONE else f"the peer failed a mirrored write ({reply.answer_name})"
+    return "" if reply.flags == _DONE else f"{sites.peer} failed a mirrored write ({reply.answer_name})"
 
 
 class BatchOwner(Protocol):
@@ -200,7 +201,7 @@ class WriteBatch:
     def _send_frame(self) -> None:
         replica = self._replica
         if self._errors or replica.peer.pair is None:
-            self._on_reply(LinkDown("the peer no longer serves the pair"))
+            self._on_reply(LinkDown(f"{replica.sites.peer} no longer serves the pair"))
             return
         ldev, epoch = replica.peer.pair.ldev, replica.record.committed.epoch
         try:
@@ -247,7 +248,7 @@ class WriteBatch:
                 replica.raise_if_failing_over(local_error)
             else:
                 await replica.suspend(
-                    f"local disk error: {local_error}" if local_error else describe_mirror_failure(reply)
+                    f"local disk error: {local_error}" if local_error else describe_mirror_failure(reply, replica.sites)
                 )
             await self._owner.admit_unmirrored_write()
         except Exception as error:

@@ -161,6 +161,6 @@ class ArbiterSelection:
         try:
             await self._requests.request(replica.identity.name, request, precondition)
         except (PairRefused, VolumeError) as error:
-            log.debug("pair %s: %s failed: %s; retrying", replica.identity.name, verb.value, error)
+            log.debug("pair %s: %s failed: %s; retrying", replica.identity.name, verb.describe(replica.sites), error)
             return False
         return True

@@ -41,9 +41,9 @@ def _is_blocking(replica: Replica) -> bool:
 async def _fence(control: PairControl) -> None:
     identity = control.replica.identity
     log.warning(
-        "pair %s: not connected, and the witness cannot show whether array %s has taken over;"
+        "pair %s: not connected, and the witness cannot show whether %s has taken over;"
         " fencing this replica so that the other pairs can use the witness",
         identity.name,
-        identity.peer_serial,
+        identity.peer_name,
     )
     await control.group.replicas.self_fence(identity.peer_serial)

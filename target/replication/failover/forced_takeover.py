@@ -152,9 +152,9 @@ class ForcedTakeover:
         the next poll of the witness retries.
         """
         log.warning(
-            "pair %s: self-fencing: the witness shows a forced takeover by array %s; this replica stops serving hosts",
+            "pair %s: self-fencing: the witness shows a forced takeover by %s; this replica stops serving hosts",
             replica.identity.name,
-            replica.identity.peer_serial,
+            replica.identity.peer_name,
         )
         try:
             if replica.record.committed.superseded:

@@ -276,7 +276,11 @@ async def fence_unless_clean(replicas: ReplicaGroup, peer_serial: str) -> None:
     """
     ready = [name for name, replica in replicas.items() if replica.is_failover_ready]
     if unclean := [name for name in ready if not replicas[name].record.is_clean]:
-        log.warning("pair %s: the machine stopped with unflushed writes; waiting for the peer", ", ".join(unclean))
+        log.warning(
+            "pair %s: the machine stopped with unflushed writes; waiting for %s",
+            ", ".join(unclean),
+            replicas.sites.peer,
+        )
         await replicas.self_fence(peer_serial)
     elif ready:
         log.info("pair %s: the machine stopped with all writes flushed; this replica has lost none", ", ".join(ready))

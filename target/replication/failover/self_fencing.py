@@ -21,6 +21,7 @@ from storage_model.pair.timeouts import (
     SLOW_STATE_SAVE_TICKS,
     STATE_SAVE_TIMEOUT_TICKS,
 )
+from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
 from target.runtime.state_watchdog import StateWatchdog
@@ -48,12 +49,14 @@ class SelfFencing:
         probe: Callable[[], Awaitable[None]],
         link: DisableableLink,
         controls: Mapping[str, PairControl],
+        sites: SiteNames,
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._watchdog = watchdog
         self._probe = probe
         self._link = link
         self._controls = controls
+        self._sites = sites
         self._sleep = sleep
         self._failures = 0
         self.reason = ""
@@ -86,7 +89,9 @@ class SelfFencing:
     def _isolate(self, reason: str) -> None:
         self._failures += 1
         if not self.reason:
-            log.error("state directory: %s; dropping the replication link so that the peer can take over", reason)
+            log.error(
+                "state directory: %s; dropping the replication link so that %s can take over", reason, self._sites.peer
+            )
             self._set_reason(reason)
 
     def _set_reason(self, reason: str) -> None:
@@ -112,7 +117,7 @@ class SelfFencing:
             await self._sleep(duration)
             while not await self._save_all():
                 await self._sleep(ISOLATION_MIN_SECONDS)
-            log.warning("state directory: I/O has recovered; reconnecting to the peer")
+            log.warning("state directory: I/O has recovered; reconnecting to %s", self._sites.peer)
             self._set_reason("")
             duration = min(2 * duration, ISOLATION_MAX_SECONDS)
 

@@ -100,7 +100,7 @@ class Tiebreak:
         if self._replicas.is_partitioned and self._replicas.is_isolated:
             return "host I/O is rejected until the state directory works again; do not force a takeover here"
         if self._replicas.is_partitioned:
-            return "host I/O is held until the witness decides the tiebreak or the peer reconnects"
+            return f"host I/O is held until the witness decides the tiebreak or {self._replicas.sites.peer} reconnects"
         is_obsolete = any(
             replica.is_connected or replica.record.committed.is_forced for replica in self._replicas.members
         )
@@ -164,7 +164,9 @@ class Tiebreak:
             except TimeoutError:
                 waiting.cancel()
                 if self._ready_replicas():  # Linux would retry InTransition on this path for minutes
-                    raise HoldTimedOut("this array reaches neither the peer nor the witness") from None
+                    raise HoldTimedOut(
+                        f"this array reaches neither {self._replicas.sites.peer} nor the witness"
+                    ) from None
         ready = self._ready_replicas()
         if ready and self._replicas.is_isolated:
             check_read(ready[0])  # a path failure, because the peer is taking over
@@ -236,7 +238,9 @@ class Tiebreak:
                 return False
             if winner not in (serial, ""):
                 await self._replicas.self_fence(winner, register)
-                self._result_text = f"array {winner} won the tiebreak at the witness; this array is fenced"
+                self._result_text = (
+                    f"{self._replicas.sites.of(winner)} won the tiebreak at the witness; this array is fenced"
+                )
                 if any(replica.is_connected for replica in ready):
                     ready[0].send_status()  # the peer reconnected during the tiebreak
                 return True
@@ -315,7 +319,9 @@ class Tiebreak:
                     await self._votes.apply(self._standalone_epochs(ready), {})
                 except PairRefused as refused:
                     log.error(
-                        "pair %s: won the tiebreak, but cannot take over: %s; retrying", ", ".join(names), refused
+                        "pair %s: won the tiebreak, but cannot take over: %s; retrying",
+                        ", ".join(names),
+                        refused.describe(self._replicas.sites),
                     )
                     return False
             if any(replica.is_connected for replica in ready):

@@ -15,6 +15,7 @@ from typing import Protocol, cast
 from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, Frame, FrameType
+from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 from target.replication.link.interface import LinkDown
 from target.replication.link.probe import LinkProbe
@@ -95,6 +96,7 @@ class LinkConnectionOwner(Protocol):
     """The state and services that all connections of a link share. ``LinkTransport`` implements and documents them."""
 
     hello: Hello
+    sites: SiteNames
     tls: LinkTls | None
     receive_buffer: memoryview
     scheduler: LinkScheduler
@@ -146,7 +148,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
         self._expects_large = False  # the last payload was large, so the next one probably is too
         self.hello = owner.make_hello(is_probe=is_probe)
-        self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity())
+        self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.sites)
         self._tls = owner.tls
         self._tls_task: asyncio.Task[None] | None = None
         self._early_data = bytearray()  # decrypted in the loop iteration that completed the TLS handshake
@@ -163,7 +165,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._in_flight: dict[int, tuple[Callable[[Frame | LinkDown], None], float]] = {}
         # (request ID, bytes received) at the last check: of a request at the peer, and of an answer at this array.
         self._request_progress = self._answer_progress = (0, 0)
-        self._close_reason = "the peer closed the connection"
+        self._close_reason = ""
         self.is_established = False
         self.peer_certificate = b""
         """The certificate that the peer has presented, in DER format; empty without TLS."""
@@ -175,7 +177,7 @@ class LinkConnection(asyncio.BufferedProtocol):
     @property
     def close_reason(self) -> str:
         """The reason why the connection was closed."""
-        return self._close_reason
+        return self._close_reason or f"{self._owner.sites.peer} closed the connection"
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -211,7 +213,7 @@ class LinkConnection(asyncio.BufferedProtocol):
             )
         except (OSError, ValueError) as error:
             self._tls_task = None
-            self.disconnect(_describe_tls_error(error))
+            self.disconnect(_describe_tls_error(error, self._owner.sites))
             return
         self._tls_task = None
         if secured is None or self.closed.done():
@@ -317,13 +319,15 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._process_bytes(nbytes)
 
     def connection_lost(self, error: Exception | None) -> None:
+        peer = self._owner.sites.peer
         if error is not None:
-            self._close_reason = describe_network_error(error)
+            self._close_reason = describe_network_error(error, self._owner.sites)
         elif self._owner.tls is not None and not self._has_received:
             # TLS 1.3 verifies the client certificate last, and some Python versions do not send the resulting alert.
-            self._close_reason = "TLS: the peer closed the connection; check its log for a certificate error"
+            self._close_reason = f"TLS: {peer} closed the connection; check its log for a certificate error"
         if self._owner.is_dialer and self._owner.tls is None and not self._has_received:
-            self._close_reason += "; no data received: check that remote_copy.peer is the peer's remote_copy.listen"
+            hint = f"no data received: check that remote_copy.peer is {peer}'s remote_copy.listen"
+            self._close_reason = f"{self.close_reason}; {hint}"
         self._on_closed()
 
     def _handle(self, events: Iterable[LinkEvent]) -> None:
@@ -526,7 +530,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._backlog.set_unsent_bytes(self._unsent_bytes())
         if self._backlog.is_over_limit and self._transport is not None:
             self._transport.abort()  # the peer would not read a REFUSED frame either
-            self.disconnect("the peer sends requests but does not read the answers")
+            self.disconnect(f"{self._owner.sites.peer} sends requests but does not read the answers")
 
     def _schedule_timer(self) -> None:
         deadline = self._link.next_deadline()
@@ -579,10 +583,10 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._timer.cancel()
         waiting, self._in_flight = self._in_flight, {}
         for on_reply, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
-            self._loop.call_soon(on_reply, LinkDown(self._close_reason))
+            self._loop.call_soon(on_reply, LinkDown(self.close_reason))
         if not (self.is_established or self._is_probe):
-            self._owner.on_handshake_failed(self._close_reason)
-        self._owner.on_closed(self, self._close_reason)
+            self._owner.on_handshake_failed(self.close_reason)
+        self._owner.on_closed(self, self.close_reason)
 
 
 def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
@@ -599,19 +603,19 @@ def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
     return taken
 
 
-def describe_network_error(error: Exception) -> str:
+def describe_network_error(error: Exception, sites: SiteNames) -> str:
     """Return the cause of a failed or lost connection in words, without an error number."""
     if isinstance(error, ssl.SSLError):
-        return _describe_tls_error(error)
+        return _describe_tls_error(error, sites)
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)  # resolver errors are negative
     return str(error) or "timeout"
 
 
-def _describe_tls_error(error: Exception) -> str:
+def _describe_tls_error(error: Exception, sites: SiteNames) -> str:
     """Format an OpenSSL or asyncio error as one line for the log."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"TLS: the peer's certificate was rejected: {error.verify_message}"
+        return f"TLS: {sites.peer}'s certificate was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason:
         return f"TLS: {error.reason.replace('_', ' ').lower()}"
     return f"TLS: {error or type(error).__name__}"

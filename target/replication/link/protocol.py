@@ -30,7 +30,7 @@ from storage_model.protocol.link_frames import (
     answers_frame,
     decode_numbers,
 )
-from storage_model.site_names import PEER_REFUSES
+from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 
 _MAX_REASON_LENGTH = 300
@@ -72,8 +72,11 @@ class LinkProtocol:
     ``peer_identity`` is the identity that the peer must present, or None if no pairs are shared yet.
     """
 
-    def __init__(self, hello: Hello, now: float, peer_identity: str | None = None) -> None:
+    def __init__(
+        self, hello: Hello, now: float, peer_identity: str | None = None, sites: SiteNames | None = None
+    ) -> None:
         self.version = 0
+        self._sites = sites or SiteNames()
         self.has_stretched_pairs = STRETCHED_FEATURE in hello.required
         """Selects the shorter timeouts. A reload can change it."""
         self._hello = hello = replace(hello, peer_identity=peer_identity)
@@ -131,7 +134,7 @@ class LinkProtocol:
         if frame.type is FrameType.REFUSED:
             self._has_failed = True
             reason = bytes(frame.payload[: 4 * _MAX_REASON_LENGTH]).decode(errors="replace")
-            return [LinkFailed(PEER_REFUSES + sanitize_reason(reason))]
+            return [self._refused_by_peer(sanitize_reason(reason))]
         if self._peer is None:
             return self._receive_hello(frame)
         if not self._is_established:
@@ -155,14 +158,15 @@ class LinkProtocol:
         return []
 
     def _check_identity(self, peer: Hello) -> None:
+        name = self._sites.of
         if peer.serial != self._hello.peer_serial:
             raise RemoteProtocolError(
-                f"array {peer.serial} is at the other end, but array {self._hello.peer_serial} is the configured peer",
+                f"{name(peer.serial)} is at the other end, but {name(self._hello.peer_serial)} is the configured peer",
                 0,
             )
         if peer.peer_serial != self._hello.serial:
             raise RemoteProtocolError(
-                f"array {peer.serial} expects array {peer.peer_serial}, this is array {self._hello.serial}",
+                f"{name(peer.serial)} expects {name(peer.peer_serial)}, this is {name(self._hello.serial)}",
                 0,
             )
 
@@ -171,7 +175,7 @@ class LinkProtocol:
         unknown = sorted(set(peer.required) - FEATURES)
         if unknown:
             raise RemoteProtocolError(
-                f"array {peer.serial} requires features that this array does not support: {unknown}", 0
+                f"{self._sites.of(peer.serial)} requires features that this array does not support: {unknown}", 0
             )
 
     def _open(self, peer: Hello) -> LinkOpened | LinkFailed:
@@ -183,8 +187,8 @@ class LinkProtocol:
         for refusing, refused in ((self._hello, peer), (peer, self._hello)):
             if not refusing.accepts(refused):
                 self._has_sent_hello = True  # do not discard it
-                reason = self._fail(_describe_refusal(refusing, refused)).reason
-                return LinkFailed(PEER_REFUSES + reason if refusing is peer else reason, peer)
+                reason = self._fail(_describe_refusal(refusing, refused, self._sites)).reason
+                return self._refused_by_peer(reason, peer) if refusing is peer else LinkFailed(reason, peer)
         self._is_established = True
         self._stream.max_payload_length = MAX_PAYLOAD_LENGTH
         self._stream.can_preallocate = True  # before the handshake, an announced length allocates no memory
@@ -238,8 +242,9 @@ class LinkProtocol:
         limit = self._peer_timeout
         if now >= self._last_received + limit:
             missing = "no HELLO" if self._peer is None else "no ACCEPT"
-            cause = "no data received from the peer" if self._is_established else f"{missing} from the other end"
-            hint = "" if self._is_established else "; if the peer is running, check the MTU of the network"
+            peer = self._sites.peer
+            cause = f"no data received from {peer}" if self._is_established else f"{missing} from the other end"
+            hint = "" if self._is_established else f"; if {peer} is running, check the MTU of the network"
             return [self._fail(f"{cause} for {limit:g} s{hint}")]
         kind, request, length = self._stream.partial_frame()
         requested = self._is_established and request and kind is not FrameType.ANSWER
@@ -259,17 +264,20 @@ class LinkProtocol:
         self.reject(reason)
         return LinkFailed(sanitize_reason(reason))
 
+    def _refused_by_peer(self, reason: str, hello: Hello | None = None) -> LinkFailed:
+        return LinkFailed(f"{self._sites.peer} refuses the link: {reason}", hello)
 
-def _describe_refusal(refusing: Hello, refused: Hello) -> str:
+
+def _describe_refusal(refusing: Hello, refused: Hello, sites: SiteNames) -> str:
     """Return the reason why the sender of ``refusing`` does not accept the identity of the sender of ``refused``."""
-    problem = f"array {refused.serial} is not the one that array {refusing.serial} shares pairs with"
+    problem = f"{sites.of(refused.serial)} is not the one that {sites.of(refusing.serial)} shares pairs with"
     if refused.identity in refusing.retired_peers:
         return f"{problem}: it was replaced. Stop it, or start it with an empty state directory"
     if not refused.is_blank:
         return f"{problem}: it has other pair records. Stop it, or start it with an empty state directory"
     return (
         f"{problem}: its state directory was lost or replaced, or a second array has its serial number. If it was lost,"
-        f" run the resync command that pairctl status shows at array {refusing.serial}"
+        f" run the resync command that pairctl status shows at {sites.of(refusing.serial)}"
     )
 
 

@@ -35,6 +35,7 @@ from storage_model.protocol.hello_frames import (
     pairs_frame,
 )
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
+from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
 from target.replication.link.connection import (
     MAX_INFLIGHT_READS,
@@ -133,6 +134,7 @@ class LinkTransport:
         on_frame: Callable[[Frame], Awaitable[None]],
         get_peer_identity: Callable[[], str | None] = lambda: None,
         *,
+        sites: SiteNames | None = None,
         write_now: Callable[[Frame], bool] = lambda frame: False,
         on_disk_stall: Callable[[int], None] = lambda pair: None,
         is_dispensable: Callable[[int], bool] = lambda pair: False,
@@ -141,6 +143,7 @@ class LinkTransport:
         tls: LinkTls | None = None,
     ) -> None:
         self.hello = hello
+        self.sites = sites or SiteNames()
         self.tls = tls
         self.peer_certificate = b""
         """The certificate that the peer presented in the latest handshake, in DER format; empty without TLS."""
@@ -210,6 +213,10 @@ class LinkTransport:
         return self.is_encrypted or is_loopback(self.connections.get(self._connection, ""))
 
     @property
+    def _peer_name(self) -> str:
+        return self.sites.of(self.hello.peer_serial)
+
+    @property
     def is_dialer(self) -> bool:
         """Whether this array initiates the connection, which it does if it has the lower serial number."""
         return self.hello.serial < self.hello.peer_serial
@@ -236,9 +243,7 @@ class LinkTransport:
         if self._server is not None:
             await start_accepting(self._server)
         else:
-            log.info(
-                "connecting to array %s at %s:%d (the lower serial number connects)", self.hello.peer_serial, *peers[0]
-            )
+            log.info("connecting to %s at %s:%d (the lower serial number connects)", self._peer_name, *peers[0])
             self._dialer = asyncio.create_task(self._dial())
 
     async def bind(self, listen: tuple[str, int]) -> None:
@@ -290,9 +295,10 @@ class LinkTransport:
         host, _ = self._bound_address or self._peer_addresses[0]
         if self.tls is None and host != "localhost" and not is_loopback(host):
             log.warning(
-                "replication link: not authenticated: any client that can reach %s can impersonate the peer; set"
+                "replication link: not authenticated: any client that can reach %s can impersonate %s; set"
                 " remote_copy.certificate_file, private_key_file and ca_file on both arrays",
                 host,
+                self.sites.peer,
             )
 
     def set_offline(self, reason: str) -> None:
@@ -436,11 +442,12 @@ class LinkTransport:
                     short_lived = short_lived + 1 if time.monotonic() - connected_at < LINK_STABLE_SECONDS else 0
                     attempt, failures = max(0, short_lived - 1), 0
             except (OSError, TimeoutError) as error:
-                self.down_reason = _describe_unreachable(peer, error)
+                self.down_reason = (
+                    f"{format_address(peer)} cannot be reached: {describe_network_error(error, self.sites)}"
+                )
                 if not attempt:
-                    log.warning(
-                        "replication link: peer array %s at %s; retrying", self.hello.peer_serial, self.down_reason
-                    )
+                    name = self.sites.peer_site or f"peer {self._peer_name}"
+                    log.warning("replication link: %s at %s; retrying", name, self.down_reason)
             # Add jitter so that many arrays do not reconnect in lockstep after a network failure.
             pause = LINK_RECONNECT_BACKOFF_SECONDS[min(attempt, len(LINK_RECONNECT_BACKOFF_SECONDS) - 1)]
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))  # noqa: S311 - it is no secret
@@ -463,7 +470,7 @@ class LinkTransport:
             async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
                 _, connection = await self._connect(peer, is_probe=True)
         except (OSError, TimeoutError) as error:
-            return _describe_unreachable(peer, error)
+            return f"{format_address(peer)} cannot be reached: {describe_network_error(error, self.sites)}"
         return "" if await asyncio.shield(connection.closed) else connection.close_reason
 
     async def _connect(
@@ -524,7 +531,7 @@ class LinkTransport:
             connection.reject("the expected peer has changed during the handshake; retry")
             return
         if self._connection is not None:
-            self._connection.disconnect("replaced by a new connection from the peer")
+            self._connection.disconnect(f"replaced by a new connection from {self.sites.peer}")
         if self._disconnect_task is not None and not self._disconnect_task.done():
             # Pairs must finish handling the old link's loss first, or they would treat the new link as lost too.
             connection.reject("still handling the loss of the previous connection; retry")
@@ -534,7 +541,7 @@ class LinkTransport:
         self.down_reason = ""
         self._rejections.reasons.clear()
         self.probe.on_link_changed(is_up=True)
-        log.info("link to array %s is up", hello.serial)
+        log.info("link to %s is up", self._peer_name)
         pairs = self._get_pairs()
         if changed := {*connection.hello.pairs} ^ {*pairs}:  # pairs changed during the handshake
             groups = {pair.group for pair in changed}  # the peer blocks a whole group if the HELLO lacks a member
@@ -552,7 +559,7 @@ class LinkTransport:
         if self._connection is connection:
             self._connection, self.down_reason = None, reason
             self.probe.on_link_changed(is_up=False)
-            log.warning("link to array %s is down: %s", self.hello.peer_serial, reason)
+            log.warning("link to %s is down: %s", self._peer_name, reason)
             self._disconnect_task = self._start_handler(self.on_disconnected(reason), connection)
             self.scheduler.set_window(None)  # last, so that the pairs learn of the loss before waiting writes resume
         for pair in unanswered:
@@ -562,7 +569,7 @@ class LinkTransport:
     def on_handshake_failed(self, reason: str) -> None:
         """Log a failed handshake. Repeats of the same reason, and failures over the rate limit, are logged at DEBUG."""
         level = logging.WARNING if self._rejections.should_warn(reason) else logging.DEBUG
-        log.log(level, "link to array %s refused: %s", self.hello.peer_serial, reason)
+        log.log(level, "link to %s refused: %s", self._peer_name, reason)
         self.down_reason = reason
 
     def spawn(
@@ -599,19 +606,11 @@ class LinkTransport:
             connection.reject(str(error))
         # The peer will never get its answer. Drop the link rather than let the pair hang.
         except VolumeError as error:
-            log.error(
-                "request from array %s failed on a local disk: %s; dropping the link", self.hello.peer_serial, error
-            )
+            log.error("request from %s failed on a local disk: %s; dropping the link", self._peer_name, error)
             connection.reject("disk failure while handling a request; see the log of the failing array")
         except Exception:
-            log.exception(
-                "frame from array %s could not be handled: internal error; dropping the link", self.hello.peer_serial
-            )
+            log.exception("frame from %s could not be handled: internal error; dropping the link", self._peer_name)
             connection.reject("internal error while handling a frame; see the log of the failing array")
-
-
-def _describe_unreachable(peer: tuple[str, int], error: Exception) -> str:
-    return f"{format_address(peer)} cannot be reached: {describe_network_error(error)}"
 
 
 def _link_down_error() -> LinkDown:

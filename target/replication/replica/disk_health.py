@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
+from storage_model.site_names import SiteNames
 from storage_model.volume import AtomicVolume, Buffer, CachedVolume, Extent, InTransition, Volume
 from target.runtime.background_tasks import BackgroundTasks
 
@@ -104,6 +105,7 @@ class DiskWatchdog:
     def __init__(
         self,
         name: str,
+        sites: SiteNames,
         volume: Volume,
         may_fail: Callable[[], bool],
         failed: Callable[[DiskStalled], Coroutine[Any, Any, None]],
@@ -114,6 +116,7 @@ class DiskWatchdog:
         self.on_recovered = on_recovered
         """Called when the disk has at last completed all operations that had timed out."""
         self._name = name
+        self._sites = sites
         self._volume = volume
         self._can_fail_over = may_fail
         self._on_stalled = failed
@@ -169,7 +172,11 @@ class DiskWatchdog:
         self._ticks += 1
         if not any(io.deadline_tick < self._ticks for io in self._in_flight) or not self._can_fail_over():
             return
-        log.error("pair %s: local disk I/O is stalled; the pair continues on the peer without this disk", self._name)
+        log.error(
+            "pair %s: local disk I/O is stalled; the pair continues on %s without this disk",
+            self._name,
+            self._sites.peer,
+        )
         error = DiskStalled("disk I/O is stalled")
         abandoned, self._in_flight = self._in_flight, set()
         self._timed_out_count += len(abandoned)

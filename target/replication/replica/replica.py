@@ -118,6 +118,7 @@ class Replica:
         grace_seconds: float,
     ) -> None:
         self.identity = identity
+        self.sites = identity.sites
         self.volume = volume
         self.dirty = dirty
         self.group = group
@@ -125,6 +126,7 @@ class Replica:
         self.hooks = hooks
         self.watched_disk = DiskWatchdog(
             identity.name,
+            identity.sites,
             volume,
             lambda: self.is_failover_ready or self.is_stretched_s_vol,
             self.handle_disk_error,
@@ -254,7 +256,8 @@ class Replica:
         if self.identity.is_quorum and holder != before:
             self.owner.reserve_holder = holder
             cause = "a host won the quorum volume" if holder else "the reservation was released or has expired"
-            log.info("pair %s: owner %s -> %s: %s", self.identity.name, before or "none", holder or "none", cause)
+            old, new = ("none" if each is None else each.describe(self.sites) for each in (before, holder))
+            log.info("pair %s: owner %s -> %s: %s", self.identity.name, old, new, cause)
             self.hooks.on_changed(self)
 
     @property
@@ -522,7 +525,7 @@ class Replica:
     async def save_record_lost(self, evidence: str) -> None:
         """Stop serving the volume if its record is blank, because ``evidence`` shows that the pair was created."""
         if self.record.is_blank and not self.is_rolled_back:
-            log.error("pair %s: %s", self.identity.name, describe_lost_record(evidence, self.identity.peer_serial))
+            log.error("pair %s: %s", self.identity.name, describe_lost_record(evidence, self.identity.peer_name))
             lost = (self.identity.serial,)
             await self._save(
                 lambda record: replace(record, rolled_back=lost) if record.is_blank else record, must_be_durable=False
@@ -548,11 +551,11 @@ class Replica:
         await self._save(change, must_be_durable=False)
         for serial in added:
             log.error(
-                "pair %s: the %s at array %s has lost acknowledged writes; its data is invalid until a resync"
+                "pair %s: the %s at %s has lost acknowledged writes; its data is invalid until a resync"
                 " overwrites it or hosts rewrite the lost blocks",
                 self.identity.name,
                 self.record.committed.role_at(serial).label,
-                serial,
+                self.sites.of(serial),
             )
         return bool(added)
 
@@ -577,7 +580,9 @@ class Replica:
     async def save_repaired(self, serial: str) -> None:
         """Record that hosts have rewritten all blocks that the disk of the array ``serial`` had lost."""
         if serial in self.record.disk_failed:
-            log.info("pair %s: hosts have rewritten all blocks that array %s had lost", self.identity.name, serial)
+            log.info(
+                "pair %s: hosts have rewritten all blocks that %s had lost", self.identity.name, self.sites.of(serial)
+            )
             await self._save(lambda record: without_disk_failed(record, serial), must_be_durable=False)
 
     async def _save(self, change: Callable[[PairRecord], PairRecord], *, must_be_durable: bool = True) -> None:

@@ -15,6 +15,7 @@ from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record,
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection, is_failover_ready, possible_arbiters
 from storage_model.protocol.pair_status import ImageStatus
+from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure, VolumeError
 from target.replication.replica.replica import Replica
 from target.replication.replica.write_gate import WriteGate
@@ -95,6 +96,8 @@ class ReplicaGroup(dict[str, Replica]):
         self._listener = listener
         self._store = store
         self._now = now
+        self.sites = SiteNames()
+        """The names of both sites, which all replicas share."""
         self.tiebreak: Tiebreaker | None = None
         """The tiebreak of a stretched group; None for other groups."""
         self.images: GroupImages | None = None
@@ -116,6 +119,7 @@ class ReplicaGroup(dict[str, Replica]):
 
     def add(self, replica: Replica) -> None:
         """Add ``replica`` to the group, replacing any replica of the same pair."""
+        self.sites = replica.sites
         replicas = {**self, replica.identity.name: replica}
         self.clear()
         self.update((pair, replicas[pair]) for pair in lock_order(replicas))
@@ -308,7 +312,7 @@ class ReplicaGroup(dict[str, Replica]):
                 return {}
             return {pair: fence_record(record, serial) for pair, record in records.items() if is_failover_ready(record)}
 
-        fault = f"self-fencing, because only array {serial} may continue alone; this replica may be stale"
+        fault = f"self-fencing, because only {self.sites.of(serial)} may continue alone; this replica may be stale"
         await self._save_suspension(fenced, dict.fromkeys(self, fault), must_be_durable=True)
 
     async def stop_mirroring(self, faulty: Replica, reason: str) -> None:

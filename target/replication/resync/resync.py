@@ -164,7 +164,7 @@ class Resync:
         except LinkDown:
             return  # the link-loss handler suspends the pair
         if reply.flags != Answer.DONE:
-            await replica.suspend(f"the peer rejected the change to {state.name} ({reply.answer_name})")
+            await replica.suspend(f"{replica.sites.peer} rejected the change to {state.name} ({reply.answer_name})")
 
 
 def _decompress_bitmap(compressed: bytes, size_bytes: int) -> DirtyBitmap:

@@ -41,6 +41,7 @@ from storage_model.pair.timeouts import (
     WITNESS_POLL_INTERVAL_SECONDS,
     WITNESS_POLLS_PER_GENERATION,
 )
+from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
 from target.runtime.background_tasks import BackgroundTasks
 
@@ -48,11 +49,9 @@ log = logging.getLogger("pairvol.witness")
 
 _KEY_IDENTITY_DIGITS = 12
 """The length of each identity in a register's key. A tiebreak of many pairs sends each key three times."""
-_UNTRUSTED_MESSAGE = "witness: %s; it is not used until all stretched pairs are connected"
-_MISMATCH_MESSAGE = "witness: the peer uses a different witness; configure the same endpoints on both arrays"
-_UNVERIFIED_MESSAGE = (
-    "witness: the endpoints have changed; the witness is not used until the peer is connected and uses it too"
-)
+_UNTRUSTED_MESSAGE = "%s; it is not used until all stretched pairs are connected"
+_MISMATCH_MESSAGE = "%s uses a different witness; configure the same endpoints on both arrays"
+_UNVERIFIED_MESSAGE = "the endpoints have changed; the witness is not used until %s is connected and uses it too"
 
 T = TypeVar("T")
 
@@ -250,6 +249,7 @@ class WitnessRegisters:
         store: KeyValueStore,
         generation_store: WitnessGenerationStore,
         identities: tuple[str, str],
+        sites: SiteNames,
         random_name: Callable[[], str],
         sleep: Callable[[float], Awaitable[None]],
         confirm_mirroring: Callable[[], Awaitable[bool]],
@@ -258,6 +258,7 @@ class WitnessRegisters:
         self._generation_store = generation_store
         self._identity, self._peer_identity = identities
         self._generation_key = _generation_key(self._identity)
+        self._sites = sites
         self._random_name = random_name
         self._sleep = sleep
         self._confirm_mirroring = confirm_mirroring
@@ -302,18 +303,18 @@ class WitnessRegisters:
     def unusable_reason(self) -> str:
         """The reason why the witness is unusable, for operators; "" if it is usable or has not been polled yet."""
         if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
-            return f"the witness cannot be used: {self._last_error}"
+            return self._last_error
         if not self._binding.is_verified:
-            return _UNVERIFIED_MESSAGE
+            return _UNVERIFIED_MESSAGE % self._sites.peer
         if self._trust in (WitnessTrust.WITNESS_ROLLED_BACK, WitnessTrust.ARRAY_ROLLED_BACK):
             return _UNTRUSTED_MESSAGE % str(self._trust.value)
-        return _MISMATCH_MESSAGE if self._has_logged_mismatch else ""
+        return _MISMATCH_MESSAGE % self._sites.peer if self._has_logged_mismatch else ""
 
     def set_endpoints(self, endpoints: frozenset[str]) -> None:
         """Record the URLs that the store now uses. A witness with a new URL is unusable until it is verified."""
         self._binding.configure(endpoints)
         if not self._binding.is_verified:
-            log.info("%s", _UNVERIFIED_MESSAGE)
+            log.info(f"witness: {_UNVERIFIED_MESSAGE}", self._sites.peer)
             self._trust, self._failed_polls, self._fast_polls = WitnessTrust.UNKNOWN, 0, WITNESS_FAST_POLLS
             self._is_healthy, self._has_logged_distrust = False, True  # a new witness is expected to be empty
 
@@ -404,7 +405,7 @@ class WitnessRegisters:
         except (StoreUnreachable, VolumeError) as error:
             self._failed_polls, self._last_error = self._failed_polls + 1, str(error)
             if self._failed_polls == WITNESS_MAX_FAILED_POLLS:
-                log.warning("%s; if an array fails now, host I/O may block", self.unusable_reason)
+                log.warning("the witness cannot be used: %s; if an array fails now, host I/O may block", error)
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 self._trust = WitnessTrust.UNKNOWN
         else:
@@ -432,7 +433,7 @@ class WitnessRegisters:
         self._is_same_witness = self._is_peer_enrolled or not is_reported
         is_mismatch = not self._is_same_witness and not self._fast_polls  # the peer may be about to follow
         if is_mismatch and not self._has_logged_mismatch:
-            log.error(_MISMATCH_MESSAGE)
+            log.error(f"witness: {_MISMATCH_MESSAGE}", self._sites.peer)
         self._has_logged_mismatch = is_mismatch
         if self._trust is WitnessTrust.TRUSTED and not self._binding.is_verified:
             await self._binding.verify(_parse_generation(found), self._confirm_with_peer)
@@ -475,7 +476,7 @@ class WitnessRegisters:
             )
         elif self._trust is not WitnessTrust.UNKNOWN and not self._has_logged_distrust:
             self._has_logged_distrust = True
-            log.warning(_UNTRUSTED_MESSAGE, self._trust.value)
+            log.warning(f"witness: {_UNTRUSTED_MESSAGE}", self._trust.value)
 
 
 def _generation_key(identity: str) -> str:

@@ -57,7 +57,7 @@ async def pair_control_in(context: CommandContext) -> TaskOutcome:
     pair = context.lu.pair
     stored = None if context.lu.offline is None else context.lu.offline.status
     status = pair.status() if pair is not None else stored or _unpaired_status(context.lu)
-    names, stale = context.server.get_site_names(), min(len(context.lu.stale_nexuses), 0xFFFF)
+    names, stale = context.server.sites, min(len(context.lu.stale_nexuses), 0xFFFF)
     status = replace(status, stale_lun_sessions=stale, site=names.site, peer_site=names.peer_site)
     return context.data_in(status.encode(), allocation_length)
 

@@ -77,8 +77,8 @@ class CommandServer(Protocol):
         ...
 
     @property
-    def get_site_names(self) -> Callable[[], SiteNames]:
-        """A function that returns the configured names of both sites."""
+    def sites(self) -> SiteNames:
+        """The configured names of both sites."""
         ...
 
     @property

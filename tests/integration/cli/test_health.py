@@ -16,6 +16,7 @@ from scripts.harness.witness import WitnessProcess
 from tests.support.array_process import running_array
 from tests.support.link_certificates import Authority
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.management import manage
 from tests.support.pair_of_arrays import PairOfArrays, write_cdb
 from tests.support.pairctl import pairctl
 
@@ -71,6 +72,24 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
     assert "stopping the only current replica of db" in paris.log
     assert "link to berlin is up" in paris.log and "link to berlin is down" in paris.log
     assert not re.search("array 3009[56]|the peer", paris.log)
+
+
+async def test_names_that_a_reload_sets_appear_in_the_messages_of_the_running_link_and_pairs(tmp_path: Path) -> None:
+    arrays = PairOfArrays(tmp_path, [PairSpec("db")])
+    try:
+        await arrays.start()
+        await arrays.create()
+        name_sites(arrays)
+        await manage(arrays.a.state, "reload")
+        named_from = len(arrays.a.log)
+        await arrays.b.kill()
+        await until_health(arrays.a.port, 1, "paris +no answer since")
+        assert "paris is unreachable" in (await pairctl(arrays.a.port, "delete", "db"))[2]
+    finally:
+        await arrays.stop()
+    log = arrays.a.log[named_from:]
+    assert "link to paris is down" in log and "refused: paris is unreachable" in log
+    assert not re.search("array 3009[56]|the peer", log)
 
 
 async def test_either_site_reports_an_offline_volume_and_an_expiring_certificate(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
+from storage_model.site_names import SiteNames
 from storage_model.standards.iscsi_pdu import DataInPdu
 from target.replication.replica.disk_health import DiskStalled, DiskWatchdog
 from target.runtime import handoff_check, loop_handoff
@@ -130,7 +131,7 @@ def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: 
         async with session(tmp_path / "v") as host:
             volume = host.units[0].volume
             assert isinstance(volume, FileVolume)
-            watchdog = DiskWatchdog("data", volume, lambda: True, fail, watched=True)
+            watchdog = DiskWatchdog("data", SiteNames(), volume, lambda: True, fail, watched=True)
             watchdog.on_recovered = recovered.set
             disk.freeze(host.units[0])
             write = watchdog.write(0, bytes(PAGE))

@@ -7,6 +7,7 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairVerb, Refusal
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
+from storage_model.site_names import SiteNames
 from target.replication.control.first_contact import FirstContact, Hold
 from target.replication.witness.registers import NoWitness
 from tests.support.two_sites.array import sleep
@@ -28,7 +29,8 @@ class Keys(NoWitness):
 async def test_hold_expires_unless_the_witness_knows_a_predecessor() -> None:
     witness = Keys()
     first, rebuilt = (
-        FirstContact(witness, ("30095", "30096"), identity, sleep, lambda: None) for identity in ("old", "new")
+        FirstContact(witness, SiteNames("30095", "", "30096"), identity, sleep, lambda: None)
+        for identity in ("old", "new")
     )
     first.start(knows_peer=False, uses_witness=True)
     holds = [first.hold]
@@ -45,7 +47,7 @@ async def test_hold_expires_unless_the_witness_knows_a_predecessor() -> None:
 
 
 async def test_required_contact_holds_without_a_witness() -> None:
-    contact = FirstContact(NoWitness(), ("30095", "30096"), "new", sleep, lambda: None)
+    contact = FirstContact(NoWitness(), SiteNames("30095", "", "30096"), "new", sleep, lambda: None)
     contact.start(knows_peer=False, uses_witness=False, must_wait=True)
     await wait_until(lambda: contact.hold is not Hold.STARTING, what="the end of the start")
     assert "reject host I/O until array 30096 is reachable" in contact.problem

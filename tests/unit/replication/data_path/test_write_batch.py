@@ -9,6 +9,7 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag, decode_writes
+from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure
 from target.replication.data_path.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, describe_mirror_failure
 from target.replication.link.interface import LinkDown
@@ -171,4 +172,5 @@ async def test_s_vol_rejects_malformed_batch(pair: Pair, length: int, payload: b
 
 
 def test_link_loss_without_message_is_still_a_failure() -> None:
-    assert describe_mirror_failure(LinkDown()) and not describe_mirror_failure(Frame(FrameType.ANSWER))
+    assert describe_mirror_failure(LinkDown(), SiteNames())
+    assert not describe_mirror_failure(Frame(FrameType.ANSWER), SiteNames())

@@ -11,6 +11,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, SLOW_STATE_SAVE_TICKS, STATE_SAVE_TIMEOUT_TICKS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
@@ -58,7 +59,9 @@ class Watched(Stretched):
     def _start_fencing(self, site: Site) -> None:
         watchdog = site.state_dir.watchdog = StateWatchdog()
         probe = partial(watchdog.run, lambda: asyncio.create_task(site.state_dir.probe()))
-        self.fencing[site] = fencing = SelfFencing(watchdog, probe, self.links[site], {"": site.control}, sleep)
+        self.fencing[site] = fencing = SelfFencing(
+            watchdog, probe, self.links[site], {"": site.control}, SiteNames(), sleep
+        )
         site.array.can_save = lambda: fencing.is_state_directory_usable
         self.tasks += map(asyncio.create_task, (fencing.detect_faults(), fencing.recover()))
 

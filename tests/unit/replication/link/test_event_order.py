@@ -8,6 +8,7 @@ import pytest
 from storage_model.options.address import Address
 from storage_model.protocol.hello_frames import Hello, pairs_frame
 from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure
 from target.array.peer import Peer
 from target.configuration.remote_copy import RemoteCopyConfig
@@ -42,7 +43,7 @@ async def peer(store: HeldStore) -> AsyncIterator[Peer]:
     """An array at its first contact with the peer. The test delivers the link's events."""
     config = RemoteCopyConfig(listen=Address("127.0.0.1", 0), peer=Address("127.0.0.1", 1), peer_serial="30095")
     peer = Peer(
-        "30096",
+        SiteNames("30096", "", "30095"),
         config,
         store,
         None,

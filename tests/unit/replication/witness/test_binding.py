@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 
+from storage_model.site_names import SiteNames
 from target.replication.witness.registers import ReplaceableWitness, StoreUnreachable, WitnessRegisters
 from tests.support.witness_stores import GenerationStore, Store
 
@@ -28,7 +29,9 @@ class Site:
 
     def restart(self) -> None:
         self._client = ReplaceableWitness()
-        self.registers = WitnessRegisters(self._client, self._records, self._identities, str, _end_poll, self._confirm)
+        self.registers = WitnessRegisters(
+            self._client, self._records, self._identities, SiteNames(), str, _end_poll, self._confirm
+        )
         self.use(self.url)
 
     def use(self, url: str) -> None:

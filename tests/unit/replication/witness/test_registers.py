@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from storage_model.site_names import SiteNames
 from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
 from tests.support.witness_stores import GenerationStore, Store
 
@@ -24,7 +25,13 @@ class Array:
         self._turn = asyncio.Event()
         self._polled = asyncio.Event()
         self.registers = WitnessRegisters(
-            self.store, self.generations, (self.serial, other), lambda: "register", self._sleep, self._is_connected
+            self.store,
+            self.generations,
+            (self.serial, other),
+            SiteNames(),
+            lambda: "register",
+            self._sleep,
+            self._is_connected,
         )
 
     async def _is_connected(self) -> bool:
