@@ -91,8 +91,8 @@ class SiteLoss:
         stack.push_async_callback(self._close)
         listen = {site: ("127.0.0.1", free_port()) for site in Site}
         for site in Site:
-            config = self._directory / f"stretched-{site.lower()}.toml"
-            config.write_text((EXAMPLES / config.name).read_text().replace(_WITNESS_IN_EXAMPLES, witness.direct_url))
+            example = (EXAMPLES / f"stretched-{site.lower()}.toml").read_text(encoding="utf-8")
+            config = example.replace(_WITNESS_IN_EXAMPLES, witness.direct_url)
             ports, deadline = CopyPorts(listen[site], listen[site.other]), self._timing.start_up_deadline
             options = self._web_ui.array_options(site) if self._web_ui else ()
             self._arrays[site] = demo_array(site, config, self._directory, ports, deadline, *options)

@@ -1,6 +1,7 @@
 """The processes of one site, and the controller's connections to its array and its cluster node."""
 
 import asyncio
+import re
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -45,15 +46,18 @@ def state_directory(directory: Path, site: Site) -> Path:
     return directory / f"state-{site.lower()}"
 
 
-def demo_array(site: Site, config: Path, directory: Path, ports: CopyPorts, deadline: float, *options: str) -> Array:
-    """Return the array of ``site``, not yet started, with its state and log under ``directory``.
+def demo_array(site: Site, config: str, directory: Path, ports: CopyPorts, deadline: float, *options: str) -> Array:
+    """Return the array of ``site``, not yet started, with its configuration file, state and log under ``directory``.
 
-    Its portal stays the same across restarts. ``deadline`` limits each startup, in seconds.
+    ``config`` is the text of an example, whose link addresses are replaced with ``ports``. The portal stays the same
+    across restarts. ``deadline`` limits each startup, in seconds.
     """
-    array = Array(directory, "--config", str(config), *options, name=f"array-{site.serial}")
+    for key, address in (("listen", ports.listen), ("peer", ports.peer)):
+        config = re.sub(rf"^{key} = .*", f'{key} = "{_text(address)}"', config, count=1, flags=re.MULTILINE)
+    (file := directory / f"site-{site.lower()}.toml").write_text(config, encoding="utf-8")
+    array = Array(directory, "--config", str(file), *options, name=f"array-{site.serial}")
     array.arguments += ["--portal", f"127.0.0.1:{free_port()},{_PORTAL_GROUPS[site]}"]
     array.arguments += ["--state-dir", str(state_directory(directory, site))]
-    array.arguments += ["--copy-listen", _text(ports.listen), "--copy-peer", _text(ports.peer)]
     array.ready_seconds = deadline
     return array
 

@@ -86,7 +86,7 @@ class Stage:
             cable.target = listen[site.other]
             self.arrays[site] = demo_array(
                 site,
-                EXAMPLES / f"site-{site.lower()}.toml",
+                (EXAMPLES / f"site-{site.lower()}.toml").read_text(encoding="utf-8"),
                 self.directory,
                 CopyPorts(listen[site], await cable.listen()),
                 self.timing.start_up_deadline,

@@ -208,8 +208,6 @@ def argument_parser(program: str = "pairvol-array") -> argparse.ArgumentParser:
         "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"
     )
     parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated from the serial number)")
-    parser.add_argument("--copy-listen", metavar="HOST:PORT", help="override remote_copy.listen (replication link)")
-    parser.add_argument("--copy-peer", metavar="HOST:PORT", help="override remote_copy.peer (replication link)")
     parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker")
     for key, (metavar, text) in BROKER_KEYS.items():
         parser.add_argument(broker_flag(key), metavar=metavar, help=text)
@@ -306,14 +304,6 @@ def build_configuration(options: argparse.Namespace, drop_ins: Mapping[str, Docu
         config = replace(config, allow_faults=True)
     if (broker := broker_from_arguments(vars(options))) is not None:
         config = replace(config, broker=broker)
-    listen, peer = options.copy_listen, options.copy_peer
-    if config.remote_copy is None and (listen or peer):
-        fix = f"add one to {config.source}" if options.config else "give --config FILE"
-        raise UserError(f"--copy-listen and --copy-peer require a [remote_copy] section; {fix}")
-    if config.remote_copy is not None and listen:
-        config = replace(config, remote_copy=replace(config.remote_copy, listen=parse_address(listen, "--copy-listen")))
-    if config.remote_copy is not None and peer:
-        config = replace(config, remote_copy=replace(config.remote_copy, peer=parse_address(peer, "--copy-peer")))
     return config
 
 

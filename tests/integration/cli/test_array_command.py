@@ -118,7 +118,7 @@ async def test_volume_in_a_sparse_file_keeps_its_data(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("module", "flags"),
     [
-        ("target", "--config --portal --volume --iqn --state-dir --copy-listen --copy-peer --broker --log-level"),
+        ("target", "--config --portal --volume --iqn --state-dir --broker --log-level"),
         ("initiator_shim", "--listen --array --deadline --broker --name --quiet"),
         (
             "initiator_shim.pairctl",
@@ -200,7 +200,6 @@ async def test_signal_stops_the_array_while_an_initiator_is_not_reading(tmp_path
         ("--volume 1MiB --portal a..b:3260", ["--portal", "a..b"]),
         ("--volume 1MiB --portal 192.0.2.1:0", ["192.0.2.1:0"]),
         ("--volume 1MiB --broker http://here", ["--broker", "http://here"]),
-        ("--volume 1MiB --copy-listen 127.0.0.1:0", ["--copy-listen", "remote_copy"]),
         ("--volume 1MiB --log-level loud", ["--log-level", "'loud'"]),
         ("--volume 1MiB --colour", ["--colour"]),
         ("--volume", ["--volume"]),
@@ -405,8 +404,8 @@ def test_volume_option_with_a_configuration_file_is_rejected(site: Site) -> None
 
 
 def test_replication_port_in_use_is_a_user_error(site: Site, taken_port: int) -> None:
-    arguments = [*site.arguments(site.text), "--copy-listen", f"127.0.0.1:{taken_port}"]
-    assert_user_error(arguments, f"127.0.0.1:{taken_port}", "in use")
+    text = re.sub(r"(?m)^listen = .*", f'listen = "127.0.0.1:{taken_port}"', site.text)
+    assert_user_error(site.arguments(text), f"127.0.0.1:{taken_port}", "in use")
 
 
 async def test_state_directory_of_another_serial_is_rejected(site: Site, tmp_path: Path) -> None:
