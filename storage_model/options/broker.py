@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 from storage_model.errors import UserError
 from storage_model.options.address import format_address, is_host
@@ -46,6 +46,11 @@ class Broker:
 
     def __str__(self) -> str:
         return format_address((self.host, self.port))
+
+    @property
+    def url(self) -> str:
+        user = "" if self.user is None else f"{quote(self.user, safe='', errors='replace')}@"
+        return f"{'mqtts' if self.tls else 'mqtt'}://{user}{self}"
 
 
 def parse_broker(url: str, values: Mapping[str, str | None], where: Callable[[str], str] = broker_flag) -> Broker:

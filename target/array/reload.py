@@ -30,7 +30,6 @@ from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, load_secrets, load_witness
 from target.configuration.document import describe_changes
-from target.configuration.drop_ins import Document
 from target.configuration.lun_history import update_history
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import all_portal_groups
@@ -42,6 +41,7 @@ from target.configuration.reload import (
     pair_changes,
     volume_changes,
 )
+from target.configuration.schema import Document
 from target.configuration.secret_digests import changed_secrets
 from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig

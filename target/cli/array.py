@@ -14,12 +14,10 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from storage_model import __version__, checksum
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback
-from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
+from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag
 from storage_model.process.locations import default_state_dir
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
@@ -29,25 +27,13 @@ from target.array.array import Array
 from target.array.fault_control.control import Testbed
 from target.array.reload import Reloader
 from target.cli.parser import OneLineParser
-from target.configuration.access import check_luns, parse_access_option, parse_discovery_option
-from target.configuration.config import (
-    DEFAULT_PORTAL,
-    ArrayConfig,
-    assign_default_files,
-    check_iqn,
-    parse_background_rate,
-    parse_document,
-    parse_toml,
-)
-from target.configuration.document import volume_table
-from target.configuration.drop_ins import Document, merge_drop_ins, name_drop_in
-from target.configuration.login import override_login
+from target.configuration.config import DEFAULT_PORTAL, ArrayConfig, assign_default_files, parse_document, parse_toml
+from target.configuration.drop_ins import label_drop_in_keys, merge_drop_ins
 from target.configuration.lun_history import assign_numbers
-from target.configuration.portals import parse_portal_option, replace_portals
-from target.configuration.table import parse_address
+from target.configuration.monitoring import WebConfig
+from target.configuration.options import apply_options, parse_volume_option
+from target.configuration.schema import Document, parse_address, write_table
 from target.configuration.volume_files import make_paths_absolute
-from target.configuration.volumes import parse_volume_option
-from target.configuration.web import WebConfig, override_web
 from target.management.context import Context
 from target.management.service import ManagementService
 from target.runtime.event_loop import new_event_loop
@@ -280,39 +266,7 @@ def build_configuration(options: argparse.Namespace, drop_ins: Mapping[str, Docu
     """
     if options.config and options.volume:
         raise UserError("--volume: volumes come from the file when --config is given")
-    config = _read_files(options, drop_ins)
-    if options.portal or options.advertise:
-        config = _override_portals(config, options)
-    if options.access:
-        access = tuple(parse_access_option(text, number) for number, text in enumerate(options.access))
-        check_luns(access, {volume.lun for volume in config.volumes})
-        config = replace(config, access=config.access + access)
-    if options.discovery is not None:
-        config = replace(config, discovery=parse_discovery_option(options.discovery))
-    if options.login:
-        config = replace(config, login=override_login(config.login, options.login))
-    if options.iqn:
-        config = replace(config, iqn=check_iqn(options.iqn, "--iqn"))
-    if options.background_rate:
-        rate = parse_background_rate(options.background_rate, "--background-rate")
-        config = replace(config, background_rate=rate)
-    http = options.http, options.http_token_file, options.http_other, options.http_host
-    config = replace(config, web=override_web(config.web, *http))
-    if options.trace:
-        config = replace(config, trace=tuple(options.trace))
-    if options.allow_faults:
-        config = replace(config, allow_faults=True)
-    if (broker := broker_from_arguments(vars(options))) is not None:
-        config = replace(config, broker=broker)
-    return config
-
-
-def _override_portals(config: ArrayConfig, options: argparse.Namespace) -> ArrayConfig:
-    """Apply ``--portal`` and ``--advertise``. Portal groups that they do not name keep the file's settings."""
-    overrides = [parse_portal_option(text) for text in options.portal or ()]
-    base_portals = () if options.volume and overrides else config.portals
-    portals, groups = replace_portals(base_portals, config.portal_groups, overrides, options.advertise or ())
-    return replace(config, portals=portals, portal_groups=groups)
+    return apply_options(_read_files(options, drop_ins), vars(options))
 
 
 def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | None) -> ArrayConfig:
@@ -326,7 +280,7 @@ def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | 
         config = _config_from_options(options, state_dir)
         if not drop_ins:
             return config
-        document["volumes"] = [volume_table(volume) for volume in config.volumes]
+        document["volumes"] = [write_table(volume) for volume in config.volumes]
     elif not (options.config or drop_ins):  # a blank array would report that it is healthy
         raise UserError(
             f"nothing to serve: give --volume SIZE or --config FILE, or set up {state_dir} with pairvol init or"
@@ -340,10 +294,8 @@ def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | 
         history = DropInStore(Path(state_dir)).read_lun_history()
         document["volumes"] = assign_numbers(document.get("volumes", []), history)
     credentials = os.environ.get("CREDENTIALS_DIRECTORY")
-    try:
-        return parse_document(document, source, os.path.abspath(credentials) if credentials else None)
-    except UserError as error:
-        raise UserError(name_drop_in(str(error), source, drop_ins, state_dir or "")) from None
+    labels = label_drop_in_keys(drop_ins, state_dir or "")
+    return parse_document(document, source, os.path.abspath(credentials) if credentials else None, labels)
 
 
 def _read_document(name: str) -> Document:
@@ -370,8 +322,7 @@ def _config_from_options(options: argparse.Namespace, state_dir: str | None) -> 
         if volume.name in names:
             raise UserError(f"--volume: name={volume.name} is used twice")
         names.add(volume.name)
-    portals = (parse_address(DEFAULT_PORTAL, "--portal"),)
-    return assign_default_files(ArrayConfig(state_dir=state_dir, portals=portals, volumes=volumes))
+    return assign_default_files(ArrayConfig(state_dir=state_dir, volumes=volumes))
 
 
 @dataclass

@@ -1,33 +1,48 @@
-"""The array's configuration as a frozen dataclass, and the parser of the TOML configuration file.
+"""The ``[array]`` section, the array's whole configuration, and the parser of the TOML configuration file.
 
-Every error is a one-line UserError that names the file, the key and the value.
+``schema.py`` explains how a key is declared. Every error is a one-line UserError that names the file, the key and the
+value.
 """
 
 import re
 import tomllib
+from collections.abc import Mapping
 from hashlib import sha256
-from typing import Any
+from typing import Annotated, Any
 
-from msgspec import Struct
-from msgspec.structs import replace
+from msgspec import Meta, field
+from msgspec.structs import asdict, replace
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address
-from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, Broker, parse_broker
-from storage_model.options.sizes import parse_copy_rate, parse_size
+from storage_model.options.address import Address, split_address
+from storage_model.options.broker import Broker
+from storage_model.options.sizes import format_exact_size, parse_size
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
-from target.configuration.access import NO_AUTH, AccessConfig, check_luns, parse_access, parse_discovery
-from target.configuration.drop_ins import Document
-from target.configuration.login import LoginValues, parse_login
-from target.configuration.pairs import PairConfig, parse_pairs
-from target.configuration.portals import PortalGroupConfig, all_portal_groups, parse_portal_groups
-from target.configuration.remote_copy import SERIAL_PATTERN, RemoteCopyConfig, parse_remote_copy
-from target.configuration.table import ConfigTable as _Table
-from target.configuration.table import parse_address
-from target.configuration.volumes import VolumeConfig, check_name, parse_volumes
-from target.configuration.web import WebConfig, parse_web
-from target.configuration.witness import WitnessConfig, parse_witness
+from target.configuration.access import MAX_RULES, NO_AUTH, AccessConfig, ChapConfig, check_luns
+from target.configuration.login import LoginConfig
+from target.configuration.monitoring import EventsConfig, WebConfig
+from target.configuration.pairs import PairConfig, check_pairs
+from target.configuration.portals import MAX_PORTAL_GROUPS, PortalGroupConfig, all_portal_groups, check_portal_groups
+from target.configuration.remote_copy import SERIAL_PATTERN, RemoteCopyConfig
+from target.configuration.schema import (
+    ADDRESSES,
+    COPY_RATE,
+    NOT_A_KEY,
+    RELOADABLE,
+    Converted,
+    Document,
+    Key,
+    OptionalPath,
+    Origin,
+    Table,
+    check_unique,
+    list_keys,
+    read_keys,
+    write_table,
+)
+from target.configuration.volumes import MAX_VOLUMES, NAME, VolumeConfig
+from target.configuration.witness import WitnessConfig
 
 _PREFIX = re.compile(r"\$(CREDENTIALS_DIRECTORY|\{CREDENTIALS_DIRECTORY\})/")
 
@@ -37,67 +52,85 @@ MINIMUM_BACKGROUND_RATE = 1 << 20
 _IQN = re.compile(r"iqn\.\d{4}-\d{2}\.[a-z0-9.-]+(:[A-Za-z0-9.:_-]+)?|eui\.[0-9A-Fa-f]{16}|naa\.[0-9A-Fa-f]{16,32}")
 
 
-def expand_credentials(value: Any, directory: str | None, source: str, key: str = "") -> Any:
-    """Return parsed TOML in which ``directory`` replaces a leading ``$CREDENTIALS_DIRECTORY`` in ``*_file`` keys.
+def check_iqn(text: str, where: str) -> str:
+    """Return ``text`` if it is a valid iSCSI name (RFC 7143 §4.2.7); otherwise raise UserError."""
+    if not _IQN.fullmatch(text) or len(text) > 223:
+        raise UserError(f"{where}: {text!r} is not an iSCSI name (such as iqn.2026-11.org.example:a, in lower case)")
+    return text
 
-    Raises UserError if a key uses the variable and ``directory`` is None.
+
+def _parse_background_rate(text: str, where: str) -> int:
+    """Parse the write rate of SANITIZE and FORMAT UNIT, in bytes per second. Raises UserError.
+
+    The minimum is 1 MiB/s, because a slower operation would take too long and appear to make no progress.
     """
-    if isinstance(value, dict):
-        prefix = f"{key}." if key else ""
-        return {name: expand_credentials(item, directory, source, prefix + name) for name, item in value.items()}
-    if isinstance(value, list):
-        return [expand_credentials(item, directory, source, key) for item in value]
-    if not (isinstance(value, str) and key.endswith("_file") and (match := _PREFIX.match(value))):
-        return value
-    if directory is None:
-        raise UserError(
-            f"{source}: {key} = {value!r}: CREDENTIALS_DIRECTORY is not set",
-            fix="add LoadCredential= to the systemd unit, or set the variable to the directory that holds the file",
-        )
-    return f"{directory}/{value[match.end() :]}"
+    rate = parse_size(text, where)
+    if rate < MINIMUM_BACKGROUND_RATE:
+        raise UserError(f"{where}: {text} per second is too slow (at least 1MiB)")
+    return rate
 
 
-class ArrayConfig(Struct, frozen=True, kw_only=True):
-    """The configuration of one array.
+class ArraySection(Table, frozen=True, kw_only=True):
+    """The keys of ``[array]``. ``iqn`` and ``serial`` are empty if not configured; the array then chooses them."""
 
-    ``iqn`` and ``serial`` are empty if not configured; ``Array.start`` then chooses defaults. ``source`` is the path of
-    the configuration file, used in error messages and to resolve relative paths.
-    """
-
-    iqn: str = ""
-    serial: str = ""
-    state_dir: str | None = None
-    portals: tuple[Address, ...] = ()
-    volumes: tuple[VolumeConfig, ...] = ()
-    remote_copy: RemoteCopyConfig | None = None
-    pairs: tuple[PairConfig, ...] = ()
-    broker: Broker | None = None
-    source: str = "command line"
-    access: tuple[AccessConfig, ...] = ()
-    """The access rules; the first match applies. If there are none, every initiator may log in and use every LUN."""
-    discovery: AccessConfig = NO_AUTH
-    """The CHAP accounts for discovery sessions. The other fields of this rule are unused."""
-    portal_groups: tuple[PortalGroupConfig, ...] = ()
-    """The explicitly configured portal groups. Group 1 may have settings here, but its addresses are in ``portals``."""
-    background_rate: int = DEFAULT_BACKGROUND_RATE
-    """The write rate limit of SANITIZE and FORMAT UNIT in bytes per second, shared by all volumes."""
-    witness: WitnessConfig | None = None
-    """The witness that decides which array takes over the stretched pairs after a link loss."""
-    copy_rate: int = 0
-    """The rate limit of initial copies and resyncs in bytes per second, or 0 for no limit.
-
-    It is shared by all copies that this array drives for pairs without a ``copy_rate`` of their own.
-    """
+    site: Annotated[str, NAME, RELOADABLE] = ""
+    """The name of this array's site, for messages and commands."""
+    iqn: Annotated[str, Converted(check_iqn)] = ""
+    """The iSCSI target name. Default: generated."""
+    serial: Annotated[str, Meta(pattern=SERIAL_PATTERN, description="five to twelve digits")] = ""
+    """5 to 12 digits, unique among the arrays that your hosts reach. `[remote_copy]` needs `serial`, or an `iqn` to
+    derive it from. Default: generated."""
+    state_dir: OptionalPath = None
+    """The directory for metadata and for volume files with relative paths. Pairs and APTPL need it."""
+    portals: Annotated[tuple[Address, ...], ADDRESSES, RELOADABLE] = (split_address(DEFAULT_PORTAL),)
+    """The listening addresses of portal group 1. Port 0 selects a free port."""
+    copy_rate: Annotated[int, COPY_RATE, RELOADABLE] = 0
+    """The size per second of all [copies](replication.md#copy-rate) together; at least 64 KiB."""
+    background_rate: Annotated[int, Converted(_parse_background_rate, format_exact_size)] = DEFAULT_BACKGROUND_RATE
+    """The size per second that SANITIZE and FORMAT UNIT write on all volumes together; at least 1 MiB."""
     allow_faults: bool = False
-    """Whether an initiator with write access to a volume may inject faults into it with ``pairctl fault``."""
-    web: WebConfig | None = None
-    """The settings of the web UI and the metrics endpoint, or None if they are disabled."""
-    trace: tuple[str, ...] = ()
+    """Whether administrators may [inject faults](faults.md#set-faults) with `pairctl fault`. For tests only."""
+
+
+class ArrayConfig(ArraySection, frozen=True, kw_only=True):
+    """The configuration of one array: the keys of ``[array]``, and the other sections.
+
+    ``reload.py`` has further checks for the ``RELOADABLE`` sections.
+    """
+
+    portal_groups: Annotated[tuple[PortalGroupConfig, ...], Meta(max_length=MAX_PORTAL_GROUPS), RELOADABLE] = ()
+    """The explicitly configured portal groups. Group 1 may have settings here, but its addresses are in ``portals``."""
+    remote_copy: Annotated[RemoteCopyConfig | None, RELOADABLE] = None
+    witness: Annotated[WitnessConfig | None, RELOADABLE] = None
+    volumes: Annotated[tuple[VolumeConfig, ...], Meta(max_length=MAX_VOLUMES), RELOADABLE] = ()
+    pairs: Annotated[tuple[PairConfig, ...], RELOADABLE] = ()
+    access: Annotated[tuple[AccessConfig, ...], Meta(max_length=MAX_RULES, title="access rules"), RELOADABLE] = ()
+    """The access rules; the first match applies. If there are none, every initiator may log in and use every LUN."""
+    discovery: Annotated[ChapConfig, RELOADABLE] = NO_AUTH
+    login_section: LoginConfig = field(name="login", default=LoginConfig())
+    events: EventsConfig = EventsConfig()
+    http: WebConfig = WebConfig()
+    trace: Annotated[tuple[str, ...], NOT_A_KEY] = ()
     """The ``--trace`` destinations: ``cdb`` logs each SCSI command; any other value is the path of a pcapng file."""
-    site: str = ""
-    """The name of this array's site, or "" if it has none."""
-    login: LoginValues = ()
-    """The values that replace the target's defaults in the login negotiation of normal sessions."""
+
+    @property
+    def source(self) -> str:
+        """The path of the configuration file, for error messages and relative paths."""
+        return self.origin.source
+
+    @property
+    def login(self) -> tuple[tuple[str, str], ...]:
+        """The configured login keys, with their values as login text."""
+        return tuple((key, str(value)) for key, value in write_table(self.login_section).items())
+
+    @property
+    def broker(self) -> Broker | None:
+        return self.events.make_broker()
+
+    @property
+    def web(self) -> WebConfig | None:
+        """The settings of the web UI and the metrics endpoint, or None if they are disabled."""
+        return None if self.http.listen is None else self.http
 
     @property
     def site_name(self) -> str:
@@ -123,16 +156,36 @@ class ArrayConfig(Struct, frozen=True, kw_only=True):
     def find_pair(self, volume: VolumeConfig) -> PairConfig | None:
         return next((pair for pair in self.pairs if pair.volume == volume.name), None)
 
+    def check(self) -> None:
+        check_unique(self.volumes, "name", "lun", "ldev", "file")
+        if not self.volumes and self.state_dir is None:
+            raise UserError(f"{self.source}: no [[volumes]]: an array without a state_dir serves at least one volume")
+        check_pairs(self.pairs, self.volumes)
+        check_luns(self.access, {volume.lun for volume in self.volumes})
+        check_portal_groups(self.portal_groups, self.portals)
+        if not all_portal_groups(self.portals, self.portal_groups):
+            raise UserError(f"{self.origin.label('portals')} = [] must name at least one address")
+        if self.remote_copy is not None:
+            if not self.serial:
+                fix = "set it to the value of peer_serial on the peer"
+                raise UserError(f"{self.origin.label('serial')} is missing", fix=fix)
+            self.remote_copy.check_peer_is_not(self.serial)
+        elif self.pairs:
+            raise UserError(f"{self.source}: pairs need a [remote_copy] section with the address of the peer")
+        highest = max((group.tag for group in self.portal_groups), default=0)
+        if self.pairs and highest >= SECOND_ARRAY_PORT_OFFSET:
+            raise UserError(
+                f"{self.source}: portal_groups.tag = {highest} must be below {SECOND_ARRAY_PORT_OFFSET} on an array"
+                " with pairs, because the tag is also the SCSI target port number, and persistent reservations use the"
+                " higher port numbers for the peer's ports",
+                fix="choose a lower tag",
+            )
 
-def parse_background_rate(text: str, where: str) -> int:
-    """Parse the write rate of SANITIZE and FORMAT UNIT, in bytes per second. Raises UserError.
 
-    The minimum is 1 MiB/s, because a slower operation would take too long and appear to make no progress.
-    """
-    rate = parse_size(text, where)
-    if rate < MINIMUM_BACKGROUND_RATE:
-        raise UserError(f"{where}: {text} per second is too slow (at least 1MiB)")
-    return rate
+def list_sections() -> dict[str, Key]:
+    """Return the top-level keys of a configuration file, by name."""
+    others = {name: key for name, key in list_keys(ArrayConfig).items() if key.section is not None}
+    return {"array": Key("array", "array", ArraySection), **others}
 
 
 def assign_default_files(config: ArrayConfig) -> ArrayConfig:
@@ -153,13 +206,6 @@ def serial_from_iqn(iqn: str) -> str:
     return str(10_000 + int.from_bytes(sha256(iqn.encode()).digest()[:4], "big") % 90_000)
 
 
-def check_iqn(text: str, where: str) -> str:
-    """Return ``text`` if it is a valid iSCSI name (RFC 7143 §4.2.7); otherwise raise UserError."""
-    if not _IQN.fullmatch(text) or len(text) > 223:
-        raise UserError(f"{where}: {text!r} is not an iSCSI name (such as iqn.2026-11.org.example:a, in lower case)")
-    return text
-
-
 def parse_config(text: str, source: str, credentials_directory: str | None = None) -> ArrayConfig:
     """Parse and validate the TOML ``text`` of a configuration file. Raises UserError.
 
@@ -177,101 +223,37 @@ def parse_toml(text: str, source: str) -> Document:
         raise UserError(f"{source}: not TOML: {error}") from None
 
 
-def parse_document(document: Document, source: str, credentials_directory: str | None = None) -> ArrayConfig:
-    """Validate a configuration file that is already parsed, like :func:`parse_config`. Raises UserError."""
-    top = _Table(source, "", expand_credentials(document, credentials_directory, source))
-    config = _parse_array(_Table(source, "array", top.take("array", dict, required=True)), source)
-    volumes = parse_volumes(source, top.take("volumes", list, []))
-    if not volumes and config.state_dir is None:
-        raise UserError(f"{source}: no [[volumes]]: an array without a state_dir serves at least one volume")
-    remote_copy = None
-    if (link := top.take("remote_copy", dict)) is not None:
-        if config.iqn and not config.serial:
-            config = replace(config, serial=serial_from_iqn(config.iqn))
-        remote_copy = parse_remote_copy(source, link, config.serial)
-    pairs = parse_pairs(source, top.take("pairs", list, []), {volume.name: volume for volume in volumes})
-    witness = top.take("witness", dict)
-    broker = _parse_events(_Table(source, "events", top.take("events", dict, {})))
-    web = parse_web(source, top.take("http", dict, {}))
-    access = parse_access(source, top.take("access", list, []))
-    check_luns(access, {volume.lun for volume in volumes})
-    discovery = parse_discovery(source, top.take("discovery", dict, {}))
-    login = parse_login(source, top.take("login", dict, {}))
-    groups = parse_portal_groups(source, top.take("portal_groups", list, []), config.portals)
-    if not all_portal_groups(config.portals, groups):
-        raise UserError(f"{source}: array.portals = [] must name at least one address")
-    top.reject_unknown_keys()
-    if remote_copy is not None and not config.serial:
-        raise UserError(f"{source}: array.serial is missing", fix="set it to the value of peer_serial on the peer")
-    if pairs and remote_copy is None:
-        raise UserError(f"{source}: pairs need a [remote_copy] section with the address of the peer")
-    highest = max((group.tag for group in groups), default=0)
-    if pairs and highest >= SECOND_ARRAY_PORT_OFFSET:
-        raise UserError(
-            f"{source}: portal_groups.tag = {highest} must be below {SECOND_ARRAY_PORT_OFFSET} on an array with pairs,"
-            " because the tag is also the SCSI target port number, and persistent reservations use the higher port"
-            " numbers for the peer's ports",
-            fix="choose a lower tag",
-        )
-    config = replace(
-        config,
-        volumes=volumes,
-        remote_copy=remote_copy,
-        pairs=pairs,
-        broker=broker,
-        web=web,
-        access=access,
-        discovery=discovery,
-        login=login,
-        portal_groups=groups,
-        witness=None if witness is None else parse_witness(source, witness),
-    )
+def parse_document(
+    document: Document, source: str, credentials_directory: str | None = None, labels: Mapping[str, str] | None = None
+) -> ArrayConfig:
+    """Validate a configuration file that is already parsed, like :func:`parse_config`. Raises UserError.
+
+    ``labels`` are the ``Origin.labels`` of the keys that come from other files.
+    """
+    origin = Origin(source, labels=labels or {})
+    sections = read_keys(list_sections(), _expand_credentials(document, credentials_directory, origin), origin)
+    config = ArrayConfig(**asdict(sections.pop("array")), **sections)
+    if config.remote_copy is not None and config.iqn and not config.serial:
+        config = replace(config, serial=serial_from_iqn(config.iqn))
+    config.check()
     return assign_default_files(config)
 
 
-def _parse_array(array: _Table, source: str) -> ArrayConfig:
-    """Parse the ``[array]`` section."""
-    iqn = array.take("iqn", str)
-    if iqn is not None:
-        check_iqn(iqn, array.key_location("iqn"))
-    serial = array.take("serial", str)
-    if serial is not None and not SERIAL_PATTERN.fullmatch(serial):
-        raise UserError(f"{array.key_location('serial')} = {serial!r} must be five to twelve digits")
-    portals = tuple(
-        parse_address(str(text), array.key_location("portals"))
-        for text in array.take("portals", list, [DEFAULT_PORTAL])
-    )
-    state_dir = array.take("state_dir", str)
-    if state_dir is not None:
-        state_dir = array.resolve_path(state_dir)  # not relative to the working directory, which may change
-    rate = array.take("background_rate", str)
-    background_rate = DEFAULT_BACKGROUND_RATE
-    if rate is not None:
-        background_rate = parse_background_rate(rate, array.key_location("background_rate"))
-    copy_rate = parse_copy_rate(array.take("copy_rate", str, "unlimited"), array.key_location("copy_rate"))
-    allow_faults = array.take("allow_faults", bool, False)
-    site = array.take("site", str)
-    array.reject_unknown_keys()
-    return ArrayConfig(
-        iqn=iqn or "",
-        serial=serial or "",
-        state_dir=state_dir,
-        portals=portals,
-        source=source,
-        background_rate=background_rate,
-        copy_rate=copy_rate,
-        allow_faults=allow_faults,
-        site="" if site is None else check_name(site, array.key_location("site")),
-    )
+def _expand_credentials(value: Any, directory: str | None, origin: Origin, key: str = "") -> Any:
+    """Return parsed TOML in which ``directory`` replaces a leading ``$CREDENTIALS_DIRECTORY`` in ``*_file`` keys.
 
-
-def _parse_events(events: _Table) -> Broker | None:
-    url = events.take("broker", str)
-    values = {key: events.take(key, str) for key in (*BROKER_KEYS, FORBIDDEN_KEY)}
-    events.reject_unknown_keys()
-    for key, value in values.items():
-        if value is not None and url is None:
-            raise UserError(f"{events.key_location(key)} requires events.broker")
-        if value is not None and key.endswith("_file"):
-            values[key] = events.resolve_path(value)
-    return None if url is None else parse_broker(url, values, events.key_location)
+    Raises UserError if a key uses the variable and ``directory`` is None.
+    """
+    if isinstance(value, dict):
+        prefix = f"{key}." if key else ""
+        return {name: _expand_credentials(item, directory, origin, prefix + name) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_expand_credentials(item, directory, origin, key) for item in value]
+    if not (isinstance(value, str) and key.endswith("_file") and (match := _PREFIX.match(value))):
+        return value
+    if directory is None:
+        raise UserError(
+            f"{origin.label(key)} = {value!r}: CREDENTIALS_DIRECTORY is not set",
+            fix="add LoadCredential= to the systemd unit, or set the variable to the directory that holds the file",
+        )
+    return f"{directory}/{value[match.end() :]}"

@@ -14,12 +14,12 @@ from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
 from storage_model.process.secret_files import check_private_key, read_secret
-from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig
+from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig
 from target.configuration.config import ArrayConfig
+from target.configuration.monitoring import WebConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.secret_digests import digest_secrets
 from target.configuration.volumes import VolumeConfig
-from target.configuration.web import WebConfig
 from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
@@ -32,7 +32,7 @@ access_log = logging.getLogger("pairvol.iscsi")
 
 
 def load_access_rules(
-    configs: Sequence[AccessConfig], discovery: AccessConfig = NO_AUTH, volumes: Iterable[VolumeConfig] = ()
+    configs: Sequence[AccessConfig], discovery: ChapConfig = NO_AUTH, volumes: Iterable[VolumeConfig] = ()
 ) -> tuple[tuple[AccessRule, ...], AccessRule]:
     """Read the CHAP secrets, and return the rules for normal sessions and the rule for discovery sessions.
 
@@ -42,19 +42,14 @@ def load_access_rules(
     luns = {volume.name: volume.lun for volume in volumes}
     for config in configs:
         _warn_about_rule(config, luns)
-    configs = (*configs, discovery)
     rules = tuple(
-        AccessRule(
-            config.initiator,
-            config.addresses,
-            None if config is discovery else _build_lun_mask(config, luns),
-            _load_account(config.chap),
-            _load_account(config.mutual),
-        )
+        AccessRule(config.initiator, config.addresses, _build_lun_mask(config, luns), *_load_accounts(config))
         for config in configs
     )
-    _check_secrets_differ(configs, rules)
-    return rules[:-1], rules[-1]
+    chap, mutual = _load_accounts(discovery)
+    discovery_rule = AccessRule(chap=chap, mutual=mutual)
+    _check_secrets_differ((*configs, discovery), (*rules, discovery_rule))
+    return rules, discovery_rule
 
 
 def _build_lun_mask(config: AccessConfig, luns: Mapping[str, int]) -> LunMask:
@@ -69,43 +64,44 @@ def _warn_about_rule(config: AccessConfig, luns: Mapping[str, int]) -> None:
         access_log.warning(
             "%s: admin = true without CHAP or addresses: any client that logs in as %s can overwrite volumes;"
             " set chap_user and chap_secret_file",
-            config.where,
+            config.origin,
             config.initiator,
         )
     for name in sorted(set(config.volumes or ()).difference(luns)):
         guess = did_you_mean(name, luns)
-        access_log.info("%s: volume %s is not configured, so the rule does not export it%s", config.where, name, guess)
+        access_log.info("%s: volume %s is not configured, so the rule does not export it%s", config.origin, name, guess)
 
 
-def _load_account(config: AccountConfig | None) -> ChapAccount | None:
-    return None if config is None else ChapAccount(config.user, read_secret(config.secret))
+def _load_accounts(config: ChapConfig) -> tuple[ChapAccount | None, ChapAccount | None]:
+    chap, mutual = (each and ChapAccount(each.user, read_secret(each.secret)) for each in (config.chap, config.mutual))
+    return chap, mutual
 
 
-def _check_secrets_differ(configs: Sequence[AccessConfig], rules: Sequence[AccessRule]) -> None:
+def _check_secrets_differ(configs: Sequence[ChapConfig], rules: Sequence[AccessRule]) -> None:
     """Raise UserError if a CHAP secret is also a mutual CHAP secret, which allows reflection (RFC 7143 §9.2.1)."""
-    initiators = {rule.chap.secret: config.where for rule, config in zip(rules, configs, strict=True) if rule.chap}
+    initiators = {rule.chap.secret: config.origin for rule, config in zip(rules, configs, strict=True) if rule.chap}
     for rule, config in zip(rules, configs, strict=True):
         if rule.mutual is not None and rule.mutual.secret in initiators:
             other = initiators[rule.mutual.secret]
-            raise UserError(f"{config.where}: the mutual secret is also the CHAP secret of {other}: they must differ")
+            raise UserError(f"{config.origin}: the mutual secret is also the CHAP secret of {other}: they must differ")
 
 
 def load_link_tls(link: RemoteCopyConfig) -> LinkTls | None:
     """Read the TLS files of the replication link, or return None if it has none. Raises UserError."""
     if (config := link.tls) is None:
         return None
-    check_private_key(config.private_key_file, config.where + "private_key_file")
+    check_private_key(config.private_key_file, link.origin.label("private_key_file"))
     for key, file in (("certificate_file", config.certificate_file), ("ca_file", config.ca_file)):
         try:
             Path(file).read_bytes()
         except OSError as error:
-            raise UserError(f"{config.where}{key}: {file}: {error.strerror}") from None
+            raise UserError(f"{link.origin.label(key)}: {file}: {error.strerror}") from None
     try:
         return LinkTls.from_files(config.certificate_file, config.private_key_file, config.ca_file)
     except (ssl.SSLError, ValueError) as error:
         files = f"{config.certificate_file}, {config.private_key_file}, {config.ca_file}"
         reason = getattr(error, "reason", None) or error
-        raise UserError(f"{config.where}certificate_file, private_key_file, ca_file: {files}: {reason}") from None
+        raise UserError(f"{link.origin.label(*config._fields)}: {files}: {reason}") from None
 
 
 log = logging.getLogger("pairvol.witness")
@@ -145,14 +141,14 @@ def load_witness_credentials(config: WitnessConfig) -> tuple[ssl.SSLContext | No
 
 def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
     if config.private_key_file is not None:
-        check_private_key(config.private_key_file, config.where + "private_key_file")
+        check_private_key(config.private_key_file, config.origin.label("private_key_file"))
     try:
         context = ssl.create_default_context(cafile=config.ca_file)
         if config.certificate_file is not None:
             context.load_cert_chain(config.certificate_file, config.private_key_file, password="")
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
-        raise UserError(f"{config.where}ca_file, certificate_file, private_key_file: {reason}") from None
+        raise UserError(f"{config.origin.label('ca_file', 'certificate_file', 'private_key_file')}: {reason}") from None
     return context
 
 

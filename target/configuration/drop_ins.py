@@ -9,16 +9,13 @@ The merged document goes through the same parser as a single file. Drop-ins appl
 - ``[[access]]`` rules of drop-ins precede the hand-written rules, because they name single initiators.
 """
 
-import re
 from collections.abc import Mapping
 from pathlib import PurePath
-from typing import Any, TypeAlias
+from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import parse_size
-
-Document: TypeAlias = dict[str, Any]
-"""A parsed TOML file."""
+from target.configuration.schema import Document
 
 _IDENTIFYING_KEYS = {"volumes": "name", "pairs": "name", "portal_groups": "tag"}
 _BACKING_STORE_KEYS = frozenset({"file", "memory", "nbd", "rbd", "ceph_conf", "ceph_user"})
@@ -48,13 +45,15 @@ def merge_drop_ins(base: Document, drop_ins: Mapping[str, Document], state_dir: 
     return merged
 
 
-def name_drop_in(message: str, source: str, drop_ins: Mapping[str, Document], state_dir: str) -> str:
-    """In the parser's ``message`` about ``SOURCE: TABLE.KEY``, replace the source with the drop-in that sets it."""
-    if found := re.match(rf"{re.escape(source)}: (\w+)\.([\w-]+)", message):
-        for name in sorted(drop_ins, reverse=True):
-            if isinstance(table := drop_ins[name].get(found[1]), dict) and found[2] in table:
-                return f"{state_dir}/config.d/{name}.toml{message.removeprefix(source)}"
-    return message
+def label_drop_in_keys(drop_ins: Mapping[str, Document], state_dir: str) -> dict[str, str]:
+    """Return the ``Origin.labels`` with which an error about a key of a table names the last drop-in that sets it."""
+    return {
+        f"{section}.{key}": f"{state_dir}/config.d/{name}.toml: {section}.{key}"
+        for name in sorted(drop_ins)
+        for section, table in drop_ins[name].items()
+        if isinstance(table, dict)
+        for key in table
+    }
 
 
 def _merge_entries(entries: list[Document], changes: list[Document], key: str) -> list[Document]:

@@ -1,66 +1,49 @@
-"""Parsing of ``[login]`` and ``--login``, which set the target's values in the login negotiation (RFC 7143 §13)."""
+"""The ``[login]`` section, which sets the target's values in the login negotiation (RFC 7143 §13)."""
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Annotated
 
-from storage_model.errors import UserError, did_you_mean
+from msgspec import Meta, field
+
+from storage_model.errors import UserError
 from storage_model.standards.iscsi_text import NO, NONE, YES
-from target.configuration.table import ConfigTable
+from target.configuration.schema import Table, one_of
 
-LoginValues = tuple[tuple[str, str], ...]
-"""The configured keys with their values as login text, sorted by key."""
-
-_DIGESTS = ("CRC32C", NONE)
-_CHOICES: Mapping[str, range | tuple[str, ...]] = {
-    "HeaderDigest": _DIGESTS,
-    "DataDigest": _DIGESTS,
-    "InitialR2T": (YES, NO),
-    "ImmediateData": (YES, NO),
-    "MaxBurstLength": range(512, 1 << 24),
-    # These three end below the RFC's maximum, because they determine how much memory a connection can use.
-    "FirstBurstLength": range(512, (256 << 10) + 1),
-    "MaxRecvDataSegmentLength": range(512, (256 << 10) + 1),
-    "MaxOutstandingR2T": range(1, 65),
-    "DefaultTime2Wait": range(3601),
-}
+_Digest = Annotated[str | None, one_of({"CRC32C": "CRC32C", NONE: NONE})]
+_YesOrNo = Annotated[str | None, one_of({YES: YES, NO: NO})]
+# This length and MaxOutstandingR2T end below the RFC's maximum, because they determine a connection's memory use.
+_BufferLength = Annotated[int | None, Meta(ge=512, le=256 << 10)]
 
 
-def parse_login(source: str, values: Any) -> LoginValues:
-    """Parse the ``[login]`` table of the file ``source``. Raises UserError."""
-    table = ConfigTable(source, "login", values)
-    taken = {key: table.take(key, int if isinstance(choices, range) else str) for key, choices in _CHOICES.items()}
-    table.reject_unknown_keys()
-    given = {key: str(value) for key, value in taken.items() if value is not None}
-    checked = {key: _check_value(key, value, f"{table.key_location(key)} = {value}") for key, value in given.items()}
-    return _check_bursts(checked, f"{source}: [login]")
+class LoginConfig(Table, frozen=True, kw_only=True, rename="pascal"):
+    """The values that replace the target's defaults for normal sessions. The keys are spelled as in RFC 7143."""
 
+    data_digest: _Digest = None
+    """`"CRC32C"` or `"None"`. An initiator that does not accept the value cannot log in.
+    Default: the initiator's choice."""
+    default_time2_wait: Annotated[int | None, Meta(ge=0, le=3600)] = None
+    """The seconds that an initiator should wait before it reconnects, 0 to 3600. The higher value applies.
+    Default: 0."""
+    first_burst_length: _BufferLength = None
+    """The bytes of unsolicited data per command, 512 to 262144. The array lowers it if it has many connections.
+    Default: 262144."""
+    header_digest: _Digest = None
+    """Like `DataDigest`, for the headers of PDUs. Default: the initiator's choice."""
+    immediate_data: _YesOrNo = None
+    """`"No"` forbids data in the SCSI Command PDU, and `"Yes"` allows it. Default: Yes."""
+    initial_r2t: _YesOrNo = field(name="InitialR2T", default=None)
+    """`"Yes"` forbids unsolicited Data-Out PDUs, and `"No"` allows them. Default: No."""
+    max_burst_length: Annotated[int | None, Meta(ge=512, le=(1 << 24) - 1)] = None
+    """The bytes per R2T and per Data-In sequence, 512 to 16777215. It also limits `FirstBurstLength`.
+    Default: 1048576."""
+    max_outstanding_r2t: Annotated[int | None, Meta(ge=1, le=64)] = field(name="MaxOutstandingR2T", default=None)
+    """The unanswered R2Ts per command, 1 to 64. Default: 8."""
+    max_recv_data_segment_length: _BufferLength = None
+    """The bytes of data in a PDU that the target receives, 512 to 262144. Default: 262144."""
 
-def override_login(values: LoginValues, options: Iterable[str]) -> LoginValues:
-    """Return ``values`` with each ``--login KEY=VALUE`` applied. Raises UserError."""
-    merged = dict(values)
-    for text in options:
-        key, _, value = text.partition("=")
-        if key not in _CHOICES:
-            raise UserError(f"--login {text}: {key!r} is not one of {', '.join(_CHOICES)}{did_you_mean(key, _CHOICES)}")
-        merged[key] = _check_value(key, value, f"--login {text}")
-    return _check_bursts(merged, "--login")
-
-
-def _check_value(key: str, value: str, where: str) -> str:
-    """Return ``value`` as login text if it is valid for ``key``; otherwise raise UserError."""
-    choices = _CHOICES[key]
-    if isinstance(choices, range):
-        if not (value.isdecimal() and len(value) < 10 and int(value) in choices):
-            raise UserError(f"{where}: the value must be a whole number from {choices[0]} to {choices[-1]}")
-        return str(int(value))
-    if value not in choices:
-        raise UserError(f"{where}: the value must be {' or '.join(choices)}")
-    return value
-
-
-def _check_bursts(values: Mapping[str, str], where: str) -> LoginValues:
-    """Return ``values`` sorted by key. Raises UserError if FirstBurstLength exceeds MaxBurstLength (§13.14)."""
-    first, maximum = values.get("FirstBurstLength"), values.get("MaxBurstLength")
-    if first and maximum and int(first) > int(maximum):
-        raise UserError(f"{where}: FirstBurstLength={first} exceeds MaxBurstLength={maximum}", fix="lower or omit it")
-    return tuple(sorted(values.items()))
+    def check(self) -> None:
+        first, maximum = self.first_burst_length, self.max_burst_length
+        if first and maximum and first > maximum:  # §13.14
+            where = self.origin if self.origin.is_option else f"{self.origin.source}: [login]"
+            raise UserError(
+                f"{where}: FirstBurstLength={first} exceeds MaxBurstLength={maximum}", fix="lower or omit it"
+            )

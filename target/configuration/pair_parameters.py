@@ -12,8 +12,9 @@ from typing import Any
 from storage_model.errors import UserError
 from storage_model.pair.record import MAX_PAIRED_BYTES
 from storage_model.pair.states import PairState
-from target.configuration.config import ArrayConfig
+from target.configuration.config import ArrayConfig, list_sections
 from target.configuration.pairs import PairConfig
+from target.configuration.schema import RecordedAs, list_keys
 from target.configuration.volumes import VolumeConfig
 
 
@@ -52,15 +53,10 @@ class PairParameters:
 
 
 PAIR_KEYS = {
-    "volumes.quorum": "quorum",
-    "volumes.block": "block_length",
-    "volumes.physical": "physical",
-    "volumes.provisioning": "provisioning",
-    "volumes.size": "size_bytes",
-    "pairs.group": "group",
-    "pairs.stretched": "stretched",
-    "pairs.reads": "reads",
-    "remote_copy.peer_serial": "peer_serial",
+    f"{name}.{key.name}": recorded.parameter
+    for name, section in list_sections().items()
+    for key in list_keys(section.section).values()
+    if (recorded := key.find(RecordedAs))
 }
 """The configuration keys that cannot change while a pair exists, each with its field of ``PairParameters``."""
 
@@ -95,7 +91,7 @@ class StoredPair:
 def check_state_directory(config: ArrayConfig) -> None:
     """Raise UserError if ``config`` has pairs but no state directory."""
     if config.pairs and config.state_dir is None:
-        raise UserError(f"{config.source}: array.state_dir is missing; pairs need it to persist their state")
+        raise UserError(f"{config.source}: array.state_dir is missing", fix="pairs need it to persist their state")
 
 
 def find_conflicts(config: ArrayConfig, stored_pairs: Mapping[str, StoredPair]) -> dict[str, str]:

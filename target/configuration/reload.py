@@ -2,39 +2,17 @@
 
 from dataclasses import dataclass
 
-from msgspec.structs import fields, replace
+from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.standards.scsi_target_port_groups import AccessState
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
+from target.configuration.schema import list_fixed_changes
 from target.configuration.volumes import VolumeConfig
 
-# Some of these fields are only partly reloadable and have further checks below.
-_RELOADABLE_ARRAY_FIELDS = (
-    "volumes",
-    "pairs",
-    "portals",
-    "portal_groups",
-    "access",
-    "discovery",
-    "copy_rate",
-    "remote_copy",
-    "witness",
-    "source",
-    "site",
-)
-_RELOADABLE_VOLUME_FIELDS = (
-    "size_bytes",
-    "pending",
-)
-# The configuration keys to name in errors. Any other field is reported as array.FIELD.
-_CONFIG_KEY_BY_FIELD = {
-    "broker": "events.broker",
-    "web": "[http]",
-    "login": "[login]",
-}
+_LABEL_BY_SECTION = {"events": "events.broker", "http": "[http]", "login": "[login]"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,9 +77,8 @@ def changed_copy_rates(old: ArrayConfig, new: ArrayConfig) -> dict[str, int | No
 
 
 def _check_array_unchanged(old: ArrayConfig, new: ArrayConfig) -> None:
-    for field in fields(ArrayConfig):
-        if field.name not in _RELOADABLE_ARRAY_FIELDS and getattr(old, field.name) != getattr(new, field.name):
-            raise _not_reloadable_error(new.source, _CONFIG_KEY_BY_FIELD.get(field.name, f"array.{field.name}"))
+    for key in list_fixed_changes(old, new):
+        raise _not_reloadable_error(new.source, _LABEL_BY_SECTION.get(key.name, f"array.{key.name}"))
     if old.remote_copy is not None:
         if new.remote_copy is None:
             raise UserError(
@@ -117,12 +94,11 @@ def _check_array_unchanged(old: ArrayConfig, new: ArrayConfig) -> None:
 
 
 def _check_volume_unchanged(before: VolumeConfig, after: VolumeConfig, source: str) -> None:
-    for field in fields(VolumeConfig):
-        if field.name not in _RELOADABLE_VOLUME_FIELDS and getattr(before, field.name) != getattr(after, field.name):
-            # The default LUN and LDEV number depend on the volume's position, so removing an earlier one shifts them.
-            numbers_hint = f", or set lun = {before.lun} and ldev = {before.ldev} to keep the current numbers"
-            hint = numbers_hint if field.name in ("lun", "ldev") else ""
-            raise _not_reloadable_error(source, f"{field.name} of volume {after.name}", hint)
+    for key in list_fixed_changes(before, after):
+        # The default LUN and LDEV number depend on the volume's position, so removing an earlier one shifts them.
+        numbers_hint = f", or set lun = {before.lun} and ldev = {before.ldev} to keep the current numbers"
+        hint = numbers_hint if key.name in ("lun", "ldev") else ""
+        raise _not_reloadable_error(source, f"{key.attribute} of volume {after.name}", hint)
 
 
 def _not_reloadable_error(source: str, setting: str, hint: str = "") -> UserError:
@@ -159,7 +135,9 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
     if wanted < size_bytes:
         raise UserError(f"{where} cannot shrink from {size_bytes} to {wanted} bytes", fix="restore the previous size")
     if wanted < file_bytes:
-        raise UserError(f"{where} is configured with {wanted} bytes, but its file has {file_bytes}; increase size")
+        raise UserError(
+            f"{where} is configured with {wanted} bytes, but its file has {file_bytes}", fix="increase size"
+        )
     if wanted % config.block_length:
         raise UserError(f"{where}: {wanted} bytes are not a whole number of {config.block_length}-byte blocks")
     return wanted

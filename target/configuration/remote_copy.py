@@ -1,86 +1,70 @@
-"""Parsing of ``[remote_copy]``: the addresses of the replication link and the locations of its credentials."""
+"""The ``[remote_copy]`` section: the addresses of the replication link and the locations of its credentials."""
 
-import re
-from dataclasses import dataclass, field
-from typing import Any
+from typing import Annotated, NamedTuple
 
-from msgspec import Struct
+from msgspec import Meta, field
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from target.configuration.table import ConfigTable, parse_address
-from target.configuration.volumes import check_name
+from target.configuration.schema import ADDRESS, OptionalPath, RecordedAs, Table
+from target.configuration.volumes import NAME
 
-SERIAL_PATTERN = re.compile(r"[0-9]{5,12}")
-_TLS_KEYS = ("certificate_file", "private_key_file", "ca_file")
+SERIAL_PATTERN = r"\A[0-9]{5,12}\Z"
+_PEER_SERIAL = Meta(
+    pattern=SERIAL_PATTERN, description="the peer's serial number (5 to 12 digits, and different from array.serial)"
+)
 
 
-@dataclass(frozen=True, slots=True)
-class LinkTlsConfig:
-    """The paths of the link's TLS files (PEM). ``where`` is the prefix of their keys in error messages."""
+class LinkTlsConfig(NamedTuple):
+    """The paths of the link's TLS files (PEM)."""
 
     certificate_file: str
     private_key_file: str
     ca_file: str
-    where: str = field(default="", compare=False)
 
 
-class RemoteCopyConfig(Struct, frozen=True, kw_only=True):
+class RemoteCopyConfig(Table, frozen=True, kw_only=True):
     """The settings of the replication link. The array with the lower serial number connects; the other listens."""
 
-    listen: Address
-    peer: Address
-    peer_serial: str
-    tls: LinkTlsConfig | None = None
-    peer_site: str = ""
-    """The name of the peer's site, or "" if it has none."""
-    second_peer: Address | None = None
-    """Another address that the connecting array tries, so that the peer can move without losing contact."""
-    waits_for_peer: bool = False
-    """Whether an array with a new state directory serves no paired volume until the peer has answered."""
+    listen: Annotated[Address, ADDRESS]
+    """The local address of the link."""
+    peer: Annotated[Address, ADDRESS]
+    """The peer's `listen` address."""
+    second_peer: Annotated[Address | None, ADDRESS] = None
+    """Another address to try if `peer` fails, while the peer moves."""
+    peer_site: Annotated[str, NAME] = ""
+    """The name of the peer's site."""
+    peer_serial: Annotated[str, _PEER_SERIAL, RecordedAs("peer_serial")]
+    """The peer's serial number."""
+    waits_for_peer: bool = field(name="wait_for_peer", default=False)
+    """Whether an array with a new state directory rejects I/O to paired volumes until it has reached its peer.
+    `pairvol join` sets it, so that a [replacement](recovery.md#lost-state-directory) never serves empty volumes."""
+    certificate_file: OptionalPath = None
+    """This array's PEM certificate, with subjectAltName `URI:urn:pairvol:array:SERIAL`. TLS needs this key and the next
+    two."""
+    private_key_file: OptionalPath = None
+    """The certificate's private key, without a passphrase."""
+    ca_file: OptionalPath = None
+    """The CA that signed the peer's certificate, or the peer's self-signed certificate."""
 
     @property
     def peer_addresses(self) -> tuple[Address, ...]:
         return (self.peer,) if self.second_peer is None else (self.peer, self.second_peer)
 
+    @property
+    def tls(self) -> LinkTlsConfig | None:
+        """The TLS files, or None if the link does not use TLS."""
+        if self.certificate_file is None or self.private_key_file is None or self.ca_file is None:
+            return None
+        return LinkTlsConfig(self.certificate_file, self.private_key_file, self.ca_file)
 
-def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> RemoteCopyConfig:
-    """Parse ``[remote_copy]`` for the array ``serial``. Raises UserError.
+    def check(self) -> None:
+        keys = LinkTlsConfig._fields
+        missing = [key for key in keys if getattr(self, key) is None]
+        if 0 < len(missing) < len(keys):
+            raise UserError(f"{self.origin.label(missing[0])} is missing: TLS needs {', '.join(keys)}")
 
-    Paths are relative to the directory of the file ``source``.
-    """
-    table = ConfigTable(source, "remote_copy", values)
-    listen = parse_address(table.take("listen", str, required=True), table.key_location("listen"))
-    peer = parse_address(table.take("peer", str, required=True), table.key_location("peer"))
-    second_peer = table.take("second_peer", str)
-    peer_serial = table.take("peer_serial", str, required=True)
-    peer_site = table.take("peer_site", str)
-    tls = _parse_tls(table)
-    waits_for_peer = table.take("wait_for_peer", bool, False)
-    table.reject_unknown_keys()
-    if not SERIAL_PATTERN.fullmatch(peer_serial) or peer_serial == serial:
-        raise UserError(
-            f"{table.key_location('peer_serial')} = {peer_serial!r} must be the peer's serial number"
-            " (5 to 12 digits, and different from array.serial)"
-        )
-    return RemoteCopyConfig(
-        listen=listen,
-        peer=peer,
-        peer_serial=peer_serial,
-        tls=tls,
-        peer_site="" if peer_site is None else check_name(peer_site, table.key_location("peer_site")),
-        second_peer=None if second_peer is None else parse_address(second_peer, table.key_location("second_peer")),
-        waits_for_peer=waits_for_peer,
-    )
-
-
-def _parse_tls(table: ConfigTable) -> LinkTlsConfig | None:
-    files: dict[str, str | None] = {key: table.take(key, str) for key in _TLS_KEYS}
-    paths = [table.resolve_path(file) for file in files.values() if file is not None]
-    if not paths:
-        return None
-    for key, file in files.items():
-        if file is None:
-            raise UserError(f"{table.key_location(key)} is missing: TLS needs {', '.join(_TLS_KEYS)}")
-    certificate, private_key, ca = paths
-    return LinkTlsConfig(certificate, private_key, ca, table.key_location(""))
+    def check_peer_is_not(self, serial: str) -> None:
+        """Raise UserError if ``peer_serial`` is ``serial``, the array's own number."""
+        if self.peer_serial == serial:
+            raise UserError(f"{self.origin.label('peer_serial')} = {serial!r} must be {_PEER_SERIAL.description}")

@@ -6,8 +6,8 @@ from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.config import ArrayConfig
 from target.configuration.document import config_document
-from target.configuration.drop_ins import Document
 from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
+from target.configuration.schema import Document
 from target.management.context import Arguments, Context
 from target.management.host_rules import is_link_private
 from target.management.portals import list_portals

@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import DropIns, Reloader
-from target.configuration.table import ConfigTable
+from target.configuration.schema import TYPE_NAMES
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 from target.state.drop_in_store import DropInChanges
@@ -24,7 +24,7 @@ LOCK, UNLOCK, STEP = "lock", "unlock", "step"
 """The RPC methods of the management service."""
 
 
-class Arguments(ConfigTable):
+class Arguments:
     """The arguments of a command. ``take`` checks their types; an argument that is JSON null counts as absent."""
 
     def __init__(self, command: str, values: JsonObject) -> None:
@@ -32,7 +32,33 @@ class Arguments(ConfigTable):
             json.dumps(values, ensure_ascii=False).encode()
         except UnicodeEncodeError:  # a drop-in cannot store it
             raise UserError(f"{command}: an argument is not valid UTF-8", fix="use another name or path") from None
-        super().__init__(command, "", {key: value for key, value in values.items() if value is not None})
+        self._command = command
+        self._values = {key: value for key, value in values.items() if value is not None}
+        self._known_keys: list[str] = []
+
+    def key_location(self, key: str) -> str:
+        """Return ``COMMAND: KEY``, the prefix of an error message about ``key``."""
+        return f"{self._command}: {key}"
+
+    def take(self, key: str, kind: type, default: Any = None, *, required: bool = False) -> Any:
+        """Consume ``key`` and return its value, or ``default`` if it is absent.
+
+        Raises UserError if the value is not of type ``kind``, or if a required key is absent.
+        """
+        self._known_keys.append(key)
+        if key not in self._values:
+            if required:
+                raise UserError(f"{self.key_location(key)} is missing")
+            return default
+        value = self._values.pop(key)
+        if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
+            raise UserError(f"{self.key_location(key)} = {value!r} must be {TYPE_NAMES[kind]}")
+        return value
+
+    def reject_unknown_keys(self) -> None:
+        """Raise UserError if any key has not been consumed, and suggest the closest known key."""
+        for key in self._values:
+            raise UserError(f"{self.key_location(key)} is not a known key{did_you_mean(key, self._known_keys)}")
 
 
 class PeerUnavailable(UserError):

@@ -9,7 +9,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import is_loopback, peer_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
-from target.configuration.drop_ins import Document
+from target.configuration.schema import Document
 from target.iscsi.access import AccessRule
 from target.iscsi.transport import PortalConnection
 from target.management.context import Context
@@ -121,7 +121,7 @@ async def write_hosts(
     Unless ``may_open`` is set, a placeholder replaces the last rule.
     """
     rules = context.reloader.config.access
-    if any(rule.where.startswith("--access") for rule in rules):
+    if any(rule.origin.is_option for rule in rules):
         raise UserError(
             "the array's --access options replace all other rules", fix="move them to its configuration file"
         )

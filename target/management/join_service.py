@@ -16,7 +16,7 @@ from pathlib import Path, PurePath
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import Address, split_address
 from storage_model.volume import VolumeError
-from target.configuration.table import parse_address
+from target.configuration.schema import parse_address
 from target.configuration.volumes import check_name
 from target.management.context import Arguments, Context
 from target.management.setup.bundle import build_bundle

@@ -17,7 +17,8 @@ from storage_model.protocol.management import JsonObject
 from target.array.peer import Peer
 from target.configuration.credentials import load_witness
 from target.configuration.document import config_document
-from target.configuration.drop_ins import Document, merge_drop_ins
+from target.configuration.drop_ins import merge_drop_ins
+from target.configuration.schema import Document
 from target.configuration.witness import parse_witness
 from target.management.context import Arguments, Command, Context, PeerUnavailable
 from target.management.link import remove_unused_secrets, require_link, wait_until

@@ -11,8 +11,8 @@ from functools import lru_cache
 from pathlib import Path
 
 from storage_model.errors import UserError
-from target.configuration.drop_ins import Document
 from target.configuration.lun_history import LunHistory, LunRecord
+from target.configuration.schema import Document
 from target.volumes.file_system import sync_parent_directory
 
 DROP_IN_DIRECTORY = "config.d"

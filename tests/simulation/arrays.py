@@ -284,6 +284,6 @@ class SimulatedArray:
                 listen=Address(self.name, LINK), peer=Address(self.peer, LINK), peer_serial=SERIALS[self.peer]
             ),
             pairs=pairs,
-            witness=WitnessConfig((Endpoint(self.name, 0),)) if features.is_stretched else None,
+            witness=WitnessConfig(endpoints=(Endpoint(self.name, 0),)) if features.is_stretched else None,
             copy_rate=features.copy_rate,
         )

@@ -5,6 +5,8 @@ out of date; ``python -m tests.support.generated_pages`` updates all of them.
 """
 
 import ast
+import inspect
+import json
 import logging
 import re
 from collections import defaultdict
@@ -18,10 +20,13 @@ from tempfile import TemporaryDirectory
 from prometheus_client.parser import text_string_to_metric_families
 
 from scripts.benchmark.report import PAGE_PARTS, PUBLISHED, Report
+from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense_codes import AscAscq
+from target.configuration.config import list_sections
+from target.configuration.schema import Key, Table, list_keys, write_value
 from target.management.web.metrics import render_metrics
 from target.management.web.status import build_status
 from target.replication.data_path.host_access import ACCESS_TABLE
@@ -36,6 +41,7 @@ _VERB_LABELS = {
     PairVerb.SWAP_RESYNC: "swap resync",
     PairVerb.RELEASE: "owner's RELEASE",
 }
+_TOML_TYPES = {str: "string", int: "integer", bool: "boolean", list: "list", object: "string or list"}
 _AUTOMATIC_TRANSITIONS = (
     ("COPY", "PAIR", "copy complete"),
     ("COPY", "PSUE", "error"),
@@ -126,6 +132,33 @@ def _timeouts() -> str:
     return "\n".join(tables)
 
 
+def _read_field_docstrings(table: type[Table]) -> dict[str, str]:
+    """Return the docstring of each field of a section, as one line, by attribute."""
+    docstrings = {}
+    for each in (each for each in table.__mro__ if issubclass(each, Table)):
+        (definition,) = ast.parse(inspect.getsource(each)).body
+        assert isinstance(definition, ast.ClassDef)
+        for field, docstring in pairwise(definition.body):
+            if isinstance(field, ast.AnnAssign) and isinstance(docstring, ast.Expr):
+                docstrings[ast.unparse(field.target)] = " ".join(ast.literal_eval(docstring.value).split())
+    return docstrings
+
+
+def _format_default(key: Key) -> str:
+    if key.is_required:
+        return "required"
+    return "none" if key.default in (None, "", ()) else f"`{json.dumps(write_value(key, key.default))}`"
+
+
+def _configuration_keys(table: type[Table]) -> str:
+    docstrings, rows = _read_field_docstrings(table), []
+    for name, key in list_keys(table).items():
+        if name != FORBIDDEN_KEY:
+            meaning, _, default = docstrings[key.attribute].removesuffix(".").partition(". Default: ")
+            rows.append((f"`{name}`", _TOML_TYPES[key.kind], default or _format_default(key), f"{meaning}."))
+    return _table(("key", "type", "default", "meaning"), rows)
+
+
 def _benchmark_results(part: str) -> str:
     return PAGE_PARTS[part](Report.load(PUBLISHED))
 
@@ -137,6 +170,7 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "standard-sense-codes": _standard_sense_codes,
     "metrics": _metrics,
     "timeouts": _timeouts,
+    **{f"keys-{name}": partial(_configuration_keys, key.section) for name, key in list_sections().items()},
     **{name: partial(_benchmark_results, name) for name in PAGE_PARTS},
 }
 

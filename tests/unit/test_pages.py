@@ -1,11 +1,8 @@
 """The documentation agrees with the code: links, file names, reference tables and quoted messages."""
 
 import ast
-import json
 import re
-from collections import defaultdict
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -13,22 +10,18 @@ from initiator_shim.pairctl.arguments import ALIASES
 from initiator_shim.pairctl.commands.table import COMMANDS
 from initiator_shim.pairctl.display import PairUnit, as_json
 from storage_model.health.report import Kind
-from storage_model.options.broker import FORBIDDEN_KEY
-from storage_model.options.sizes import parse_size
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense_codes import AscAscq
-from target.configuration.config import DEFAULT_BACKGROUND_RATE, parse_config
-from target.configuration.table import ConfigTable
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
 from tests.support.generated_pages import GENERATORS, UPDATE_COMMAND, regenerate
 from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
 
 ARCHITECTURE, WIRE_FORMATS = page("target/README.md"), page("storage_model/README.md")
-CONFIGURATION, PAIRCTL = page("target/docs/configuration.md"), page("target/docs/pairctl.md")
+PAIRCTL = page("target/docs/pairctl.md")
 MAX_COLUMNS = 120
 _CODE = re.compile(r"`([^`]+)`")
 
@@ -97,53 +90,6 @@ def test_source_map_lists_every_package_with_existing_files() -> None:
     listed = {ROOT / package.strip("`"): _CODE.findall(files) for package, _, files in rows}
     assert set(listed) == {path.parent for package in PACKAGES for path in (ROOT / package).rglob("*.py")}
     assert [name for package, names in listed.items() for name in names if not (package / name).exists()] == []
-
-
-_EVERY_SECTION = """
-array = {serial = "30095"}
-volumes = [{name = "v", size = "1MiB"}]
-portal_groups = [{tag = 1}]
-access = [{}]
-remote_copy = {listen = "a:1", peer = "b:1", peer_serial = "30096"}
-pairs = [{name = "p", volume = "v"}]
-witness = {endpoints = ["http://c"]}
-"""
-_TYPE_NAMES = {str: "string", int: "integer", bool: "boolean", list: "list", object: "string or list"}
-_POSITIONAL_DEFAULTS = {"lun": "position, from 0", "ldev": "position, from 1", "group": "same as `name`"}
-
-
-def _parsed_keys(monkeypatch: pytest.MonkeyPatch) -> dict[str, dict[str, tuple[type, Any, bool]]]:
-    """Return the type, default and required flag of each key that the parser reads, by section ("" for top level)."""
-    keys: dict[str, dict[str, tuple[type, Any, bool]]] = defaultdict(dict)
-    take = ConfigTable.take
-
-    def record(table: ConfigTable, key: str, kind: type, default: Any = None, *, required: bool = False) -> Any:
-        section = re.sub(r"^file: |(\[0\])?\.$", "", table.key_location(""))
-        keys[section][key] = kind, default, required
-        return take(table, key, kind, default, required=required)
-
-    monkeypatch.setattr(ConfigTable, "take", record)
-    parse_config(_EVERY_SECTION, "file")
-    del keys["events"][FORBIDDEN_KEY]
-    return keys
-
-
-def test_configuration_reference_has_every_key_with_its_type_and_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    keys = _parsed_keys(monkeypatch)
-    for section, (section_kind, _, _) in keys[""].items():
-        heading = f"`[[{section}]]`" if section_kind is list else f"`[{section}]`"
-        table = CONFIGURATION.table("key", "type", "default", "meaning", section=heading)
-        rows = {key.strip("`"): (kind, default) for key, kind, default, _ in table}
-        assert rows.keys() == keys[section].keys(), section
-        for key, (kind, default, is_required) in keys[section].items():
-            shown_type, shown_default = rows[key]
-            assert (shown_type, shown_default == "required") == (_TYPE_NAMES[kind], is_required), (section, key)
-            if key == "background_rate":
-                assert parse_size(shown_default, key) == DEFAULT_BACKGROUND_RATE
-            elif default in (None, "", []):  # unset: the page describes the effect, and must not show a value
-                assert shown_default == "`[]`" or not re.fullmatch(r"`[^`]*`", shown_default), (section, key)
-            else:
-                assert shown_default == _POSITIONAL_DEFAULTS.get(key, f"`{json.dumps(default)}`"), (section, key)
 
 
 def test_messages_quoted_in_recovery_occur_in_the_source() -> None:

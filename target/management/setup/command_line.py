@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import importlib.util
 import os
-import re
 import sys
 from pathlib import Path
 
@@ -13,9 +12,9 @@ from storage_model.options.address import is_host, is_wildcard_address
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
 from target.configuration.credentials import load_witness_credentials
-from target.configuration.table import parse_address
+from target.configuration.schema import Origin, parse_address, read_table
 from target.configuration.volumes import check_name
-from target.configuration.witness import parse_witness
+from target.configuration.witness import WitnessConfig
 from target.management.setup import commands
 from target.management.setup.bundle import Bundle
 from target.management.setup.options import WITNESS_OPTIONS
@@ -44,14 +43,8 @@ def _read_witness(args: argparse.Namespace) -> Bundle:
             raise UserError(f"{WITNESS_OPTIONS[next(iter(table))][0]} requires --witness URL")
         return bundle
     table = {"endpoints": args.witness, **table}
-    try:
-        load_witness_credentials(parse_witness("", table))
-    except UserError as error:
-        message = str(error).removeprefix(": witness.").replace("endpoints", "--witness", 1)
-        message = message.replace(" (password_file or password_env)", " (password_file)")
-        for key, (option, _, _) in WITNESS_OPTIONS.items():
-            message = re.sub(rf"(?<![\w/.-]){key}\b(?![/.]|s\b)", option, message)
-        raise UserError(message) from None
+    names = {"endpoints": "--witness"} | {key: option for key, (option, _, _) in WITNESS_OPTIONS.items()}
+    load_witness_credentials(read_table(WitnessConfig, table, Origin(option_names=names)))
     bundle.add_witness(table)
     return bundle
 

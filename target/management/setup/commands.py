@@ -15,7 +15,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT, Address, split_address
 from storage_model.protocol.management import JsonObject
 from target.configuration.array_identity import generate_serial
-from target.configuration.drop_ins import Document
+from target.configuration.schema import Document
 from target.management.setup.bundle import Bundle
 from target.management.setup.exchange import IssuerUnavailable, record_joined, redeem
 from target.management.setup.options import LINK_PORT

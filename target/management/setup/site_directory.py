@@ -15,8 +15,8 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
-from target.configuration.drop_ins import Document
 from target.configuration.portals import DEFAULT_GROUP_TAG
+from target.configuration.schema import Document
 from target.management.setup.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
 from target.replication.link.tls import ARRAY_URI_PREFIX, SiteCertificate, generate_certificate
 from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore

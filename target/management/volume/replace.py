@@ -24,8 +24,8 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
 from target.configuration.config import ArrayConfig
-from target.configuration.drop_ins import Document
 from target.configuration.pairs import PairConfig
+from target.configuration.schema import Document
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.context import Arguments, Context

@@ -23,9 +23,9 @@ from storage_model.snapshot import SnapshotKind, SnapshotState
 from target.array.array import Array
 from target.array.reload import Preparation
 from target.configuration.config import ArrayConfig
-from target.configuration.drop_ins import Document
 from target.configuration.pair_parameters import check_sizes
 from target.configuration.pairs import PairConfig
+from target.configuration.schema import Document
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import Pending, VolumeConfig, check_name
 from target.management.context import Arguments, Command, Context, PeerSession

@@ -15,7 +15,8 @@ from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document
-from target.configuration.drop_ins import Document, merge_drop_ins
+from target.configuration.drop_ins import merge_drop_ins
+from target.configuration.schema import Document
 from target.management.context import Arguments
 from target.management.service import ManagementService
 from target.management.table import COMMANDS

@@ -138,5 +138,5 @@ def test_witness_on_the_arrays_own_machine_is_ignored_or_warned_about(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "here")
-    store = load_witness(WitnessConfig(tuple(Endpoint(host, 2379) for host in members)), other_array)
+    store = load_witness(WitnessConfig(endpoints=tuple(Endpoint(host, 2379) for host in members)), other_array)
     assert (not isinstance(store, NoWitness), "this array's machine" in caplog.text) == (counts, warns)

@@ -4,32 +4,37 @@ import os
 import re
 from ipaddress import ip_network
 from pathlib import Path
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret
 from target.cli.array import load_configuration
-from target.configuration.access import (
-    NO_AUTH,
-    AccessConfig,
-    AccountConfig,
-    check_luns,
-    parse_access,
-    parse_access_option,
-)
-from target.configuration.config import parse_config
+from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
+from target.configuration.config import parse_config, parse_document
 from target.configuration.credentials import load_access_rules
+from target.configuration.options import parse_access_option
+from target.configuration.schema import Origin
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
 from target.scsi.unit.lun_mask import LunMask, Role
 
-HOST = AccountConfig("host", SecretSource(file="/etc/pairvol/secrets/host"))
-ARRAY = AccountConfig("array", SecretSource(variable="ARRAY_SECRET"))
+ACCOUNTS: dict[str, Any] = {
+    "chap_user": "host",
+    "chap_secret_file": "/etc/pairvol/secrets/host",
+    "mutual_user": "array",
+    "mutual_secret_env": "ARRAY_SECRET",
+}
 FULL = AccessConfig(
-    "iqn.2026-11.org.example:host-*", (ip_network("127.0.0.0/8"), ip_network("::1/128")), (0, 1), True, HOST, ARRAY
+    initiator="iqn.2026-11.org.example:host-*",
+    addresses=(ip_network("127.0.0.0/8"), ip_network("::1/128")),
+    luns=(0, 1),
+    read_only=True,
+    **ACCOUNTS,
 )
 
 TABLES = """
@@ -192,7 +197,7 @@ def test_rule_with_an_unknown_lun_is_rejected() -> None:
 
 def test_too_many_rules_are_rejected() -> None:
     with pytest.raises(UserError, match="1025 access rules, at most 1024"):
-        parse_access("a.toml", [{}] * 1025)
+        parse_document({"array": {}, "access": [{}] * 1025}, "a.toml")
 
 
 # ------------------------------------------------------------------------------------------------------ the secrets
@@ -262,12 +267,10 @@ mutual_secret_env = "ARRAY_SECRET"
 
 def test_discovery_chap_is_parsed_from_section_and_option() -> None:
     """Without a ``[discovery]`` section, discovery needs no authentication."""
-    assert parse_config(TABLES, "/etc/pairvol/site.toml").discovery == NO_AUTH == AccessConfig()
-    assert parse_config(TABLES + DISCOVERY, "/etc/pairvol/site.toml").discovery == AccessConfig(chap=HOST, mutual=ARRAY)
+    assert parse_config(TABLES, "/etc/pairvol/site.toml").discovery == NO_AUTH == ChapConfig()
+    assert parse_config(TABLES + DISCOVERY, "/etc/pairvol/site.toml").discovery == ChapConfig(**ACCOUNTS)
     option = OPTION.partition("read-only,")[2]
-    assert load_configuration(["--volume", "1MiB", "--discovery", option])[0].discovery == AccessConfig(
-        chap=HOST, mutual=ARRAY
-    )
+    assert load_configuration(["--volume", "1MiB", "--discovery", option])[0].discovery == ChapConfig(**ACCOUNTS)
 
 
 @pytest.mark.parametrize(
@@ -302,18 +305,24 @@ def test_mutual_discovery_secret_must_differ_from_chap_secrets(
     secret_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ARRAY_SECRET", "staple and so on")
-    account = AccountConfig("host", source(secret_file))
-    discovery = AccessConfig(chap=ARRAY, mutual=account, where="discovery")
+    rule = AccessConfig(chap_user="host", chap_secret_file=str(secret_file), origin=Origin("rule 0"))
+    discovery = ChapConfig(
+        chap_user="array",
+        chap_secret_env="ARRAY_SECRET",
+        mutual_user="host",
+        mutual_secret_file=str(secret_file),
+        origin=Origin("discovery"),
+    )
     with pytest.raises(UserError, match=r"^discovery: the mutual secret is also the CHAP secret of rule 0"):
-        load_access_rules([AccessConfig(chap=account, where="rule 0")], discovery)
+        load_access_rules([rule], discovery)
 
 
 def test_rules_are_loaded_with_their_secrets(secret_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ARRAY_SECRET", "staple and so on")
     configs = [
-        AccessConfig("*:a", (), (1, 2), False, AccountConfig("host", source(secret_file)), ARRAY),
+        replace(AccessConfig(**ACCOUNTS), initiator="*:a", luns=(1, 2), chap_secret_file=str(secret_file)),
         AccessConfig(read_only=True),
-        AccessConfig("*:b"),
+        AccessConfig(initiator="*:b"),
     ]
     assert load_access_rules(configs)[0] == (
         AccessRule(
@@ -331,15 +340,16 @@ def test_rules_are_loaded_with_their_secrets(secret_file: Path, monkeypatch: pyt
 @pytest.mark.parametrize("same_rule", [True, False])
 def test_same_secret_for_both_directions_is_rejected(secret_file: Path, same_rule: bool) -> None:
     """RFC 7143 §9.2.1. The check applies within a rule and across rules."""
-    account = AccountConfig("host", source(secret_file))
     other = secret_file.with_name("other")
     other.write_text("staple and so on")
     other.chmod(0o600)
-    first = AccessConfig(chap=account, where="rule 0")
+    first = AccessConfig(chap_user="host", chap_secret_file=str(secret_file), origin=Origin("rule 0"))
     second = AccessConfig(
-        chap=account if same_rule else AccountConfig("x", source(other)),
-        mutual=AccountConfig("array", source(secret_file)),
-        where="rule 1",
+        chap_user="host",
+        chap_secret_file=str(secret_file if same_rule else other),
+        mutual_user="array",
+        mutual_secret_file=str(secret_file),
+        origin=Origin("rule 1"),
     )
     with pytest.raises(UserError, match=r"^rule 1: the mutual secret is also the CHAP secret of rule [01]") as raised:
         load_access_rules([first, second])

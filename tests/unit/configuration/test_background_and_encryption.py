@@ -5,7 +5,7 @@ import pytest
 from storage_model.errors import UserError
 from target.cli.array import load_configuration
 from target.configuration.config import parse_config
-from target.configuration.volumes import parse_volume_option
+from target.configuration.options import parse_volume_option
 
 FILE = """
 [array]

@@ -1,5 +1,7 @@
 """Configuration parsing: valid files are read, and each error is one line with the file, key and value."""
 
+import re
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -7,14 +9,17 @@ from hypothesis import strategies as st
 from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from storage_model.options.broker import Broker
 from storage_model.options.sizes import parse_size
 from storage_model.pair.states import FenceLevel
+from target.cli.array import argument_parser
+from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig, check_iqn, parse_config, serial_from_iqn
+from target.configuration.monitoring import EventsConfig
+from target.configuration.options import list_settings, parse_volume_option
 from target.configuration.pairs import PairConfig
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.configuration.table import parse_address
-from target.configuration.volumes import VolumeConfig, parse_volume_option
+from target.configuration.schema import parse_address
+from target.configuration.volumes import VolumeConfig
 
 GOOD = """
 [array]
@@ -100,8 +105,7 @@ def test_valid_file_is_parsed() -> None:
             PairConfig(name="quorum0", group="qgrp", volume="quorum", fence=FenceLevel.DATA),
             PairConfig(name="data0", group="data0", volume="data-70", fence=FenceLevel.NEVER),
         ),
-        broker=Broker("127.0.0.1", 1883),
-        source="site-a.toml",
+        events=EventsConfig(url="mqtt://127.0.0.1:1883"),
     )
 
 
@@ -335,9 +339,9 @@ def test_invalid_volume_option_is_rejected(option: str) -> None:
 @pytest.mark.parametrize(
     ("option", "line"),
     [
-        ("1MiB,fast", "'fast' is not one of file=PATH, block=512|4096, physical=SIZE, name=NAME,"
-         " rbd=POOL/IMAGE, nbd=URI, vendor=TEXT, product=TEXT, revision=TEXT, memory, thin, full,"
-         " write-protected, removable, encrypted, quorum"),
+        ("1MiB,fast", "'fast' is not one of name=NAME, file=PATH, memory, nbd=URI, rbd=POOL/IMAGE, ceph-conf=FILE,"
+         " ceph-user=NAME, block=512|4096, physical=SIZE, write-protected, removable, encrypted, quorum, vendor=TEXT,"
+         " product=TEXT, revision=TEXT, thin, full"),
         ("1MiB,full,full", "full is given twice"),
         ("1MiB,thin,full", "a volume is thin or full, not both"),
         ("block=512", "the size is missing; give it first (such as 1GiB), or name an existing file=PATH"),
@@ -355,6 +359,11 @@ def test_invalid_volume_option_gives_the_exact_error(option: str, line: str) -> 
     with pytest.raises(UserError) as error:
         parse_volume_option(option, 0)
     assert str(error.value) == f"--volume {option}: {line}"
+
+
+def test_help_mentions_every_setting() -> None:
+    settings = list_settings(VolumeConfig).keys() - {"size", "provisioning"} | list_settings(AccessConfig).keys()
+    assert settings <= set(re.findall(r"[\w-]+", argument_parser().epilog or ""))
 
 
 def test_volume_attributes_are_parsed() -> None:

@@ -9,8 +9,7 @@ from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from target.configuration.config import parse_config, parse_document
 from target.configuration.document import config_document
-from target.configuration.drop_ins import merge_drop_ins, name_drop_in
-from tests.support.pages import page
+from target.configuration.drop_ins import label_drop_in_keys, merge_drop_ins
 
 BASE = tomllib.loads("""
 [array]
@@ -159,8 +158,11 @@ def test_malformed_drop_in_is_named_in_the_error(drop_in: dict[str, Any]) -> Non
 
 def test_error_names_the_last_drop_in_that_sets_the_key() -> None:
     drop_ins = {"a": {"array": {"iqn": "x"}}, "local": {"array": {"iqn": "y"}}, "site": {"array": {"site": "z"}}}
-    assert name_drop_in("f: array.iqn: bad", "f", drop_ins, "/s") == "/s/config.d/local.toml: array.iqn: bad"
-    assert name_drop_in("f: array.serial: bad", "f", drop_ins, "/s") == "f: array.serial: bad"
+    labels = label_drop_in_keys(drop_ins, "/s")
+    with pytest.raises(UserError, match=r"^/s/config\.d/local\.toml: array\.iqn: 'y' is not"):
+        parse_document(merge_drop_ins({"array": {}}, drop_ins, "/s"), "f", labels=labels)
+    with pytest.raises(UserError, match=r"^f: array\.serial = 1 must"):
+        parse_document({"array": {"serial": 1}}, "f", labels=labels)
 
 
 def test_rendered_configuration_parses_to_the_same_one() -> None:
@@ -168,13 +170,3 @@ def test_rendered_configuration_parses_to_the_same_one() -> None:
     for text in (EVERY_KEY, *examples):
         config = parse_config(text, "/etc/a.toml")
         assert parse_document(config_document(config), "/etc/a.toml") == config
-
-
-def test_every_documented_key_is_rendered() -> None:
-    reference = page("target/docs/configuration.md")
-    for name, value in config_document(parse_config(EVERY_KEY, "/etc/a.toml")).items():
-        heading, tables = (f"`[[{name}]]`", value) if isinstance(value, list) else (f"`[{name}]`", [value])
-        documented = {
-            row[0].strip("`") for row in reference.table("key", "type", "default", "meaning", section=heading)
-        }
-        assert set().union(*tables) == {key for key in documented if not key.endswith("_env")}

@@ -7,7 +7,8 @@ import pytest
 from storage_model.errors import UserError
 from target.configuration.config import parse_config
 from target.configuration.credentials import load_link_tls
-from target.configuration.remote_copy import RemoteCopyConfig, parse_remote_copy
+from target.configuration.remote_copy import RemoteCopyConfig
+from target.configuration.schema import Origin, read_table
 from tests.support.link_certificates import Authority
 
 BASE = {"listen": "127.0.0.1:3262", "peer": "127.0.0.1:3272", "peer_serial": "30096"}
@@ -15,7 +16,7 @@ TLS_FILES = {"certificate_file": "a.pem", "private_key_file": "a.key", "ca_file"
 
 
 def parse(**more: object) -> RemoteCopyConfig:
-    return parse_remote_copy("dir/f.toml", {**BASE, **more}, "30095")
+    return read_table(RemoteCopyConfig, {**BASE, **more}, Origin("dir/f.toml", "remote_copy"))
 
 
 def test_files_are_relative_to_the_configuration() -> None:
@@ -55,7 +56,7 @@ def test_shared_key_is_rejected_so_that_the_link_does_not_run_unprotected(key: s
 
 
 def secured(directory: Path, **more: object) -> RemoteCopyConfig:
-    return parse_remote_copy(str(directory / "f.toml"), {**BASE, **more}, "30095")
+    return read_table(RemoteCopyConfig, {**BASE, **more}, Origin(str(directory / "f.toml"), "remote_copy"))
 
 
 def test_files_that_others_can_read_are_refused(tmp_path: Path) -> None:

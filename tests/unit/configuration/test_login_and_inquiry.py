@@ -1,16 +1,16 @@
 """The settings that change what an initiator sees: the login keys, and a volume's vendor, product and revision."""
 
+from pathlib import Path
+
 import pytest
-from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from target.array.served_volume import make_identity
 from target.cli.array import load_configuration
 from target.configuration.config import parse_config, parse_document
 from target.configuration.document import config_document
-from target.configuration.login import override_login
+from target.configuration.options import parse_volume_option
 from target.configuration.reload import volume_changes
-from target.configuration.volumes import parse_volume_option
 from target.scsi.unit.logical_unit import UnitIdentity
 
 CONFIG = """
@@ -24,11 +24,12 @@ pairs = [{name = "p", volume = "v"}]
 """
 
 
-def test_settings_survive_rendering_and_options_override_single_keys() -> None:
+def test_settings_survive_rendering_and_options_override_single_keys(tmp_path: Path) -> None:
     config = parse_config(CONFIG, "f")
     assert config.volumes[0].inquiry_fields == {"vendor": "ACME", "product": "Big disk", "revision": "1.0"}
     assert parse_document(config_document(config), "f") == config
-    login = override_login(config.login, ["MaxBurstLength=512"])
+    (file := tmp_path / "a.toml").write_text(CONFIG)
+    login = load_configuration(["--config", str(file), "--login", "MaxBurstLength=512"])[0].login
     assert dict(login) == {"MaxBurstLength": "512", "HeaderDigest": "CRC32C", "DefaultTime2Wait": "0"}
 
 
@@ -44,9 +45,10 @@ def test_vendor_and_product_do_not_change_the_wwid() -> None:
         ("--volume 1M,vendor=ACMECORP1", "vendor = 'ACMECORP1' must be 1 to 8 printable ASCII characters"),
         ("--volume 1M,product=Größe", "product = 'Größe' must be 1 to 16 printable ASCII"),
         ("--volume 1M,revision=\x7f", "must be 1 to 4 printable ASCII"),
-        ("--login MaxBurstLenght=512", "'MaxBurstLenght' is not one of HeaderDigest, "),
-        ("--login MaxBurstLength=511", "--login MaxBurstLength=511: the value must be a whole number from 512 to"),
+        ("--login MaxBurstLenght=512", "'MaxBurstLenght' is not one of DataDigest, .*did you mean MaxBurstLength"),
+        ("--login MaxBurstLength=511", "--login: MaxBurstLength = 511 must be 512 to 16777215"),
         ("--login MaxOutstandingR2T", "must be a whole number from 1 to 64"),
+        ("--login MaxOutstandingR2T=\udc80", "must be a whole number from 1 to 64"),
         ("--login InitialR2T=True", "must be Yes or No"),
         ("--login MaxBurstLength=512 --login FirstBurstLength=1024", "FirstBurstLength=1024 exceeds MaxBurstLength"),
     ],
@@ -59,7 +61,7 @@ def test_invalid_option_is_rejected_with_the_valid_choices(arguments: str, messa
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (CONFIG.replace("CRC32C", "MD5"), "f: login.HeaderDigest = MD5: the value must be CRC32C or None"),
+        (CONFIG.replace("CRC32C", "MD5"), "f: login.HeaderDigest = 'MD5' must be CRC32C or None"),
         (CONFIG.replace("ACME", ""), r"f: volumes\[0\].vendor = '' must be 1 to 8"),
         (CONFIG + PAIR, r"f: pairs\[0\].volume = 'v' sets vendor, .* remove vendor"),
     ],
@@ -72,6 +74,6 @@ def test_invalid_file_is_rejected(text: str, message: str) -> None:
 def test_reload_cannot_change_the_settings() -> None:
     config = parse_config(CONFIG, "f")
     with pytest.raises(UserError, match=r"\[login\] cannot change while the array runs"):
-        volume_changes(config, replace(config, login=()))
+        volume_changes(config, parse_config(CONFIG.replace("4096", "8192"), "f"))
     with pytest.raises(UserError, match="vendor of volume v cannot change while the array runs"):
         volume_changes(config, parse_config(CONFIG.replace("ACME", "OTHER"), "f"))

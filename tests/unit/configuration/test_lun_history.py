@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from target.configuration.config import parse_document
 from target.configuration.lun_history import MAX_REMOVED_VOLUMES, LunHistory, assign_numbers, update_history
-from target.configuration.volumes import parse_volumes
 
 
 class Site:
@@ -13,7 +13,7 @@ class Site:
     def load(self, *volumes: str | dict[str, Any]) -> dict[str, int]:
         """Apply a configuration, and return the LUNs by volume name."""
         entries = [{"size": "1MiB"} | ({"name": each} if isinstance(each, str) else each) for each in volumes]
-        parsed = parse_volumes("site.toml", assign_numbers(entries, self.history))
+        parsed = parse_document({"array": {}, "volumes": assign_numbers(entries, self.history)}, "site.toml").volumes
         self.history = update_history(self.history, parsed)
         return {volume.name: volume.lun for volume in parsed}
 

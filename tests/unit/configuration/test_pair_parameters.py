@@ -1,6 +1,6 @@
 """A configuration that conflicts with a stored pair is refused in one line: file, key, both values and the fix."""
 
-from typing import Any
+from typing import get_type_hints
 
 import pytest
 
@@ -14,7 +14,6 @@ from target.configuration.pair_parameters import (
     check_backing_store,
     find_conflicts,
 )
-from target.configuration.table import ConfigTable
 
 CONFIG = """
 [array]
@@ -51,6 +50,10 @@ def test_unchanged_configuration_is_accepted() -> None:
     assert PairParameters.decode(P0.encode()) == P0
 
 
+def test_every_recorded_setting_is_compared() -> None:
+    assert set(PAIR_KEYS.values()) == set(get_type_hints(PairParameters)) - {"volume", "volume_name"}
+
+
 @pytest.mark.parametrize(
     ("before", "after", "message"),
     [
@@ -84,48 +87,6 @@ def test_swapped_resized_or_unpaired_replica_is_refused() -> None:
     unpaired = parse_config(CONFIG[: CONFIG.rindex("[[pairs]]")], "b.toml")
     with pytest.raises(UserError, match="is the replica of pair p1, not of an unpaired volume"):
         check_backing_store(unpaired, unpaired.volumes[1], P1.volume, P1.size_bytes, KNOWN)
-
-
-OTHER_KEYS = {
-    "identifies the pair, the array or the backing store, which are compared with the stored ones": """
-        pairs.name pairs.volume array.serial array.state_dir volumes.name volumes.file volumes.nbd volumes.rbd
-    """,
-    "rejected for a paired volume": """
-        volumes.memory volumes.write_protected volumes.removable volumes.encrypted
-        volumes.vendor volumes.product volumes.revision
-    """,
-    "only a default: the pair's epoch has the value in force": "pairs.fence",
-    "may differ between the arrays and change at a restart without affecting a pair's data": """
-        array.site remote_copy.peer_site remote_copy.wait_for_peer
-        array.iqn array.portals array.background_rate array.copy_rate array.allow_faults pairs.copy_rate
-        volumes.lun volumes.ldev volumes.ceph_conf volumes.ceph_user volumes.pending
-        remote_copy.listen remote_copy.peer remote_copy.second_peer remote_copy.certificate_file
-        remote_copy.private_key_file remote_copy.ca_file
-    """,
-    "the arrays verify at run time that they use the same witness": """
-        witness.endpoints witness.ca_file witness.certificate_file witness.private_key_file witness.user
-        witness.password_file witness.password_env
-    """,
-    "a section": "array volumes pairs remote_copy witness",
-    "a section that only controls access to this array, or monitoring": """
-        access discovery login portal_groups events http
-    """,
-}
-"""The configuration keys that are not stored with a pair, by reason."""
-
-
-def test_every_configuration_key_is_classified(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If hosts can see a new key, or safety depends on it, add it to PAIR_KEYS and compare it in the handshake."""
-    keys, take = set[str](), ConfigTable.take
-
-    def recording_take(table: ConfigTable, key: str, *args: Any, **kwargs: Any) -> Any:
-        section = table._path.partition("[")[0]
-        keys.add(section if section in ("discovery", "login", "events", "http") else f"{section}.{key}".lstrip("."))
-        return take(table, key, *args, **kwargs)
-
-    monkeypatch.setattr(ConfigTable, "take", recording_take)
-    parse_config(CONFIG + '[witness]\nendpoints = ["http://192.0.2.9"]', "b.toml")
-    assert sorted(keys) == sorted([*PAIR_KEYS, *" ".join(OTHER_KEYS.values()).split()])
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "x", '{"volume": 1}'])

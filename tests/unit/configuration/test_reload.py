@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from storage_model.options.broker import Broker
 from storage_model.pair.states import FenceLevel
 from storage_model.standards.scsi_target_port_groups import AccessState
 from target.configuration.config import ArrayConfig
+from target.configuration.monitoring import EventsConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig
 from target.configuration.reload import (
@@ -19,6 +19,7 @@ from target.configuration.reload import (
     volume_changes,
 )
 from target.configuration.remote_copy import RemoteCopyConfig
+from target.configuration.schema import Origin
 from target.configuration.volumes import VolumeConfig
 
 A, B, C = (
@@ -32,7 +33,7 @@ OLD = ArrayConfig(
     volumes=(A, B),
     remote_copy=RemoteCopyConfig(listen=Address("127.0.0.1", 1), peer=Address("127.0.0.1", 2), peer_serial="30096"),
     pairs=(PairConfig(name="p", group="p", volume="b", fence=FenceLevel.DATA),),
-    source="f.toml",
+    origin=Origin("f.toml"),
     portal_groups=(PortalGroupConfig(tag=2, portals=(Address("127.0.0.1", 3270),)),),
 )
 
@@ -88,7 +89,7 @@ def test_lun_can_be_reassigned_to_another_volume() -> None:
         ({"iqn": "iqn.2026-11.org.example:b"}, "array.iqn cannot change"),
         ({"serial": "30099"}, "array.serial cannot change"),
         ({"state_dir": "elsewhere"}, "array.state_dir cannot change"),
-        ({"broker": Broker("h", 1883)}, "events.broker cannot change"),
+        ({"events": EventsConfig(url="mqtt://h")}, "events.broker cannot change"),
         ({"remote_copy": None}, "[remote_copy] cannot be removed"),
         ({"portals": ()}, "portal group 1 cannot be added or removed"),
         ({"portal_groups": ()}, "portal group 2 cannot be added or removed"),

@@ -6,31 +6,37 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from storage_model.options.secret import SecretSource
 from target.cli.array import load_configuration, main
 from target.configuration.config import parse_config
+from target.configuration.monitoring import WebConfig
 from target.configuration.reload import volume_changes
-from target.configuration.web import WebConfig
 
 ARRAY = '[array]\n[[volumes]]\nname = "data"\nsize = "1MiB"\n'
 SECTION = ARRAY + '[http]\nlisten = "0.0.0.0:8080"\ntoken_file = "token"\nother = "http://b:8080"\n'
 
 
 def test_section_is_parsed_with_the_token_file_relative_to_the_configuration() -> None:
-    expected = WebConfig(Address("0.0.0.0", 8080), SecretSource("etc/token"), "http://b:8080")
+    expected = WebConfig(listen=Address("0.0.0.0", 8080), token_file="etc/token", peer_url="http://b:8080")
     assert parse_config(SECTION, "etc/a.toml").web == expected
     assert parse_config(ARRAY, "a.toml").web is None
 
 
 def test_each_option_overrides_only_its_own_key(tmp_path: Path) -> None:
     (path := tmp_path / "a.toml").write_text(SECTION)
-    address, token, other = Address("0.0.0.0", 8080), SecretSource(str(tmp_path / "token")), "http://b:8080"
+    address, token, other = Address("0.0.0.0", 8080), str(tmp_path / "token"), "http://b:8080"
     for option, value, expected in (
-        ("--http", "127.0.0.1:1", WebConfig(Address("127.0.0.1", 1), token, other)),
-        ("--http-token-file", "mine", WebConfig(address, SecretSource("mine"), other)),
-        ("--http-other", "https://c", WebConfig(address, token, "https://c")),
+        ("--http", "127.0.0.1:1", WebConfig(listen=Address("127.0.0.1", 1), token_file=token, peer_url=other)),
+        ("--http-token-file", "mine", WebConfig(listen=address, token_file="mine", peer_url=other)),
+        ("--http-other", "https://c", WebConfig(listen=address, token_file=token, peer_url="https://c")),
     ):
         assert load_configuration(["--config", str(path), option, value])[0].web == expected
+
+
+def test_overridden_section_still_names_the_origin_of_each_key(tmp_path: Path) -> None:
+    (path := tmp_path / "a.toml").write_text(SECTION)
+    for option, label in (("--http=[::1]:1", f"{path}: http.token_file"), ("--http-token-file=t", "--http-token-file")):
+        token = load_configuration(["--config", str(path), option])[0].http.token
+        assert token is not None and token.key_label == label
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from storage_model.errors import UserError
 from storage_model.volume import InStandby, InTransition, MediumFailure
 from target.configuration.config import parse_config
-from target.configuration.volumes import parse_volume_option
+from target.configuration.options import parse_volume_option
 from target.volumes.network_volume import DoneCallback, NetworkVolume, ServerLost, build_extents
 from target.volumes.system_modules import import_system_module
 

@@ -3,7 +3,7 @@
 import pytest
 
 from scripts.libiscsi_suite.kinds import KEEP_FREED_MEMORY, KINDS, LUN_RESET, Kind, Run, runs_of
-from target.configuration.volumes import parse_volume_option
+from target.configuration.options import parse_volume_option
 
 
 def test_kind_names_and_files_are_unique() -> None:

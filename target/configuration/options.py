@@ -1,0 +1,210 @@
+"""The settings on the command line of ``pairvol-array``, which become tables for the parser of the file.
+
+Each table has an ``Origin`` that makes the parser's errors name the option.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from storage_model.errors import UserError, did_you_mean
+from storage_model.options.broker import broker_flag
+from storage_model.options.sizes import parse_size
+from target.configuration.access import AccessConfig, ChapConfig, check_luns
+from target.configuration.config import ArrayConfig, ArraySection
+from target.configuration.login import LoginConfig
+from target.configuration.monitoring import EventsConfig
+from target.configuration.portals import (
+    DEFAULT_GROUP_TAG,
+    MAX_PORTAL_GROUPS,
+    MAX_PORTALS,
+    PortalGroupConfig,
+    all_portal_groups,
+)
+from target.configuration.schema import (
+    FILE_ONLY,
+    Document,
+    Key,
+    Metavar,
+    Origin,
+    Table,
+    list_keys,
+    read_keys,
+    read_table,
+    write_table,
+)
+from target.configuration.volumes import VolumeConfig
+
+_Table = TypeVar("_Table", bound=Table)
+
+_ARRAY_OPTIONS = {"iqn": "--iqn", "background_rate": "--background-rate", "allow_faults": "--allow-faults"}
+_HTTP_OPTIONS = {"listen": "--http", "token_file": "--http-token-file", "other": "--http-other", "hosts": "--http-host"}
+_SINGULARS = {"addresses": "address", "luns": "lun", "volumes": "volume"}
+"""The settings that are repeated to build a list."""
+
+
+def apply_options(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfig:
+    """Return ``config`` with the settings of all options except ``--volume`` and ``--state-dir``. Raises UserError.
+
+    ``options`` has the parsed arguments by their argparse names, with None for an option that was not given.
+    """
+    config = _override_portals(config, options)
+    access = tuple(parse_access_option(text, number) for number, text in enumerate(options["access"] or ()))
+    check_luns(access, {volume.lun for volume in config.volumes})
+    config = replace(config, access=config.access + access, trace=tuple(options["trace"] or ()))
+    if options["discovery"] is not None:
+        config = replace(config, discovery=_parse_settings(ChapConfig, options["discovery"], "--discovery"))
+    if options["login"]:
+        config = replace(config, login_section=_override_login(config.login_section, options["login"]))
+    if values := _collect(options, _HTTP_OPTIONS):
+        config = replace(config, http=_override(config.http, values, Origin(option_names=_HTTP_OPTIONS)))
+    broker_options = {key: broker_flag(key) for key in list_keys(EventsConfig)}
+    if values := _collect(options, broker_options):
+        config = replace(config, events=read_table(EventsConfig, values, Origin(option_names=broker_options)))
+    values = {key: value for key, value in _collect(options, _ARRAY_OPTIONS).items() if value}
+    return replace(config, **read_keys(list_keys(ArraySection), values, Origin(option_names=_ARRAY_OPTIONS)))
+
+
+def _collect(options: Mapping[str, Any], names: Mapping[str, str]) -> Document:
+    """Return the table of the options that were given. ``names`` has the option for each key."""
+    values = {key: options[name.removeprefix("--").replace("-", "_")] for key, name in names.items()}
+    return {key: value for key, value in values.items() if value is not None}
+
+
+def _override(table: _Table, values: Document, origin: Origin) -> _Table:
+    """Return ``table`` with the ``values`` from ``origin``. Errors about its other keys still name the file."""
+    labels = {origin.path(key): table.origin.label(key) for key in write_table(table) if key not in values}
+    origin = Origin(origin.source, option_names=origin.option_names, labels=labels)
+    result = replace(table, origin=origin, **read_keys(list_keys(type(table)), values, origin))
+    result.check()
+    return result
+
+
+def _override_login(login: LoginConfig, texts: Sequence[str]) -> LoginConfig:
+    """Apply each ``--login KEY=VALUE``."""
+    keys, values = list_keys(LoginConfig), Document()
+    for text in texts:
+        name, _, value = text.partition("=")
+        if name not in keys:
+            raise UserError(f"--login {text}: {name!r} is not one of {', '.join(keys)}{did_you_mean(name, keys)}")
+        values[name] = int(value) if keys[name].kind is int and re.fullmatch("[0-9]{1,19}", value) else value
+    return _override(login, values, Origin("--login", option_names={}))
+
+
+def list_settings(table: type[Table]) -> dict[str, Key]:
+    """Return the keys that a comma-separated option can set, by the name of the setting."""
+    keys = (key for key in list_keys(table).values() if FILE_ONLY not in key.markers)
+    return {_SINGULARS.get(key.name, key.name.replace("_", "-")): key for key in keys}
+
+
+def _describe_setting(name: str, key: Key) -> str:
+    return name if key.kind is bool else f"{name}={(key.find(Metavar) or Metavar('…')).text}"
+
+
+def parse_access_option(text: str, number: int = 0) -> AccessConfig:
+    """Parse ``--access initiator=PATTERN,lun=N,read-only,…``, the option at the zero-based position ``number``."""
+    return _parse_settings(AccessConfig, text, f"--access (number {number + 1})")
+
+
+def _parse_settings(table: type[_Table], text: str, where: str) -> _Table:
+    """Parse ``NAME=VALUE,FLAG,…``. Raises UserError, which does not echo ``text``, because it may contain a secret."""
+    settings = dict(sorted(list_settings(table).items(), key=lambda item: (str, list, bool).index(item[1].kind)))
+    values = Document()
+    for item in text.split(","):
+        name, _, value = item.partition("=")
+        if (key := settings.get(name)) is None:
+            known = ", ".join(_describe_setting(*setting) for setting in settings.items())
+            raise UserError(f"{where}: {name!r} is not one of {known}{did_you_mean(name, settings)}")
+        if bool(value) == (key.kind is bool):
+            raise UserError(f"{where}: {name} {'takes no value' if value else f'needs a value ({name}=…)'}")
+        if key.kind is list:
+            values.setdefault(key.name, []).append(value)
+        elif key.name in values:
+            raise UserError(f"{where}: {name} is given twice")
+        else:
+            values[key.name] = value or True
+    return read_table(table, values, Origin(where, option_names={key.name: name for name, key in settings.items()}))
+
+
+def parse_volume_option(text: str, lun: int) -> VolumeConfig:
+    """Parse an option such as ``--volume 64MiB,file=PATH,block=4096,full``. Raises UserError.
+
+    The size may be omitted for an existing file, and must be omitted for an RBD image or an NBD export.
+    """
+    where = f"--volume {text}"
+    values = _split_volume_option(text, where)
+    if values.pop("thin", False) and "full" in values:
+        raise UserError(f"{where}: a volume is thin or full, not both")
+    if values.pop("full", False):
+        values["provisioning"] = "full"
+    if "memory" in values and "file" in values:
+        raise UserError(f"{where}: a volume is in memory or in a file, not both")
+    if values.keys().isdisjoint(("size", "file", "rbd", "nbd")):
+        raise UserError(
+            f"{where}: the size is missing", fix="give it first (such as 1GiB), or name an existing file=PATH"
+        )
+    if "physical" in values:
+        values["physical"] = parse_size(values["physical"], where)
+    labels = dict.fromkeys(("name", "size", "block", "physical", "rbd", "nbd"), where)  # their errors say enough
+    origin = Origin(where, option_names={}, labels=labels)
+    return read_table(VolumeConfig, {"name": f"volume{lun}"} | values, origin, lun)
+
+
+def _split_volume_option(text: str, where: str) -> Document:
+    """Return the settings by key. The size comes first without a name, and ``thin`` and ``full`` are flags."""
+    settings = list_settings(VolumeConfig) | {name: Key(name, name, bool) for name in ("thin", "full")}
+    del settings["size"], settings["provisioning"]
+    items, values = text.split(","), Document()
+    if (first := settings.get(items[0].partition("=")[0])) is None or first.kind is bool:
+        values["size"] = items.pop(0)
+    for item in items:
+        name, _, value = item.partition("=")
+        if (key := settings.get(name)) is None or bool(value) == (key.kind is bool):
+            known = ", ".join(_describe_setting(*setting) for setting in settings.items())
+            raise UserError(f"{where}: {item!r} is not one of {known}{'' if key else did_you_mean(name, settings)}")
+        if key.name in values:
+            raise UserError(f"{where}: {name} is given twice")
+        values[key.name] = value or True
+    return values
+
+
+def _override_portals(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfig:
+    """Apply ``--portal`` and ``--advertise``, which replace all such addresses of each group that they name."""
+    named = _read_by_tag(options["portal"], "--portal", "portals")
+    has_too_many = any(
+        len(values["portals"]) > MAX_PORTALS for tag, values in named.items() if tag != DEFAULT_GROUP_TAG
+    )
+    portals = () if options["volume"] and named else config.portals
+    portals = named.pop(DEFAULT_GROUP_TAG, {"portals": portals})["portals"]
+    groups = {group.tag: group for group in config.portal_groups}
+    for tag, values in named.items():
+        groups[tag] = replace(groups.get(tag, PortalGroupConfig(tag=tag)), **values)
+    if has_too_many or len(groups) > MAX_PORTAL_GROUPS:
+        raise UserError(f"--portal: at most {MAX_PORTAL_GROUPS} groups of {MAX_PORTALS} portals are possible")
+    tags = {group.tag for group in all_portal_groups(portals, groups.values())}
+    for text in options["advertise"] or ():
+        if (tag := _split_tag(text, "--advertise")[1]) not in tags:
+            raise UserError(f"--advertise {text}: there is no portal group {tag} (--portal HOST:PORT,{tag} creates it)")
+    for tag, values in _read_by_tag(options["advertise"], "--advertise", "advertise").items():
+        groups[tag] = replace(groups.get(tag, PortalGroupConfig(tag=tag)), **values)
+    return replace(config, portals=portals, portal_groups=tuple(groups.values()))
+
+
+def _read_by_tag(texts: Sequence[str] | None, option: str, key: str) -> dict[int, dict[str, Any]]:
+    """Return the fields of each portal group that a repeated ``HOST:PORT[,TAG]`` option sets, by tag."""
+    addresses = defaultdict(list)
+    for text in texts or ():
+        address, tag = _split_tag(text, option)
+        addresses[tag].append(address)
+    keys, origin = list_keys(PortalGroupConfig), Origin(option_names={key: option})
+    return {tag: read_keys(keys, {"tag": tag, key: each}, origin) for tag, each in addresses.items()}
+
+
+def _split_tag(text: str, option: str) -> tuple[str, int]:
+    address, comma, tag = text.partition(",")
+    if comma and not (re.fullmatch("[0-9]{1,5}", tag) and 1 <= int(tag) <= 0xFFFF):
+        raise UserError(f"{option} {text}: {tag!r} is not a portal group tag (1 to 65535)")
+    return address, int(tag) if comma else DEFAULT_GROUP_TAG
