@@ -1,8 +1,8 @@
 """The persisted description of a snapshot."""
 
-import json
-from dataclasses import asdict, dataclass
 from enum import Enum
+
+from storage_model.formats import Stored, required
 
 MAX_SNAPSHOTS = 64
 """The limit for the snapshots of one volume. A resync image does not count."""
@@ -42,8 +42,7 @@ class SnapshotState(Enum):
         return self in (SnapshotState.MERGING, SnapshotState.REMOVING)
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotExport:
+class SnapshotExport(Stored, frozen=True):
     """The LU through which the initiator ``host`` sees a snapshot. ``serial`` is random, and determines the WWID."""
 
     host: str
@@ -52,8 +51,7 @@ class SnapshotExport:
     is_writable: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotRecord:
+class SnapshotRecord(Stored, frozen=True):
     """The snapshot of one volume.
 
     The snapshots of a group that were taken together have the same ``number``, and a newer one has a higher number.
@@ -70,7 +68,7 @@ class SnapshotRecord:
     created_at: float
     size_bytes: int
     problem: str = ""
-    export: SnapshotExport | None = None
+    export: SnapshotExport | None = required(None)
     is_restore_failed: bool = False
     """True if the snapshot became INVALID while it was RESTORING."""
 
@@ -78,16 +76,3 @@ class SnapshotRecord:
     def is_restore_unfinished(self) -> bool:
         """True if the volume is a mix of this snapshot and later data."""
         return self.state is SnapshotState.RESTORING or (self.state is SnapshotState.INVALID and self.is_restore_failed)
-
-    def encode(self) -> str:
-        return json.dumps(asdict(self) | {"kind": self.kind.value, "state": self.state.value})
-
-    @classmethod
-    def decode(cls, text: str) -> "SnapshotRecord":
-        """Parse the result of :meth:`encode`. Raises ValueError."""
-        try:
-            fields = json.loads(text)
-            fields["export"] = fields["export"] and SnapshotExport(**fields["export"])
-            return cls(**fields | {"kind": SnapshotKind(fields["kind"]), "state": SnapshotState(fields["state"])})
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"not a snapshot record: {error!r}") from None

@@ -81,7 +81,6 @@ from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
-from storage_model.protocol.typed_json import decode_dataclass
 from storage_model.standards.scsi_sense import AscAscq
 
 _POLL_SECONDS = 0.2
@@ -166,7 +165,7 @@ async def _fetch_health(session: IscsiSession, args: argparse.Namespace) -> Heal
     if luns := await report_luns(session, args.timeout_seconds):
         health = (await report_array(session, min(luns), args.timeout_seconds)).health
     else:
-        health = decode_dataclass(Health, await run_command(session, ManagementRequest("health", {})))
+        health = Health.from_json(await run_command(session, ManagementRequest("health", {})))
     if not _has_selection(args):
         return health
     return select_pairs(health, (unit.status.pair_name for unit in await _find_selected(session, args)))

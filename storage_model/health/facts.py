@@ -4,8 +4,10 @@ All times are in Unix seconds, on the clock of the array that made the observati
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import StrEnum
+
+from storage_model.formats import Message
 
 
 class Service(StrEnum):
@@ -43,8 +45,7 @@ class DiskState(StrEnum):
     """The disk has lost acknowledged writes."""
 
 
-@dataclass(frozen=True, slots=True)
-class VolumeFacts:
+class VolumeFacts(Message, frozen=True):
     """One volume. ``pair`` is the name of its pair, or "" if none is configured."""
 
     name: str
@@ -73,8 +74,7 @@ class VolumeFacts:
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
 
 
-@dataclass(frozen=True, slots=True)
-class LinkFacts:
+class LinkFacts(Message, frozen=True):
     """The replication link. ``since`` is the time at which it went up or down, or the array started."""
 
     peer_name: str
@@ -94,8 +94,7 @@ class LinkFacts:
     """A message for the operator if the link is up, but a new connection with the current settings would fail."""
 
 
-@dataclass(frozen=True, slots=True)
-class EndpointFacts:
+class EndpointFacts(Message, frozen=True):
     """One etcd member. ``error`` is "" if the latest request succeeded, and None before the first request."""
 
     url: str
@@ -103,8 +102,7 @@ class EndpointFacts:
     since: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class WitnessFacts:
+class WitnessFacts(Message, frozen=True):
     """The witness as one array sees it. The array polls it only if ``is_needed``, that is, for stretched pairs."""
 
     is_needed: bool = False
@@ -115,8 +113,7 @@ class WitnessFacts:
     endpoints: tuple[EndpointFacts, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class FileSystemFacts:
+class FileSystemFacts(Message, frozen=True):
     """A file system that holds volume files or the state directory. ``path`` is one of those directories."""
 
     path: str
@@ -128,16 +125,14 @@ class FileSystemFacts:
     has_snapshots: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class CertificateFacts:
+class CertificateFacts(Message, frozen=True):
     """The end of validity of a certificate. ``name`` is its label, such as "link certificate of berlin"."""
 
     name: str
     expires_at: float
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotFacts:
+class SnapshotFacts(Message, frozen=True):
     """A snapshot or resync image of ``scope``, which is a volume, pair or group."""
 
     scope: str
@@ -155,8 +150,7 @@ class SnapshotFacts:
     """True if it became invalid during its restore. Its volumes are not ready until it is deleted."""
 
 
-@dataclass(frozen=True, slots=True)
-class SiteFacts:
+class SiteFacts(Message, frozen=True):
     """One array. ``name`` is the site's name, or "array SERIAL". ``link`` is None if the array has no peer."""
 
     name: str

@@ -3,14 +3,12 @@
 The JSON form has the field names of these classes. All times are in Unix seconds, and None if they are unknown.
 """
 
-import json
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
+from storage_model.formats import Message
 from storage_model.health.facts import CertificateFacts, FileSystemFacts, Service, SnapshotFacts, WitnessFacts
-from storage_model.protocol.typed_json import encode_dataclass
 
 MAX_LISTED_NAMES = 4
 
@@ -93,16 +91,14 @@ _CAUSES = frozenset(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Fix:
+class Fix(Message, frozen=True):
     """A complete command, and the condition under which to run it, such as "If berlin is certainly off"."""
 
     condition: str
     command: str
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
+class Finding(Message, frozen=True):
     """One problem. It reads "SUBJECT: TEXT since SINCE; DETAIL".
 
     ``subject`` is a site, "witness", or a short list of volumes. ``volumes`` has the names of all affected volumes, and
@@ -124,8 +120,7 @@ class Finding:
         return self.text + (since and f" since {since}") + (self.detail and f"; {self.detail}")
 
 
-@dataclass(frozen=True, slots=True)
-class SiteSummary:
+class SiteSummary(Message, frozen=True):
     """One site. The fields after ``since``, the time of the last link change, are empty unless ``is_reachable``."""
 
     name: str
@@ -138,8 +133,7 @@ class SiteSummary:
     snapshots: tuple[SnapshotFacts, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class VolumeSummary:
+class VolumeSummary(Message, frozen=True):
     """One local volume. ``service`` has an entry for each site that has the volume, in the order of the sites."""
 
     name: str
@@ -154,8 +148,7 @@ class VolumeSummary:
     """The state of replication, in words."""
 
 
-@dataclass(frozen=True, slots=True)
-class Health:
+class Health(Message, frozen=True):
     """The health of an array and its peer. ``sites`` has this array first; ``findings`` has the worst first."""
 
     level: Level = Level.HEALTHY
@@ -178,7 +171,7 @@ class Health:
 
     def as_json(self) -> dict[str, Any]:
         """Return the object that ``pairctl health --json`` prints: the fields, and ``headline``."""
-        return {"headline": self.format_headline(), **json.loads(encode_dataclass(self))}
+        return {"headline": self.format_headline(), **super().as_json()}
 
 
 def site_argument(name: str) -> str:

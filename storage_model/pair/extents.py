@@ -55,9 +55,9 @@ def count_bytes(extents: Extents) -> int:
     return sum(end - start for start, end in extents)
 
 
-def decode_extents(values: Iterable[Iterable[int]]) -> Extents:
-    """Convert decoded JSON to extents. Raises ValueError or TypeError if it is malformed."""
+def check_extents(values: Iterable[Iterable[int]]) -> Extents:
+    """Return received or stored ranges as extents. Raises ValueError if there are too many, or one is invalid."""
     extents = [(start, end) for start, end in values]
-    if len(extents) > MAX_EXTENTS or not all(type(a) is type(b) is int and 0 <= a < b < 1 << 64 for a, b in extents):
+    if len(extents) > MAX_EXTENTS or not all(0 <= a < b < 1 << 64 for a, b in extents):
         raise ValueError(f"not a list of at most {MAX_EXTENTS} byte ranges")
     return merge_extents(extents)

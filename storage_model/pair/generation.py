@@ -8,15 +8,14 @@ array whose own number is lower than the number that the peer remembers was roll
 A number is saved before it is sent, and the peer stores it only afterwards, so a crash cannot cause a false alarm.
 """
 
-from dataclasses import dataclass
+from storage_model.formats import Message, required
 
 
-@dataclass(frozen=True, slots=True)
-class Generation:
+class Generation(Message, frozen=True):
     """An array's own generation number, and the highest number that it has received from its peer."""
 
-    own: int = 0
-    peer: int = 0
+    own: int = required(0)
+    peer: int = required(0)
 
     def detect_rollback(self, other: "Generation") -> tuple[bool, bool]:
         """Return two booleans: whether this array, and whether the peer, was restored to an earlier state.

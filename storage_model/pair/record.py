@@ -6,14 +6,17 @@ describes how it is committed. The state can also change within an epoch: COPY b
 COPY or PAIR becomes PSUE after a fault.
 """
 
-import json
-from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from collections.abc import Collection
+from dataclasses import replace
 from hashlib import sha256
-from typing import Any
+from typing import Annotated
 
-from storage_model.nexus import ITNexus, check_uint32, nexus_from_json, nexus_to_json
-from storage_model.pair.extents import Extents, decode_extents
+from msgspec import Meta
+from msgspec.structs import force_setattr
+
+from storage_model.formats import Stored, Uint32, required
+from storage_model.nexus import ITNexus
+from storage_model.pair.extents import Extents, check_extents
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal, Side
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_target_port_groups import AccessState
@@ -36,8 +39,7 @@ class PairRefused(Exception):
         return self.refusal.describe(sites) + (f" ({detail})" if detail else "")
 
 
-@dataclass(frozen=True, slots=True)
-class Owner:
+class Owner(Stored, frozen=True):
     """The host that owns a quorum volume, identified by an array's serial number and the I_T nexus that won there.
 
     The host can log in again as a different nexus. Only that array tracks the successor (``OwnerNexus``).
@@ -51,21 +53,20 @@ class Owner:
         return f"{self.nexus.initiator_name} at {sites.of(self.serial)}"
 
 
-@dataclass(frozen=True, slots=True)
-class PairEpoch:
+class PairEpoch(Stored, frozen=True):
     """The value of one epoch: the properties of a pair on which both arrays agree."""
 
-    epoch: int = 0
-    p_serial: str = ""
+    epoch: Uint32 = required(0)
+    p_serial: str = required("")
     """The serial number of the array that has the P-VOL, or "" in SMPL."""
-    state: PairState = PairState.SMPL
+    state: PairState = required(PairState.SMPL)
     """The state in which the epoch begins."""
-    source: Side = Side.P_VOL
+    source: Side = required(Side.P_VOL)
     """The resync source: the side whose data is kept in regions that differ."""
-    fence: FenceLevel = FenceLevel.NEVER
-    s_vol_writable: bool = False
-    owner: Owner | None = None
-    should_arm: bool = False
+    fence: FenceLevel = required(FenceLevel.NEVER)
+    s_vol_writable: bool = required(False)
+    owner: Owner | None = required(None)
+    should_arm: bool = required(False)
     """True if the pair must be split as soon as it is in sync, so that hosts can race for the quorum volume again.
 
     It is set if the owner released the volume at a time when the pair could not be split.
@@ -102,7 +103,7 @@ class PairEpoch:
 
     Until then, the group fails over without the pair, and a fault of the pair does not suspend the group.
     """
-    size_bytes: int = 0
+    size_bytes: Annotated[int, Meta(ge=0, le=MAX_PAIRED_BYTES)] = 0
     """The capacity that hosts see at both arrays, or 0 in SMPL. It never decreases. Either volume may be larger."""
     is_restored: bool = False
     """True from a forced takeover that restores the resync image until the next resync.
@@ -137,74 +138,6 @@ class PairEpoch:
         """Return True if the recorded owner is exactly ``nexus`` at the array ``serial``."""
         return self.owner is not None and self.owner.serial == serial and self.owner.nexus == nexus
 
-    def encode(self) -> str:
-        """Return the epoch as one line of JSON, the format of the metadata store and of the link."""
-        owner = None if self.owner is None else [self.owner.serial, *nexus_to_json(self.owner.nexus)]
-        return json.dumps(
-            {
-                "epoch": self.epoch,
-                "p_serial": self.p_serial,
-                "state": self.state.name,
-                "source": self.source.name,
-                "fence": self.fence.name,
-                "s_vol_writable": self.s_vol_writable,
-                "owner": owner,
-                "should_arm": self.should_arm,
-                **({"superseded": self.superseded} if self.superseded else {}),
-                **({"group": self.group} if self.group else {}),
-                **({"forced": True} if self.is_forced else {}),
-                **({"wwid": self.wwid} if self.wwid else {}),
-                **({"wwid_holder": self.wwid_holder} if self.wwid_holder else {}),
-                **({"arbiter": self.arbiter} if self.arbiter else {}),
-                **({"is_repair": True} if self.is_repair else {}),
-                **({"empty_at": self.empty_at} if self.empty_at else {}),
-                **({"should_rebuild": True} if self.should_rebuild else {}),
-                **({"is_joining": True} if self.is_joining else {}),
-                **({"size_bytes": self.size_bytes} if self.size_bytes else {}),
-                **({"is_restored": True} if self.is_restored else {}),
-            }
-        )
-
-    @classmethod
-    def decode(cls, text: str) -> "PairEpoch":
-        """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed."""
-        try:
-            fields: dict[str, Any] = json.loads(text)
-            owner = None
-            if fields["owner"] is not None:
-                serial, *nexus = fields["owner"]
-                owner = Owner(str(serial), nexus_from_json(*nexus))
-            return cls(
-                check_uint32(fields["epoch"]),
-                str(fields["p_serial"]),
-                PairState[fields["state"]],
-                Side[fields["source"]],
-                FenceLevel[fields["fence"]],
-                bool(fields["s_vol_writable"]),
-                owner,
-                bool(fields["should_arm"]),
-                str(fields.get("superseded", "")),
-                str(fields.get("group", "")),
-                bool(fields.get("forced")),
-                str(fields.get("wwid", "")),
-                str(fields.get("wwid_holder", "")),
-                str(fields.get("arbiter", "")),
-                is_repair=bool(fields.get("is_repair")),
-                empty_at=str(fields.get("empty_at", "")),
-                should_rebuild=bool(fields.get("should_rebuild")),
-                is_joining=bool(fields.get("is_joining")),
-                size_bytes=_check_size(fields.get("size_bytes", 0)),
-                is_restored=bool(fields.get("is_restored")),
-            )
-        except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
-            raise ValueError(f"not a pair epoch: {text[:80]!r}: {error!r}") from None
-
-
-def _check_size(value: object) -> int:
-    if type(value) is not int or not 0 <= value <= MAX_PAIRED_BYTES:
-        raise ValueError(f"{value!r} is not the size of a pair")
-    return value
-
 
 def derive_wwid(wwid: str, number: int) -> str:
     """Return a new WWID, hashed from the old ``wwid`` and the epoch ``number``.
@@ -214,11 +147,10 @@ def derive_wwid(wwid: str, number: int) -> str:
     return sha256(f"{wwid} {number}".encode()).hexdigest()[:32]
 
 
-@dataclass(frozen=True, slots=True)
-class PairRecord:
+class PairRecord(Stored, frozen=True):
     """The state of a pair that one array keeps in its metadata store."""
 
-    committed: PairEpoch = PairEpoch()
+    committed: PairEpoch = required(PairEpoch())
     state: PairState = PairState.SMPL
     """The current pair state.
 
@@ -280,6 +212,9 @@ class PairRecord:
     is_restoring: bool = False
     """True from a forced takeover until the local replica equals its resync image. It serves no host until then."""
 
+    def validate(self) -> None:
+        force_setattr(self, "mismatches", check_extents(self.mismatches))
+
     @property
     def is_blank(self) -> bool:
         """True if this array has never taken part in a change of the pair, or has lost its record of that."""
@@ -319,38 +254,6 @@ class PairRecord:
         is_consistent = self.is_complete(serial) and serial not in self.rolled_back and not is_restoring
         is_stale = (own_side is Side.S_VOL or not committed.superseded) and self.is_stale(serial)
         return not is_consistent or is_stale or committed.superseded == serial
-
-    def encode(self) -> str:
-        """Return the record as one line of JSON for the metadata store. Empty, false and zero fields are omitted."""
-        fields = {
-            "committed": self.committed.encode(),
-            "state": self.state.name,
-            "prepared": self.prepared and self.prepared.encode(),
-            "was_in_sync": self.was_in_sync,
-            "withdrawn": [nexus_to_json(nexus) for nexus in self.withdrawn],
-            "swap_in_doubt": self.swap_in_doubt,
-            "rolled_back": self.rolled_back,
-            "disk_failed": self.disk_failed,
-            "ahead": self.ahead,
-            "suspended_at": self.suspended_at,
-            "is_clean": self.is_clean,
-            "is_peer_ahead_assumed": self.is_peer_ahead_assumed,
-            "mismatches": self.mismatches,
-            "needs_rewrite": self.needs_rewrite,
-            "image": self.image,
-            "image_problem": self.image_problem,
-            "is_restoring": self.is_restoring,
-        }
-        return json.dumps({name: value for name, value in fields.items() if value})
-
-    @classmethod
-    def decode(cls, text: str) -> "PairRecord":
-        """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed or has an unknown field."""
-        try:
-            fields: dict[str, Any] = json.loads(text)
-            return cls(**{key: _RECORD_FIELDS[key](value) for key, value in fields.items()})
-        except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
-            raise ValueError(f"not a pair record: {text[:80]!r}: {error!r}") from None
 
     @property
     def inconsistent_side(self) -> Side:
@@ -401,45 +304,6 @@ class PairRecord:
         """
         s_vol = self.committed.role_at(serial) is PairRole.S_VOL
         return AccessState.ACTIVE_NON_OPTIMIZED if s_vol else AccessState.ACTIVE_OPTIMIZED
-
-
-def encode_nexuses(nexuses: tuple[ITNexus, ...]) -> str:
-    """Return ``nexuses`` as one line of JSON for the metadata store."""
-    return json.dumps([nexus_to_json(nexus) for nexus in nexuses])
-
-
-def decode_nexuses(text: str) -> tuple[ITNexus, ...]:
-    """Parse the output of :func:`encode_nexuses`. Raises ValueError if ``text`` is malformed."""
-    try:
-        return tuple(nexus_from_json(*fields) for fields in json.loads(text))
-    except (TypeError, ValueError, RecursionError) as error:
-        raise ValueError(f"not a list of nexuses: {text[:80]!r}: {error!r}") from None
-
-
-def _decode_strings(values: list[object]) -> tuple[str, ...]:
-    return tuple(map(str, values))
-
-
-_RECORD_FIELDS: dict[str, Callable[[Any], Any]] = {
-    "committed": PairEpoch.decode,
-    "state": PairState.__getitem__,
-    "prepared": PairEpoch.decode,
-    "was_in_sync": bool,
-    "withdrawn": lambda nexuses: tuple(nexus_from_json(*fields) for fields in nexuses),
-    "swap_in_doubt": bool,
-    "rolled_back": _decode_strings,
-    "disk_failed": _decode_strings,
-    "ahead": _decode_strings,
-    "suspended_at": int,
-    "mismatches": decode_extents,
-    "is_clean": bool,
-    "is_peer_ahead_assumed": bool,
-    "needs_rewrite": bool,
-    "image": int,
-    "image_problem": str,
-    "is_restoring": bool,
-}
-"""The function that decodes each field of ``PairRecord`` from the stored JSON object."""
 
 
 MIRRORED_STATES = (PairState.COPY, PairState.PAIR)

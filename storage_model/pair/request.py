@@ -6,35 +6,31 @@ an operator changed it separately. CREATE skips no pair, because an existing pai
 or unrelated data.
 """
 
-import json
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from types import MappingProxyType
-from typing import Any
 
-from storage_model.nexus import ITNexus, check_uint32, nexus_from_json, nexus_to_json
+from storage_model.formats import Stored, Uint32, required
+from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import MAX_GROUP_PAIRS, RecordsByPair, leader_serial, lock_order
 from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused, derive_wwid, next_unused_epoch
 from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 
 _RESYNC_VERBS = (PairVerb.RESYNC, PairVerb.SWAP_RESYNC, PairVerb.RECOVER, PairVerb.SWAP_RECOVER)
-_LEADER_FIELDS = ("arbiter", "size_bytes", "images")
-"""The fields of a request that are never forwarded, because only the array that commits it sets them."""
 
 
-@dataclass(frozen=True, slots=True)
-class PairRequest:
+class PairRequest(Stored, frozen=True):
     """A pair-control command, in the form in which it is passed to the pair's leader."""
 
     verb: PairVerb
     serial: str
     """The serial number of the array that received the command."""
-    expected_epoch: int = 0
+    expected_epoch: Uint32 = required(0)
     """The request fails unless this is the committed epoch (compare-and-set). 0 makes it unconditional."""
-    claim: ITNexus | None = None
+    claim: ITNexus | None = required(None)
     """The nexus that claims ownership of a quorum volume or, with RELEASE, gives it up."""
-    fence: FenceLevel | None = None
-    good_side: Side = Side.NONE
+    fence: FenceLevel | None = required(None)
+    good_side: Side = required(Side.NONE)
     s_vol_writable: bool = False
     remote_p_vol: bool = False
     no_copy: bool = False
@@ -52,31 +48,6 @@ class PairRequest:
     """The size of the pair, for GROW and CREATE. The leader fills it in."""
     images: tuple[int, ...] = ()
     """The resync images that a TAKEOVER restores. The array that takes over fills them in."""
-
-    def encode(self) -> str:
-        """Return the request as one line of JSON for the link."""
-        claim = None if self.claim is None else nexus_to_json(self.claim)
-        fields = {name: getattr(self, name) for name in self.__slots__ if name not in _LEADER_FIELDS}
-        fields.update(
-            verb=self.verb.name, claim=claim, fence=self.fence and self.fence.name, good_side=self.good_side.name
-        )
-        return json.dumps(fields)
-
-    @classmethod
-    def decode(cls, text: str) -> "PairRequest":
-        """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed."""
-        try:
-            fields: dict[str, Any] = json.loads(text)
-            if fields["claim"] is not None:
-                fields["claim"] = nexus_from_json(*fields["claim"])
-            fields["expected_epoch"] = check_uint32(fields["expected_epoch"])
-            fields["serial"] = str(fields["serial"])
-            fields["verb"] = PairVerb[fields["verb"]]
-            fields["fence"] = FenceLevel[fields["fence"]] if fields["fence"] else None
-            fields["good_side"] = Side[fields["good_side"]]
-            return cls(**fields)
-        except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
-            raise ValueError(f"not a pair request: {text[:80]!r}: {error!r}") from None
 
 
 def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch | None) -> bool:

@@ -1,47 +1,38 @@
 """Payloads of the frames that a copy or a verify uses: COPY_REPORT, DIGEST and HOLES."""
 
-import json
 import struct
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
 from enum import IntFlag
 from itertools import pairwise
 
+from msgspec.structs import force_setattr
+
 from storage_model.errors import RemoteProtocolError
-from storage_model.nexus import check_uint32
+from storage_model.formats import Uint32, required
 from storage_model.pair.digests import BLOCK_BYTES, SPAN_REGIONS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.extents import Extents, decode_extents, merge_extents
-from storage_model.protocol.link_frames import Frame, decode_json
+from storage_model.pair.extents import Extents, check_extents, merge_extents
+from storage_model.protocol.link_frames import Frame, Payload
 from storage_model.volume import Buffer
 
 _MASK_BYTES = SPAN_REGIONS // 8
 
 
-@dataclass(frozen=True, slots=True)
-class CopyReport:
+class CopyReport(Payload, frozen=True):
     """The sender's knowledge of the differences between the replicas."""
 
-    regions_left: int
+    label = "the peer's copy report"
+
+    regions_left: Uint32
     """The number of regions that are out of sync. Only the P-VOL's array tracks them."""
-    unreadable: Extents = ()
+    unreadable: Extents = required(())
     """The blocks that the running copy has skipped, because its source cannot read them."""
-    mismatches: Extents = ()
+    mismatches: Extents = required(())
     """The regions in which a verify has found different data."""
 
-    def encode(self) -> bytes:
-        """Encode the report as a frame's payload."""
-        return json.dumps(asdict(self)).encode()
-
-    @classmethod
-    def decode(cls, payload: Buffer) -> "CopyReport":
-        """Decode a COPY_REPORT payload. Raises RemoteProtocolError."""
-        fields = decode_json(payload)
-        try:
-            left = check_uint32(fields["regions_left"])
-            return cls(left, decode_extents(fields["unreadable"]), decode_extents(fields["mismatches"]))
-        except (KeyError, TypeError, ValueError) as error:
-            raise RemoteProtocolError(f"the peer's copy report cannot be read: {error!r}", 0) from None
+    def validate(self) -> None:
+        force_setattr(self, "unreadable", check_extents(self.unreadable))
+        force_setattr(self, "mismatches", check_extents(self.mismatches))
 
 
 class DigestFlag(IntFlag):

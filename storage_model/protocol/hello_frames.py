@@ -4,16 +4,13 @@ The link uses the highest protocol version that both arrays support. The receive
 it must support are listed in ``required``.
 """
 
-import json
-from collections.abc import Iterable
-from dataclasses import dataclass, field
-from typing import Any
+from typing import Self
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.formats import JsonText, Message, required
 from storage_model.pair.generation import Generation
 from storage_model.pair.states import FenceLevel
-from storage_model.protocol.link_frames import Frame, FrameType, decode_json
-from storage_model.volume import Buffer
+from storage_model.protocol.link_frames import Frame, FrameType, Payload
 
 VERSIONS = (3,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
@@ -28,8 +25,7 @@ ANY_BLANK_ARRAY = ""
 FEATURES = frozenset({STRETCHED_FEATURE, PROBE_FEATURE})
 
 
-@dataclass(frozen=True, slots=True)
-class AdvertisedPair:
+class AdvertisedPair(Message, omit_defaults=True, frozen=True):
     """The description of one configured pair that an array sends to its peer in a HELLO or PAIRS frame.
 
     ``ldev`` is the sender's number for its volume, and ``volume_id`` is that volume's own identity, outside the pair.
@@ -44,65 +40,31 @@ class AdvertisedPair:
     size_bytes: int
     block_length: int
     quorum: bool
-    group: str = ""
-    fence: FenceLevel = FenceLevel.NEVER
-    volume_id: str = ""
+    group: str = required("")
+    fence: FenceLevel = required(FenceLevel.NEVER)
+    volume_id: str = required("")
     stretched: bool = False
     leased: bool = False
     thin: bool = True
     physical: int = 0
 
-    def to_json(self) -> dict[str, object]:
-        """Return the JSON object that represents this pair in HELLO and PAIRS."""
-        return {
-            "name": self.name,
-            "ldev": self.ldev,
-            "size_bytes": self.size_bytes,
-            "block_length": self.block_length,
-            "quorum": self.quorum,
-            "group": self.group,
-            "fence": self.fence.name,
-            "medium": self.volume_id,
-            **({"stretched": True} if self.stretched else {}),
-            **({"leased": True} if self.leased else {}),
-            **({} if self.thin else {"thin": False}),
-            **({"physical": self.physical} if self.physical else {}),
-        }
 
-    @classmethod
-    def from_json(cls, document: dict[str, Any]) -> "AdvertisedPair":
-        """Decode the result of :meth:`to_json`. Raises KeyError, TypeError, ValueError or OverflowError."""
-        return cls(
-            str(document["name"]),
-            int(document["ldev"]),
-            int(document["size_bytes"]),
-            int(document["block_length"]),
-            bool(document["quorum"]),
-            str(document["group"]),
-            FenceLevel[document["fence"]],
-            str(document["medium"]),
-            bool(document.get("stretched")),
-            bool(document.get("leased")),
-            bool(document.get("thin", True)),
-            int(document.get("physical", 0)),
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class Hello:
+class Hello(Payload, frozen=True):
     """The first frame of a connection: the sender's serial number, its expected peer, and its pairs.
 
     ``identity`` is generated randomly when an array's metadata is created. It therefore differs for an array that lost
     its metadata, or for a second array with the same serial number.
     """
 
+    label = "HELLO"
+
     serial: str
     peer_serial: str
     pairs: tuple[AdvertisedPair, ...]
-    versions: tuple[int, ...] = VERSIONS
-    identity: str = ""
-    required: tuple[str, ...] = ()
-    generation: Generation = field(default=Generation())
+    versions: tuple[int, ...] = required(VERSIONS)
+    identity: str = required("")
+    generation: Generation = required(Generation())
+    required: tuple[str, ...] = required(())
     peer_identity: str | None = None
     """The identity that the receiver must have, or None if the sender accepts any."""
     created_pairs: tuple[str, ...] = ()
@@ -120,46 +82,24 @@ class Hello:
 
     def to_frame(self) -> Frame:
         """Encode the HELLO as a frame."""
-        document = {
-            "versions": self.versions,
-            "serial": self.serial,
-            "peer": self.peer_serial,
-            "identity": self.identity,
-            "required": self.required,
-            "counts": [self.generation.own, self.generation.peer],
-            "pairs": [pair.to_json() for pair in self.pairs],
-            "peer_identity": self.peer_identity,
-            "created_pairs": self.created_pairs,
-            "is_blank": self.is_blank,
-            "retired_peers": self.retired_peers,
-        }
-        return Frame(FrameType.HELLO, payload=json.dumps(document).encode())
+        return Frame(FrameType.HELLO, payload=self.encode())
 
     @classmethod
-    def decode(cls, payload: Buffer) -> "Hello":
+    def decode(cls, text: JsonText) -> Self:
         """Decode a HELLO payload. Raises RemoteProtocolError."""
-        document = decode_json(payload)
-        versions: tuple[int, ...] = VERSIONS
         try:
-            versions = tuple(int(version) for version in document["versions"])
-            own, peer = document["counts"]
-            return cls(
-                str(document["serial"]),
-                str(document["peer"]),
-                tuple(AdvertisedPair.from_json(pair) for pair in document["pairs"]),
-                versions,
-                str(document["identity"]),
-                tuple(str(feature) for feature in document["required"]),
-                Generation(int(own), int(peer)),
-                None if (expected := document.get("peer_identity")) is None else str(expected),
-                tuple(str(name) for name in document.get("created_pairs", ())),
-                is_blank=bool(document.get("is_blank")),
-                retired_peers=tuple(str(identity) for identity in document.get("retired_peers", ())),
-            )
-        # OverflowError: JSON Infinity.
-        except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-            negotiate_version(VERSIONS, versions)  # another version's HELLO may have other fields
-            raise RemoteProtocolError(f"HELLO cannot be read: {error!r}", 0) from None
+            return super().decode(text)
+        except RemoteProtocolError:
+            negotiate_version(VERSIONS, _AnyHello.decode(text).versions)
+            raise
+
+
+class _AnyHello(Payload, frozen=True):
+    """The part of HELLO that all versions have. The other fields of another version may be unreadable."""
+
+    label = "HELLO"
+
+    versions: tuple[int, ...]
 
 
 def negotiate_version(local: tuple[int, ...], peer: tuple[int, ...]) -> int:
@@ -174,17 +114,14 @@ def negotiate_version(local: tuple[int, ...], peer: tuple[int, ...]) -> int:
     return max(common)
 
 
-def pairs_frame(pairs: Iterable[AdvertisedPair], changed: Iterable[str]) -> Frame:
-    """Build a PAIRS frame with all current pairs and the names of those that were added, removed or modified."""
-    document = {"pairs": [pair.to_json() for pair in pairs], "changed": list(changed)}
-    return Frame(FrameType.PAIRS, payload=json.dumps(document).encode())
+class PairsUpdate(Payload, frozen=True):
+    """The payload of PAIRS: all current pairs, and the names of those that were added, removed or modified."""
 
+    label = "PAIRS"
 
-def decode_pairs(payload: Buffer) -> tuple[list[AdvertisedPair], frozenset[str]]:
-    """Decode a PAIRS payload into (all pairs, names of the changed pairs). Raises RemoteProtocolError."""
-    document = decode_json(payload)
-    try:
-        pairs = [AdvertisedPair.from_json(pair) for pair in document["pairs"]]
-        return pairs, frozenset(map(str, document["changed"]))
-    except (KeyError, TypeError, ValueError, OverflowError) as error:
-        raise RemoteProtocolError(f"PAIRS cannot be read: {error!r}", 0) from None
+    pairs: tuple[AdvertisedPair, ...]
+    changed: tuple[str, ...]
+
+    def to_frame(self) -> Frame:
+        """Encode the update as a frame."""
+        return Frame(FrameType.PAIRS, payload=self.encode())

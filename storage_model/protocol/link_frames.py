@@ -10,15 +10,15 @@ After the handshake both arrays send requests, which may be answered out of orde
 connection, and both arrays log the reason.
 """
 
-import json
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, IntFlag
-from typing import Any
+from typing import ClassVar, Self, TypeVar
 
 from storage_model import checksum
 from storage_model.errors import RemoteProtocolError
+from storage_model.formats import JsonText, Message, decode_json
 from storage_model.volume import Buffer
 
 _HEADER = struct.Struct("!BBHIIQIII")
@@ -129,7 +129,7 @@ class FrameType(IntEnum):
     """
     PAIRS = 35
     """Array-level notification that the sender's pairs have changed since its last HELLO or PAIRS. Payload:
-    :func:`pairs_frame`.
+    ``PairsUpdate``.
     """
     UNIT_CHANGE = 36
     """A host has reset the logical unit or changed its parameters. Answered once the receiver has applied that."""
@@ -615,12 +615,23 @@ def decode_parts(payload: Buffer, count: int | None) -> list[bytes]:
     return parts
 
 
-def decode_json(payload: Buffer) -> dict[str, Any]:
-    """Decode a payload that holds a JSON object. Raises RemoteProtocolError."""
+T = TypeVar("T")
+
+
+def decode_payload(kind: type[T], payload: JsonText, label: str) -> T:
+    """Decode a JSON payload of the type ``kind``. Raises RemoteProtocolError, whose message starts with ``label``."""
     try:
-        document = json.loads(bytes(payload))
-    except (ValueError, RecursionError) as error:  # RecursionError: deeply nested JSON
-        raise RemoteProtocolError(f"frame payload is not JSON: {error}", 0) from None
-    if not isinstance(document, dict):
-        raise RemoteProtocolError("frame payload is not a JSON object", 0)
-    return document
+        return decode_json(kind, payload)
+    except ValueError as error:
+        raise RemoteProtocolError(f"{label} cannot be read: {error}", 0) from None
+
+
+class Payload(Message, frozen=True, omit_defaults=True):
+    """The JSON payload of a frame. ``label`` is its name in error messages."""
+
+    label: ClassVar[str]
+
+    @classmethod
+    def decode(cls, text: JsonText) -> Self:
+        """Parse the result of :meth:`encode`. Raises RemoteProtocolError."""
+        return decode_payload(cls, text, cls.label)

@@ -10,13 +10,11 @@ those of ``pair_cdb`` with service action 1Fh, and their data is one UTF-8 JSON 
 A job continues if its session ends.
 """
 
-import json
-from dataclasses import asdict, dataclass, field
 from typing import Any, TypeAlias
 
+from storage_model.formats import Message, required
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIR_CONTROL_OUT
 from storage_model.standards.iscsi_codes import lun_from_bytes
-from storage_model.volume import Buffer
 
 JsonObject: TypeAlias = dict[str, Any]
 
@@ -43,51 +41,16 @@ def encode_poll() -> bytes:
     return bytes((PAIR_CONTROL_IN, SERVICE_ACTION, *bytes(8), *MAX_REPLY_BYTES.to_bytes(4), 0, 0))
 
 
-def decode_object(data: Buffer) -> JsonObject:
-    """Parse a JSON object. Raises ValueError."""
-    try:
-        value = json.loads(bytes(data))
-    except RecursionError:
-        raise ValueError("nested too deeply") from None
-    if not isinstance(value, dict):
-        raise ValueError("not a JSON object")
-    return value
-
-
-@dataclass(frozen=True, slots=True)
-class ManagementRequest:
+class ManagementRequest(Message, frozen=True):
     """A command, such as ``volume add``, and its arguments by name."""
 
     command: str
-    arguments: JsonObject = field(default_factory=dict)
-
-    def encode(self) -> bytes:
-        return json.dumps(asdict(self)).encode()
-
-    @classmethod
-    def decode(cls, data: Buffer) -> "ManagementRequest":
-        """Raises ValueError if ``data`` is malformed."""
-        match decode_object(data):
-            case {"command": str(command), "arguments": dict(arguments)}:
-                return cls(command, arguments)
-        raise ValueError("command or arguments is missing")
+    arguments: JsonObject = required({})
 
 
-@dataclass(frozen=True, slots=True)
-class ManagementReply:
+class ManagementReply(Message, frozen=True):
     """The progress lines of a job since the previous reply and, if it has ended, its ``result`` or its ``error``."""
 
-    progress: tuple[str, ...] = ()
-    result: JsonObject | None = None
-    error: str | None = None
-
-    def encode(self) -> bytes:
-        return json.dumps({"progress": self.progress, "result": self.result, "error": self.error}).encode()
-
-    @classmethod
-    def decode(cls, data: Buffer) -> "ManagementReply":
-        """Raises ValueError if ``data`` is malformed."""
-        match decode_object(data):
-            case {"progress": list(progress), "result": dict() | None as result, "error": str() | None as error}:
-                return cls(tuple(map(str, progress)), result, error)
-        raise ValueError("progress, result or error is missing")
+    progress: tuple[str, ...] = required(())
+    result: JsonObject | None = required(None)
+    error: str | None = required(None)

@@ -8,7 +8,7 @@ from typing import Any
 import construct as c
 
 from storage_model.nexus import ITNexus
-from storage_model.pair.extents import Extents, decode_extents
+from storage_model.pair.extents import Extents, check_extents
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
 from storage_model.pair.tiebreak import Protection
 from storage_model.site_names import SiteNames
@@ -267,8 +267,8 @@ class PairStatus:
                 site=site,
                 peer_site=peer_site,
                 image=None if fields.image is None else _decode_image(fields.image),
-                unreadable=decode_extents(fields.unreadable),
-                mismatches=decode_extents(fields.mismatches),
+                unreadable=check_extents(fields.unreadable),
+                mismatches=check_extents(fields.mismatches),
                 **plain,
             )
         except (c.ConstructError, UnicodeDecodeError):  # their messages may span several lines

@@ -3,18 +3,18 @@
 PROPOSE: a JSON object of pair name -> [proposed epoch, preceding committed epoch], then each pair's dirty bitmap in
 name order. Its answer: the voter's dirty bitmaps in name order.
 
-REQUEST: the PairRequest, then a JSON list of the pairs whose S-VOL has accepted writes of its own.
+REQUEST: a JSON list of the PairRequest and the names of the pairs whose S-VOL has accepted writes of its own.
 """
 
-import json
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.formats import encode_json
 from storage_model.pair.agreement import MAX_GROUP_PAIRS, EpochsByPair, lock_order
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.request import PairRequest
-from storage_model.protocol.link_frames import decode_json, decode_parts, encode_parts
+from storage_model.protocol.link_frames import decode_parts, decode_payload, encode_parts
 from storage_model.volume import Buffer
 
 
@@ -29,29 +29,23 @@ class Proposal:
     def encode(self) -> bytes:
         """Encode the proposal as a frame's payload."""
         names = lock_order(self.epochs)
-        document = {name: [self.epochs[name].encode(), self.previous[name].encode()] for name in names}
-        return encode_parts(json.dumps(document).encode(), *(self.dirty_bitmaps[name] for name in names))
+        document = {name: (self.epochs[name], self.previous[name]) for name in names}
+        return encode_parts(encode_json(document), *(self.dirty_bitmaps[name] for name in names))
 
     @classmethod
     def decode(cls, payload: Buffer) -> "Proposal":
         """Decode a PROPOSE payload. Raises RemoteProtocolError."""
         document, *bitmaps = decode_parts(payload, None) or [b""]
-        fields = decode_json(document)
-        names = lock_order(fields)
+        label = "the peer's proposal of a pair state change"
+        epochs = decode_payload(dict[str, tuple[PairEpoch, PairEpoch]], document, label)
+        names = lock_order(epochs)
         if not 0 < len(names) == len(bitmaps) <= MAX_GROUP_PAIRS:
             raise RemoteProtocolError(
                 f"invalid PROPOSE: {len(names)} pairs, {len(bitmaps)} dirty bitmaps; expected 1 to {MAX_GROUP_PAIRS}"
                 " pairs with one bitmap each",
                 0,
             )
-        try:
-            pairs = {name: tuple(PairEpoch.decode(text) for text in fields[name]) for name in names}
-            values = {name: value for name, (value, _) in pairs.items()}
-            previous = {name: before for name, (_, before) in pairs.items()}
-        except (ValueError, TypeError) as error:
-            raise RemoteProtocolError(
-                f"the peer's proposal of a pair state change cannot be read: {error}", 0
-            ) from None
+        values, previous = {name: epochs[name][0] for name in names}, {name: epochs[name][1] for name in names}
         return cls(values, previous, dict(zip(names, bitmaps, strict=True)))
 
 
@@ -67,13 +61,10 @@ def decode_dirty_bitmaps(payload: Buffer, names: Collection[str]) -> dict[str, b
 
 def encode_request(request: PairRequest, written: Collection[str]) -> bytes:
     """Encode a REQUEST payload. ``written`` names the pairs whose S-VOL has accepted writes of its own."""
-    return encode_parts(request.encode().encode(), json.dumps(lock_order(written)).encode())
+    forwarded = replace(request, arbiter="", size_bytes=0, images=())  # only the array that commits it sets these
+    return encode_json((forwarded, lock_order(written)))
 
 
 def decode_request(payload: Buffer) -> tuple[PairRequest, frozenset[str]]:
     """Decode a REQUEST payload into the arguments of :func:`encode_request`. Raises RemoteProtocolError."""
-    request, written = decode_parts(payload, 2)
-    try:
-        return PairRequest.decode(request.decode()), frozenset(map(str, json.loads(written)))
-    except (ValueError, TypeError, RecursionError) as error:
-        raise RemoteProtocolError(f"the peer's pair request cannot be read: {error}", 0) from None
+    return decode_payload(tuple[PairRequest, frozenset[str]], payload, "the peer's pair request")

@@ -5,13 +5,16 @@ raises ``CheckCondition``. The caller persists the new state if necessary, appli
 attentions.
 """
 
-import json
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from enum import IntEnum
+from types import MappingProxyType
 from typing import Any, TypeAlias
 
+from msgspec.structs import force_setattr
+
 from storage_model.errors import CheckCondition
+from storage_model.formats import Stored, Table, Uint32, required
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 
@@ -72,12 +75,11 @@ _EXCLUSIVE_ACCESS = frozenset(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Registration:
+class Registration(Stored, frozen=True):
     """The reservation key of one nexus. ``all_target_ports`` is True if it was registered with ALL_TG_PT."""
 
     key: int
-    all_target_ports: bool = False
+    all_target_ports: bool = required(False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,8 +118,7 @@ def _parse_type(scope: int, type_code: int) -> ReservationType:
         raise _illegal_request(AscAscq.INVALID_FIELD_IN_CDB, _SCOPE_AND_TYPE_BYTE, 3, in_list=False) from None
 
 
-@dataclass(frozen=True, slots=True)
-class PersistentReservation:
+class PersistentReservation(Stored, frozen=True):
     """The registrations and the persistent reservation of one logical unit, as an immutable value.
 
     ``holder`` is None if there is no reservation or if its type is all registrants. A ``holder`` without a
@@ -126,11 +127,15 @@ class PersistentReservation:
     ``generation`` is PRGENERATION. ``aptpl`` is True if the state must survive a power loss.
     """
 
-    registrations: Mapping[ITNexus, Registration] = field(default_factory=dict)
-    reservation_type: ReservationType | None = None
-    holder: ITNexus | None = None
-    generation: int = 0
-    aptpl: bool = False
+    registrations: Table[ITNexus, Registration] = required({})
+    reservation_type: ReservationType | None = required(None)
+    holder: ITNexus | None = required(None)
+    generation: Uint32 = required(0)
+    aptpl: bool = required(False)
+
+    def __post_init__(self) -> None:
+        if isinstance(self.registrations, dict):
+            force_setattr(self, "registrations", MappingProxyType(self.registrations))
 
     def __str__(self) -> str:
         if self.scsi2_holder is not None:
@@ -390,40 +395,6 @@ class PersistentReservation:
             return ReservationChange(self) if self.grants_access(nexus) else None
         return ReservationChange(replace(self, holder=None) if self.holder == nexus else self)
 
-    def encode(self) -> str:
-        """Encode the state as one line of JSON for the metadata store.
-
-        PRGENERATION is omitted, because it restarts at power on (SPC-4 6.15.2).
-        """
-        return json.dumps(
-            {
-                "type": self.reservation_type,
-                "holder": None if self.holder is None else encode_nexus(self.holder),
-                "registrations": [
-                    [*encode_nexus(nexus), registration.key, registration.all_target_ports]
-                    for nexus, registration in self.registrations.items()
-                ],
-            },
-            separators=(",", ":"),
-        )
-
-    @classmethod
-    def decode(cls, text: str) -> "PersistentReservation":
-        """Decode the output of :meth:`encode`, with ``aptpl`` set. Raises ``ValueError`` for invalid input."""
-        try:
-            record = json.loads(text)
-            registrations = {
-                decode_nexus(name, isid, port): Registration(int(key), bool(all_target_ports))
-                for name, isid, port, key, all_target_ports in record["registrations"]
-            }
-            kind = None if record["type"] is None else ReservationType(record["type"])
-            holder = None if record["holder"] is None else decode_nexus(*record["holder"])
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"not a persistent reservation: {error!r}") from None
-        state = cls(registrations, kind, holder, aptpl=True)
-        state.validate()
-        return state
-
     def validate(self) -> None:
         """Raise ``ValueError`` if no sequence of requests could have produced this state."""
         if len(self.registrations) > MAXIMUM_REGISTRATIONS:
@@ -447,13 +418,3 @@ def _unit_attentions(
     nexuses: Iterable[ITNexus], but: ITNexus, condition: AscAscq
 ) -> tuple[tuple[ITNexus, AscAscq], ...]:
     return tuple((nexus, condition) for nexus in nexuses if nexus != but)
-
-
-def encode_nexus(nexus: ITNexus) -> tuple[str, str, int]:
-    """Encode a nexus for JSON: name, ISID in hexadecimal digits, relative target port."""
-    return nexus.initiator_name, nexus.isid.hex(), nexus.target_port
-
-
-def decode_nexus(name: str, isid: str, port: int) -> ITNexus:
-    """Build a nexus from the output of :func:`encode_nexus`. Raises ``TypeError`` or ``ValueError``."""
-    return ITNexus(str(name), bytes.fromhex(isid), int(port))

@@ -6,13 +6,11 @@ update, so the peer is never in doubt. A prepared update is aborted only after t
 vote for it. The two arrays therefore never grant contradictory access, even if messages are lost.
 """
 
-import json
-from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
 
+from storage_model.formats import Stored, Uint32, required
 from storage_model.nexus import ITNexus
-from storage_model.reservations.persistent import PersistentReservation, decode_nexus, encode_nexus
+from storage_model.reservations.persistent import PersistentReservation
 from storage_model.standards.scsi_sense import AscAscq
 
 SECOND_ARRAY_PORT_OFFSET = 0x8000
@@ -21,40 +19,26 @@ SECOND_ARRAY_PORT_OFFSET = 0x8000
 Local port numbers are below this value, so the ports of the two arrays are distinct in the replicated state.
 """
 
-T = TypeVar("T")
-
 
 def target_port_offset(serial: str, other_serial: str) -> int:
     """Return the offset of the relative target ports of array ``serial`` in the replicated state."""
     return 0 if serial < other_serial else SECOND_ARRAY_PORT_OFFSET
 
 
-@dataclass(frozen=True, slots=True)
-class ReservationUpdate:
+class ReservationUpdate(Stored, frozen=True):
     """The reservation state after a change. ``epoch`` is the pair epoch at that time; ``number`` counts the changes."""
 
-    epoch: int = 0
-    number: int = 0
-    state: PersistentReservation = field(default_factory=PersistentReservation)
+    epoch: Uint32 = required(0)
+    number: Uint32 = required(0)
+    state: PersistentReservation = required(PersistentReservation())
 
     @property
     def version(self) -> tuple[int, int]:
         """The sort key of updates, (epoch, number). A later update sorts higher, even after a forced takeover."""
         return self.epoch, self.number
 
-    def encode(self) -> str:
-        """Encode the update as one line of JSON, for the metadata store and the replication link."""
-        state = self.state
-        return json.dumps([self.epoch, self.number, state.generation, state.aptpl, state.encode()])
 
-    @classmethod
-    def decode(cls, text: str) -> "ReservationUpdate":
-        """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
-        return _decode_json("reservation update", text, _parse_update)
-
-
-@dataclass(frozen=True, slots=True)
-class ReservationEffects:
+class ReservationEffects(Stored, frozen=True):
     """The side effects of an update: unit attentions, and the nexuses whose commands PREEMPT AND ABORT aborts.
 
     ``requester`` and ``tag`` identify the requesting command, which is never aborted.
@@ -62,36 +46,16 @@ class ReservationEffects:
 
     requester: ITNexus
     tag: int
-    attentions: tuple[tuple[ITNexus, AscAscq], ...] = ()
-    aborts: frozenset[ITNexus] = frozenset()
+    attentions: tuple[tuple[ITNexus, AscAscq], ...] = required(())
+    aborts: frozenset[ITNexus] = required(frozenset())
 
 
-@dataclass(frozen=True, slots=True)
-class ReservationProposal:
+class ReservationProposal(Stored, frozen=True):
     """A prepared update with its side effects. ``previous_version`` is the version of the update that it follows."""
 
     update: ReservationUpdate
     previous_version: tuple[int, int]
     effects: ReservationEffects
-
-    def encode(self) -> str:
-        """Encode the proposal as one line of JSON, for the metadata store and the replication link."""
-        effects = self.effects
-        return json.dumps(
-            {
-                "entry": self.update.encode(),
-                "after": self.previous_version,
-                "requester": encode_nexus(effects.requester),
-                "tag": effects.tag,
-                "attentions": [[*encode_nexus(nexus), int(code)] for nexus, code in effects.attentions],
-                "aborts": [encode_nexus(nexus) for nexus in effects.aborts],
-            }
-        )
-
-    @classmethod
-    def decode(cls, text: str) -> "ReservationProposal":
-        """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
-        return _decode_json("reservation proposal", text, _parse_proposal)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,31 +123,3 @@ def infer_unit_attentions(
         remaining = old.registrations.keys() & new.registrations.keys()
         attentions += [(nexus, AscAscq.RESERVATIONS_RELEASED) for nexus in remaining if not new.is_holder(nexus)]
     return tuple(attentions), lost
-
-
-def _decode_json(what: str, text: str, read: Callable[[Any], T]) -> T:
-    try:
-        return read(json.loads(text))
-    except (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError) as error:
-        raise ValueError(f"not a {what}: {text[:80]!r}: {error!r}") from None
-
-
-def _parse_update(fields: Any) -> ReservationUpdate:
-    epoch, number, generation, aptpl, table = fields
-    if not all(isinstance(each, int) and 0 <= each <= 0xFFFFFFFF for each in (epoch, number, generation)):
-        raise ValueError(
-            "reservation update: the epoch, update number and PR generation must be unsigned 32-bit integers"
-        )
-    state = replace(PersistentReservation.decode(table), generation=generation, aptpl=bool(aptpl))
-    return ReservationUpdate(epoch, number, state)
-
-
-def _parse_proposal(fields: Any) -> ReservationProposal:
-    epoch, number = fields["after"]
-    effects = ReservationEffects(
-        decode_nexus(*fields["requester"]),
-        int(fields["tag"]),
-        tuple((decode_nexus(*nexus), AscAscq(code)) for *nexus, code in fields["attentions"]),
-        frozenset(decode_nexus(*nexus) for nexus in fields["aborts"]),
-    )
-    return ReservationProposal(ReservationUpdate.decode(fields["entry"]), (int(epoch), int(number)), effects)

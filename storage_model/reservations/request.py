@@ -4,16 +4,18 @@ A request is a serialisable value, because the peer may execute it instead of th
 adds its own offset to relative target ports to keep them distinct.
 """
 
-import json
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import IntEnum
 from functools import partial
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
+
+from msgspec.structs import force_setattr
 
 from storage_model.errors import CheckCondition
+from storage_model.formats import Stored, Uint8, required
 from storage_model.nexus import ITNexus
-from storage_model.reservations.persistent import PersistentReservation, ReservationChange, decode_nexus, encode_nexus
+from storage_model.reservations.persistent import PersistentReservation, ReservationChange
 from storage_model.standards.scsi_cdb import PersistentReserveOut
 from storage_model.standards.scsi_persistent_reservation import (
     MAXIMUM_LIST_LENGTH,
@@ -46,21 +48,28 @@ class Scsi2Action(IntEnum):
     """
 
 
-@dataclass(frozen=True, slots=True)
-class PrOutRequest:
+if TYPE_CHECKING:
+    _AnyAction: TypeAlias = PersistentReserveOut | Scsi2Action
+else:
+    _AnyAction = int  # msgspec cannot decode a union of two enums, so PrOutRequest.validate selects one
+
+
+class PrOutRequest(Stored, frozen=True):
     """One reservation request from a host.
 
     ``nexus`` and ``target_ports`` (all ports of the receiving array) use that array's local port numbers.
     ``port_offset`` is added to them in the reservation state. ``tag`` is the task tag of the command.
     """
 
+    label = "reservation request"
+
     nexus: ITNexus
     tag: int
-    service_action: PersistentReserveOut | Scsi2Action
-    scope_and_type: int = 0
-    parameter_list: bytes = b""
-    target_ports: tuple[int, ...] = ()
-    port_offset: int = 0
+    service_action: _AnyAction
+    scope_and_type: Uint8 = required(0)
+    parameter_list: bytes = required(b"")
+    target_ports: tuple[int, ...] = required(())
+    port_offset: int = required(0)
 
     @property
     def requester(self) -> ITNexus:
@@ -169,45 +178,11 @@ class PrOutRequest:
     def _make_nexus(self, initiator_name: str, isid: bytes, target_port: int) -> ITNexus:
         return ITNexus(initiator_name, isid, self.port_offset + target_port)
 
-    def encode(self) -> str:
-        """Encode the request as one line of JSON for the replication link."""
-        return json.dumps(
-            {
-                "nexus": encode_nexus(self.nexus),
-                "tag": self.tag,
-                "action": self.service_action,
-                "scope_and_type": self.scope_and_type,
-                "list": self.parameter_list.hex(),
-                "ports": self.target_ports,
-                "first_port": self.port_offset,
-            }
-        )
-
-    @classmethod
-    def decode(cls, text: str) -> "PrOutRequest":
-        """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
-        try:
-            fields: dict[str, Any] = json.loads(text)
-            request = cls(
-                decode_nexus(*fields["nexus"]),
-                int(fields["tag"]),
-                _parse_service_action(int(fields["action"])),
-                int(fields["scope_and_type"]) & 0xFF,
-                bytes.fromhex(fields["list"]),
-                tuple(int(port) for port in fields["ports"]),
-                int(fields["first_port"]),
-            )
-        except (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError) as error:
-            raise ValueError(f"not a reservation request: {text[:80]!r}: {error!r}") from None
-        if not all(
-            0 <= request.port_offset + port <= 0xFFFF for port in (*request.target_ports, request.nexus.target_port)
-        ):
-            raise ValueError("not a reservation request: a relative target port does not fit in sixteen bits")
-        return request
-
-
-def _parse_service_action(number: int) -> PersistentReserveOut | Scsi2Action:
-    return Scsi2Action(number) if number >= min(Scsi2Action) else PersistentReserveOut(number)
+    def validate(self) -> None:
+        actions = Scsi2Action if self.service_action >= min(Scsi2Action) else PersistentReserveOut
+        force_setattr(self, "service_action", actions(self.service_action))
+        if not all(0 <= self.port_offset + port <= 0xFFFF for port in (*self.target_ports, self.nexus.target_port)):
+            raise ValueError("a relative target port does not fit in sixteen bits")
 
 
 def _resolve_isids(isids: IsidLookup, name: TransportId) -> Collection[bytes]:

@@ -6,7 +6,6 @@ A report uses only what is in memory, so it waits for neither a disk nor the pee
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
 import stat
@@ -38,7 +37,6 @@ from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_cdb import is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
-from storage_model.protocol.typed_json import decode_dataclass, encode_dataclass
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from target.array.offline_volumes import OfflineCause
 from target.array.remote_sites import RemoteSites
@@ -234,8 +232,8 @@ class HealthMonitor:
         if peer is None or not peer.received_facts or not peer.link.is_up:
             return None
         try:
-            facts = decode_dataclass(SiteFacts, json.loads(peer.received_facts))
-        except (ValueError, RecursionError) as error:
+            facts = SiteFacts.decode(peer.received_facts)
+        except ValueError as error:
             log.debug("health: %s's report cannot be read: %s", peer.sites.peer, error)
             return None
         return replace(facts, name=self._volumes.config.peer_site_name)
@@ -248,7 +246,7 @@ class HealthMonitor:
             self._history.expire()
             if peer is not None and sent != (peer, facts):
                 sent = peer, facts
-                peer.publish_facts(encode_dataclass(facts))
+                peer.publish_facts(facts.encode())
             await asyncio.sleep(SAMPLE_SECONDS * max(1, len(facts.volumes) / _VOLUMES_PER_SECOND))
 
     async def _measure_space_forever(self) -> None:

@@ -12,7 +12,7 @@ from storage_model.errors import UserError
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
 from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT_PERIOD_SECONDS
-from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
+from storage_model.protocol.hello_frames import AdvertisedPair, Hello, PairsUpdate
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
@@ -513,8 +513,8 @@ class Peer:
         elif frame.type is FrameType.GENERATION:
             await self._generations.receive(frame)
         elif frame.type is FrameType.PAIRS:
-            advertised, changed = decode_pairs(frame.payload)
-            self._on_pairs_advertised({pair.name: pair for pair in advertised}, changed)
+            update = PairsUpdate.decode(frame.payload)
+            self._on_pairs_advertised({pair.name: pair for pair in update.pairs}, frozenset(update.changed))
         elif control := self._by_ldev.get(frame.pair):
             await control.receive(frame)
         else:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from storage_model.errors import UserError
+from storage_model.protocol.unit_frames import UnitParameters
 from storage_model.volume import InStandby, InTransition, MediumFailure, VolumeError
 from target.ceph.membership import HEARTBEAT_SECONDS, MEMBER_TIMEOUT_SECONDS, Membership
 from target.ceph.rbd_image import ImageName, ImageUnusable, RbdImage
@@ -252,7 +253,8 @@ class Gateway:
             size_bytes=max(record.size_bytes, volume.size_bytes),
             block_length=volume.block_length,
             paired_at=member.serial if self._is_paired else "",
-            parameters=record.parameters if record.members or self._started.done() else "{}",  # reset at power on
+            # The parameters are reset at power on.
+            parameters=record.parameters if record.members or self._started.done() else UnitParameters(),
         )
 
     async def _find_lock_owner(self) -> str:

@@ -209,7 +209,7 @@ class GatewayUnit:
 
         The change is written to the gateway record. If that fails, the unit's parameters revert to those in the record.
         """
-        parameters = UnitChange(self._unit.parameters()).encode().decode()
+        parameters = self._unit.parameters()
 
         def changed(record: GatewayRecord) -> GatewayRecord:
             if change.reset is not None:
@@ -233,7 +233,7 @@ class GatewayUnit:
         def set_operation(record: GatewayRecord) -> GatewayRecord:
             if record.active != membership.client or not membership.is_serving:
                 raise InStandby("this gateway is not active")
-            return replace(record, operation="" if operation is None else operation.encode())
+            return replace(record, operation=operation)
 
         await membership.update(set_operation)
 
@@ -273,7 +273,7 @@ class GatewayUnit:
         self._set_parameters()
 
     def _set_parameters(self) -> None:
-        recorded = UnitChange.decode(self._record.parameters.encode()).parameters
+        recorded = self._record.parameters
         self._unit.set_parameters(recorded if recorded.pages else self._default_parameters, notify_hosts=True)
 
     async def set_serving(self, is_serving: bool) -> None:
@@ -288,8 +288,8 @@ class GatewayUnit:
                 lu.operation = None
 
     def _load_operation(self) -> BackgroundOperation | None:
-        encoded = self._record.operation
-        return BackgroundOperation(self._lu, MediumOperation.decode(encoded)) if encoded else None
+        operation = self._record.operation
+        return None if operation is None else BackgroundOperation(self._lu, operation)
 
     def on_resized(self) -> None:
         """Notify the logical unit that its capacity has changed."""

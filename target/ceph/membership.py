@@ -172,7 +172,7 @@ class Membership:
             await _wait_for_event(self._wakeup, HEARTBEAT_SECONDS)
 
     async def _send_heartbeat(self, heartbeat: GatewayHeartbeat) -> None:
-        has_changed = heartbeat[1:] != self._last_heartbeat[1:]
+        has_changed = replace(heartbeat, number=self._last_heartbeat.number) != self._last_heartbeat
         if has_changed or _now() - self._last_heartbeat_at >= HEARTBEAT_SECONDS * _CLOCK_DRIFT_FACTOR:
             self._last_heartbeat, self._last_heartbeat_at = heartbeat, _now()
             await self._image.write_heartbeat(heartbeat)

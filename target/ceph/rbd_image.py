@@ -467,12 +467,12 @@ class RbdImage:
         found = await self._call(self._record_threads, read)
         try:
             heartbeats = {
-                key[len(_HEARTBEAT_PREFIX) :]: GatewayHeartbeat(*json.loads(text))
+                key[len(_HEARTBEAT_PREFIX) :]: GatewayHeartbeat.decode(text)
                 for key, text in found.items()
                 if key.startswith(_HEARTBEAT_PREFIX)
             }
-            return GatewayRecord.decode(found["record"].decode()), heartbeats
-        except (KeyError, TypeError, ValueError) as error:
+            return GatewayRecord.decode(found["record"]), heartbeats
+        except (KeyError, ValueError) as error:
             raise ImageUnusable(f"{self.name}: cannot read the gateway record {self._record_object}: {error}") from None
 
     async def write_record(self, record: GatewayRecord, evicted: Mapping[str, GatewayHeartbeat | None]) -> bool:
@@ -485,7 +485,7 @@ class RbdImage:
             with self._rados.WriteOpCtx() as change:
                 change.omap_cmp("version", str(record.version - 1))
                 for client, heartbeat in evicted.items():
-                    change.omap_cmp(_HEARTBEAT_PREFIX + client, json.dumps(heartbeat) if heartbeat else "")
+                    change.omap_cmp(_HEARTBEAT_PREFIX + client, heartbeat.encode() if heartbeat else "")
                     self._pool.remove_omap_keys(change, (_HEARTBEAT_PREFIX + client,))
                 self._pool.set_omap(change, ("version", "record"), (b"%d" % record.version, record.encode().encode()))
                 try:
@@ -502,7 +502,7 @@ class RbdImage:
         def write() -> None:
             with self._rados.WriteOpCtx() as change:
                 change.omap_cmp("version", "", self._rados.LIBRADOS_CMPXATTR_OP_GT)  # do not create the object
-                self._pool.set_omap(change, (_HEARTBEAT_PREFIX + self.client,), (json.dumps(heartbeat).encode(),))
+                self._pool.set_omap(change, (_HEARTBEAT_PREFIX + self.client,), (heartbeat.encode().encode(),))
                 self._pool.operate_write_op(change, self._record_object)
 
         await self._call(self._record_threads, write)

@@ -6,21 +6,23 @@ changes at every restart or reconnect.
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from dataclasses import replace
+from typing import Any, Self
 
+from storage_model.formats import JsonText, Message, Stored, decode_json, required
 from storage_model.nexus import ITNexus
+from storage_model.protocol.unit_frames import UnitParameters
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationEffects, ReservationProposal, ReservationUpdate
 from storage_model.standards.scsi_sense import AscAscq
+from target.scsi.unit.sanitize_state import MediumOperation
 
 FORMAT_VERSION = 1
 MAX_GATEWAYS = 8
 _NO_EFFECTS = ReservationEffects(ITNexus("", bytes(6)), 0)
 
 
-@dataclass(frozen=True, slots=True)
-class Member:
+class Member(Stored, frozen=True):
     """One gateway's entry in the gateway record.
 
     It holds the array's serial number, its target port groups, and the settings that must be equal on all gateways.
@@ -28,10 +30,10 @@ class Member:
 
     serial: str
     groups: list[int]
-    settings: Mapping[str, object]
+    settings: Mapping[str, Any]
 
 
-class GatewayHeartbeat(NamedTuple):
+class GatewayHeartbeat(Stored, frozen=True):
     """A gateway's periodic heartbeat. ``version`` is the latest record version that the gateway has applied."""
 
     number: int
@@ -39,32 +41,30 @@ class GatewayHeartbeat(NamedTuple):
     is_serving: bool
 
 
-@dataclass(frozen=True, slots=True)
-class GatewayRecord:
+class GatewayRecord(Stored, frozen=True):
     """The shared gateway state. ``members`` is keyed by client.
 
     ``active`` is the client that should hold the image's lock. If it is "", any member may claim the role.
     """
 
     version: int = 0
-    members: Mapping[str, Member] = field(default_factory=dict)
+    members: Mapping[str, Member] = required({})
     active: str = ""
-    lockers: tuple[str, ...] = ()
+    lockers: tuple[str, ...] = required(())
     """The Ceph clients of gateways that may hold the image's exclusive lock. No other client's lock is ever broken."""
     size_bytes: int = 0
     block_length: int = 0
     paired_at: str = ""
     """The serial number of the array that replicates the image and so uses it exclusively, or ""."""
-    reservation_update: ReservationProposal = field(
-        default_factory=lambda: ReservationProposal(ReservationUpdate(), (0, 0), _NO_EFFECTS)
-    )
+    reservation_update: ReservationProposal = required(ReservationProposal(ReservationUpdate(), (0, 0), _NO_EFFECTS))
     """The reservation state, with the unit attentions and aborts of its latest change."""
-    parameters: str = "{}"
-    """The logical unit parameters that hosts have set, as an encoded ``UnitChange``."""
-    reset: tuple[int, str, int] = (0, "", 0)
+    parameters: UnitParameters = UnitParameters()
+    """The logical unit parameters that hosts have set."""
+    reset: tuple[int, str, int] = required((0, "", 0))
     """The latest reset: its record version, the client that received it, and its additional sense code."""
-    operation: str = ""
-    """A SANITIZE or FORMAT UNIT that has not succeeded yet: an encoded ``MediumOperation``."""
+    operation: MediumOperation | None = None
+    """A SANITIZE or FORMAT UNIT that has not succeeded yet."""
+    format: int = required(FORMAT_VERSION)
 
     @property
     def reservation(self) -> PersistentReservation:
@@ -128,30 +128,18 @@ class GatewayRecord:
                     return f"{prefix} with {key} = {json.dumps(value)}; all gateways must use the same value"
         return f"it has {MAX_GATEWAYS} gateways already" if len(self.members) >= MAX_GATEWAYS else ""
 
-    def encode(self) -> str:
-        """Serialize the record as one line of JSON."""
-        members = {
-            client: {"serial": each.serial, "groups": each.groups, "terms": each.settings}
-            for client, each in self.members.items()
-        }
-        plain = {name: getattr(self, name) for name in self.__dataclass_fields__ if name != "reservation_update"}
-        return json.dumps(
-            plain | {"format": FORMAT_VERSION, "members": members, "table": self.reservation_update.encode()}
-        )
-
     @classmethod
-    def decode(cls, text: str) -> "GatewayRecord":
+    def decode(cls, text: JsonText) -> Self:
         """Parse the output of :meth:`encode`. Raises ValueError if it is malformed or has another format version."""
         try:
-            values = json.loads(text)
-            if values.pop("format") != FORMAT_VERSION:
-                raise ValueError("it was written by a later version of pairvol")
-            values["members"] = {
-                client: Member(each["serial"], each["groups"], each["terms"])
-                for client, each in values["members"].items()
-            }
-            values["lockers"], values["reset"] = tuple(values["lockers"]), tuple(values["reset"])
-            values["reservation_update"] = ReservationProposal.decode(values.pop("table"))
-            return cls(**values)
-        except (KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"it is damaged: {error!r}") from None
+            if decode_json(_AnyRecord, text).format == FORMAT_VERSION:
+                return decode_json(cls, text)
+        except ValueError as error:
+            raise ValueError(f"it is damaged: {error}") from None
+        raise ValueError("it was written by a later version of pairvol")
+
+
+class _AnyRecord(Message, frozen=True):
+    """The part of the gateway record that all format versions have."""
+
+    format: int

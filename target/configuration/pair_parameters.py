@@ -6,10 +6,10 @@ example, if one site drops ``quorum``, two hosts can win the RESERVE; and a subs
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields
-from typing import Any
+from dataclasses import dataclass
 
 from storage_model.errors import UserError
+from storage_model.formats import Stored, required
 from storage_model.pair.record import MAX_PAIRED_BYTES
 from storage_model.pair.states import PairState
 from target.configuration.config import ArrayConfig, list_sections
@@ -18,12 +18,13 @@ from target.configuration.schema import RecordedAs, list_keys
 from target.configuration.volumes import VolumeConfig
 
 
-@dataclass(frozen=True, slots=True)
-class PairParameters:
+class PairParameters(Stored, frozen=True):
     """The parameters with which the local replica was created.
 
     ``volume`` is the persistent volume ID of the backing store; ``volume_name`` is the volume's configured name.
     """
+
+    label = "set of pair parameters"
 
     volume: str
     volume_name: str
@@ -32,24 +33,10 @@ class PairParameters:
     quorum: bool
     group: str
     peer_serial: str
-    stretched: bool = False
-    reads: str = "confirmed"
-    provisioning: str = "thin"
-    physical: int = 512
-
-    def encode(self) -> str:
-        """Return the parameters as one line of JSON, for the metadata store."""
-        return json.dumps(asdict(self))
-
-    @classmethod
-    def decode(cls, text: str) -> "PairParameters":
-        """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed."""
-        try:
-            values = json.loads(text)
-            kinds: dict[str, Any] = {field.name: field.type for field in fields(cls)}
-            return cls(**{name: kind(values[name]) for name, kind in kinds.items()})
-        except (KeyError, TypeError, ValueError, RecursionError) as error:
-            raise ValueError(f"invalid stored pair parameters: {text[:80]!r}: {error!r}") from None
+    stretched: bool = required(False)
+    reads: str = required("confirmed")
+    provisioning: str = required("thin")
+    physical: int = required(512)
 
 
 PAIR_KEYS = {

@@ -13,7 +13,6 @@ tasks and callbacks of an array inherit it from :meth:`EventHistory.open`.
 """
 
 import asyncio
-import json
 import logging
 import os
 import re
@@ -26,9 +25,13 @@ from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated
+
+from msgspec import Meta
+from msgspec.structs import force_setattr
 
 from storage_model import __version__
+from storage_model.formats import Message
 
 MAX_TEXT_LENGTH = 1000
 _MAX_TIME = 1 << 35  # in the year 3058; later times cannot be formatted everywhere
@@ -56,11 +59,11 @@ _STOPPED, _START_FAILED = "array stopped", "array failed to start"
 _current: ContextVar["EventHistory | None"] = ContextVar("history", default=None)
 
 
-class Event(NamedTuple):
+class Event(Message, frozen=True):
     """One event. The fields are the keys of ``pairctl events --json``."""
 
     id: str
-    time: float
+    time: Annotated[float, Meta(ge=0, lt=_MAX_TIME)]
     """Unix seconds, by the clock of ``site``."""
     site: str
     level: str
@@ -71,20 +74,11 @@ class Event(NamedTuple):
     """An opaque key that is equal for all events with the same message template."""
     text: str
 
-    def as_json(self) -> dict[str, Any]:
-        return self._asdict()
-
-    @classmethod
-    def from_json(cls, values: Any) -> "Event":
-        """Parse an event from a file or from the peer, ignoring unknown keys. Raises ValueError."""
-        try:
-            time = float(values["time"])
-            texts = {key: make_printable(values[key]) for key in cls._fields if key != "time"}
-        except (KeyError, TypeError, AttributeError, OverflowError) as error:
-            raise ValueError(f"malformed event: {error!r}") from None
-        if not 0 <= time < _MAX_TIME:
-            raise ValueError(f"malformed event: time {time}")
-        return cls(time=time, **texts)
+    def validate(self) -> None:
+        """Make the texts printable, because they come from a file or from the peer."""
+        for name in self.__struct_fields__:
+            if isinstance(value := getattr(self, name), str):
+                force_setattr(self, name, make_printable(value))
 
 
 def make_printable(text: str) -> str:
@@ -218,7 +212,7 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def _encode(events: Iterable[Event]) -> bytes:
-    return "".join(f"{json.dumps(event.as_json())}\n" for event in events).encode()
+    return b"".join(event.encode() + b"\n" for event in events)
 
 
 def _append_to_file(path: Path, events: Sequence[Event]) -> None:
@@ -247,8 +241,8 @@ def _read_events(path: Path) -> list[Event]:
         with open(path, "rb", opener=_open_private) as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - _MAX_FILE_BYTES))
             for line in file:
-                with suppress(ValueError, RecursionError):
-                    events.append(Event.from_json(json.loads(line)))
+                with suppress(ValueError):
+                    events.append(Event.decode(line))
     except FileNotFoundError:
         pass
     except OSError as error:

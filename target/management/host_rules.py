@@ -1,13 +1,11 @@
 """The hosts of one site: access rules that ``pairctl host`` keeps in drop-ins, and the sessions that use them. [IO]"""
 
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass
 from ipaddress import ip_network
-from typing import Self
 
 from storage_model.errors import UserError
+from storage_model.formats import Message
 from storage_model.options.address import is_loopback, peer_address
-from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.schema import Document
 from target.iscsi.access import AccessRule
@@ -23,8 +21,7 @@ NOBODY = "iqn.2026-11.org.pairvol:nobody"
 """The initiator of a rule without volumes that replaces the last host, because an array without rules is open."""
 
 
-@dataclass(frozen=True, slots=True)
-class Host:
+class Host(Message, frozen=True):
     """The access rule of one initiator at one site. Its CHAP user is its name; an empty secret disables CHAP."""
 
     name: str
@@ -37,13 +34,6 @@ class Host:
 
     def __repr__(self) -> str:
         return f"Host({self.name})"  # without the secrets
-
-    def as_json(self) -> JsonObject:
-        return asdict(self)
-
-    @classmethod
-    def from_json(cls, values: JsonObject | None) -> Self | None:
-        return None if values is None else cls(**values)
 
 
 def is_link_private(context: Context) -> bool:

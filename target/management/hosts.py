@@ -51,12 +51,12 @@ def _describe(context: Context, name: str) -> JsonObject:
 
 
 async def _check_step(context: Context, arguments: Arguments) -> JsonObject:
-    host_rules.check_undisturbed(context, Host(**arguments.take("host", dict, required=True)))
+    host_rules.check_undisturbed(context, Host.from_json(arguments.take("host", dict, required=True)))
     return {}
 
 
 async def _write_step(context: Context, arguments: Arguments) -> JsonObject:
-    hosts = [Host(**host) for host in arguments.take("hosts", list, required=True)]
+    hosts = [Host.from_json(host) for host in arguments.take("hosts", list, required=True)]
     await host_rules.write_hosts(context, hosts, arguments.take("removed", list, []))
     return {}
 
@@ -121,7 +121,7 @@ class _Site:
 
     @property
     def host(self) -> Host | None:
-        return Host.from_json(self.state["host"])
+        return None if self.state["host"] is None else Host.from_json(self.state["host"])
 
     def find_replicas(self, volumes: Collection[str], other: "_Site") -> set[str]:
         """Return this site's replicas of the ``other`` site's ``volumes``. A missing replica gets its peer's name."""

@@ -10,21 +10,22 @@ import logging
 import ssl
 import time
 from collections.abc import Callable
-from dataclasses import asdict, fields
+from dataclasses import replace
 from pathlib import Path, PurePath
 
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import Address, split_address
+from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.configuration.schema import parse_address
 from target.configuration.volumes import check_name
-from target.management.context import Arguments, Context
+from target.management.context import Context
 from target.management.setup.bundle import build_bundle
 from target.management.setup.exchange import (
     IssuerUnavailable,
+    JoinReply,
     JoinRequest,
     JoinServer,
-    Message,
     record_joined,
     redeem,
     server_context,
@@ -140,7 +141,7 @@ class JoinService:
         log.info("site %s: joined %s", site, token.issuer)
 
     @property
-    def _link_table(self) -> Message | None:
+    def _link_table(self) -> JsonObject | None:
         return (self._context.drop_ins.read("link") or {}).get("remote_copy")
 
     @property
@@ -154,7 +155,7 @@ class JoinService:
     async def _load_tls(self) -> ssl.SSLContext:
         return await asyncio.to_thread(server_context, *self._own_files)
 
-    async def _handle(self, message: Message) -> Message:
+    async def _handle(self, message: JsonObject) -> JsonObject:
         """Authenticate a request, and then admit its sender in a task that outlives the connection."""
         request = _parse_request(message)
         await self._check_token(request)
@@ -182,18 +183,20 @@ class JoinService:
             return record, token
         raise UserError(f"{problem}; {renewal_hint(config.site, peer)}")
 
-    async def _admit(self, request: JoinRequest) -> Message:
+    async def _admit(self, request: JoinRequest) -> JsonObject:
         context = self._new_context(f"pairvol join at {request.listen}")
         async with context.this_site():
             record, token = await self._check_token(request)  # again, because another join may have used it
             is_trusted = await self._is_trusted(request.certificate)
             peer = context.array.peer
             if token.is_replacement and not is_trusted and peer is not None and peer.link.is_up:
-                token.expires_at = 0  # otherwise an array that retries its join would retire the peer at a link flap
+                # Otherwise an array that retries its join would retire the peer at a link flap.
+                issued = [replace(each, expires_at=0) if each is token else each for each in record.issued]
+                record = replace(record, issued=issued)
                 await asyncio.to_thread(self._directory.save_record, record)
             await self._check_request(context, request, token, is_trusted=is_trusted)
-            for each in record.issued:
-                each.used_by = digest(request.retry_secret.encode())
+            used_by = digest(request.retry_secret.encode())
+            record = replace(record, issued=[replace(each, used_by=used_by) for each in record.issued])
             try:
                 await asyncio.to_thread(self._directory.save_record, record)
                 if not request.has_joined:
@@ -246,11 +249,11 @@ class JoinService:
             event = "joined" if config.remote_copy is None else "replaced by a new machine"
             log.info("site %s: %s; its link is at %s", request.site, event, request.listen)
 
-    async def _build_reply(self, context: Context) -> Message:
+    async def _build_reply(self, context: Context) -> JsonObject:
         sizes = {name: volume.size_bytes for name, volume in context.array.volumes.items()}
         bundle = await asyncio.to_thread(build_bundle, context.reloader.config, context.drop_ins.documents, sizes)
         certificate = await asyncio.to_thread(read_file, self._own_files[0])
-        return asdict(bundle) | {"certificate": certificate.decode()}
+        return JoinReply(bundle.drop_ins, bundle.secrets, certificate.decode()).as_json()
 
 
 def _check_stores(context: Context, request: JoinRequest) -> None:
@@ -268,14 +271,9 @@ def _check_stores(context: Context, request: JoinRequest) -> None:
             )
 
 
-def _parse_request(message: Message) -> JoinRequest:
+def _parse_request(message: JsonObject) -> JoinRequest:
     """Check the types in an unauthenticated request. Raises UserError, which repeats nothing from the request."""
-    others = {"volumes": dict, "devices": list, "has_joined": bool}
-    kinds = {field.name: str for field in fields(JoinRequest)} | others
     try:
-        arguments = Arguments("join", message)
-        request = JoinRequest(**{key: arguments.take(key, kind, required=True) for key, kind in kinds.items()})
-        bytes.fromhex(request.secret), request.retry_secret.encode(), sum(request.volumes.values())
-    except (UserError, ValueError, TypeError):
+        return JoinRequest.from_json(message)
+    except ValueError:
         raise UserError("malformed join request", fix="use the same version of pairvol at both sites") from None
-    return request

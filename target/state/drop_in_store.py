@@ -1,6 +1,5 @@
 """The files that management commands write in a state directory: drop-ins, secrets and the LUN history. [IO]"""
 
-import json
 import os
 import re
 import tomllib
@@ -11,7 +10,8 @@ from functools import lru_cache
 from pathlib import Path
 
 from storage_model.errors import UserError
-from target.configuration.lun_history import LunHistory, LunRecord
+from storage_model.formats import decode_json, encode_json
+from target.configuration.lun_history import LunHistory
 from target.configuration.schema import Document
 from target.volumes.file_system import sync_parent_directory
 
@@ -77,21 +77,18 @@ class DropInStore:
         """Return the stored LUN history, which is empty in a new state directory."""
         path = self.state_dir / LUN_HISTORY_FILE
         try:
-            return tuple(
-                LunRecord(str(name), int(lun), int(ldev), str(file) if file else None, bool(is_removed))
-                for name, lun, ldev, file, is_removed in json.loads(path.read_bytes())
-            )
+            return decode_json(LunHistory, path.read_bytes())
         except (FileNotFoundError, NotADirectoryError):
             return ()
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}") from None
-        except (ValueError, TypeError, OverflowError, RecursionError):
+        except ValueError:
             raise UserError(
                 f"{path}: damaged", fix="set lun for each configured volume, and delete this file"
             ) from None
 
     def write_lun_history(self, history: LunHistory) -> None:
-        self._replace_file(self.state_dir, LUN_HISTORY_FILE, json.dumps(history).encode())
+        self._replace_file(self.state_dir, LUN_HISTORY_FILE, encode_json(history))
 
     def give_to_owner(self, descriptor: int) -> None:
         """If root writes to the directory of an array that runs as another user, let that user own an open file."""

@@ -4,7 +4,6 @@ Asynchronous methods commit in a dedicated thread, because a commit waits for th
 with ``synchronous=FULL``, so it survives a process crash or power loss once the call has returned.
 """
 
-import json
 import logging
 import sqlite3
 import uuid
@@ -19,9 +18,10 @@ from types import TracebackType
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from storage_model.errors import UserError
+from storage_model.formats import decode_json, encode_json
 from storage_model.nexus import ITNexus
 from storage_model.pair.generation import Generation
-from storage_model.pair.record import PairRecord, decode_nexuses, encode_nexuses
+from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairState
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
@@ -393,20 +393,17 @@ class MetadataStore:
         """Return each I_T nexus with the LUN-to-WWID mapping that it has seen, oldest first."""
         rows = self._database.execute("SELECT nexus, wwids FROM lun_mapping ORDER BY rowid").fetchall()
         try:
-            return [
-                (decode_nexuses(nexus)[0], {int(lun): str(wwid) for lun, wwid in json.loads(units).items()})
-                for nexus, units in rows
-            ]
-        except (ValueError, AttributeError, IndexError) as error:
+            return [(ITNexus.decode(nexus), decode_json(dict[int, str], units)) for nexus, units in rows]
+        except ValueError as error:
             raise UserError(f"the stored LUN mappings of hosts cannot be read: {error}") from None
 
     async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
         """Durably store LUN-to-WWID mappings. An empty mapping deletes its nexus. Raises MediumFailure."""
         statements: list[_Statement] = []
         for nexus, units in known.items():
-            key = encode_nexuses((nexus,))
+            key, wwids = nexus.encode(), encode_json(units).decode()
             if units:
-                statements.append(("INSERT OR REPLACE INTO lun_mapping VALUES (?, ?)", (key, json.dumps(units))))
+                statements.append(("INSERT OR REPLACE INTO lun_mapping VALUES (?, ?)", (key, wwids)))
             else:
                 statements.append(("DELETE FROM lun_mapping WHERE nexus = ?", (key,)))
         await self._execute_all("the LUN mappings of hosts", statements)
@@ -567,7 +564,7 @@ class MetadataStore:
         if reservation is None:
             await self._execute(what, "DELETE FROM persistent_reservation WHERE volume_id = ?", (volume_id,))
             return
-        row = (volume_id, reservation.encode())
+        row = (volume_id, replace(reservation, generation=0, aptpl=True).encode())  # as at power on (SPC-4 6.15.2)
         await self._execute(what, "INSERT OR REPLACE INTO persistent_reservation VALUES (?, ?)", row)
 
     async def probe(self) -> None:

@@ -474,6 +474,13 @@ def no_generic_names(source: SourceFile) -> Iterator[Violation]:
             yield source.violation(node, f"class {node.name}: replace 'Manager' with a specific noun.")
 
 
+def json_is_parsed_in_one_place(source: SourceFile) -> Iterator[Violation]:
+    """Check that no module parses JSON by hand. Printing JSON is allowed."""
+    if source.module != "storage_model.formats" and (call := re.search(r"\bjson\.(loads?|decode)\(", source.text)):
+        line = source.text.count("\n", 0, call.start()) + 1
+        yield source.violation(line, "do not parse JSON by hand: declare the format with storage_model.formats.")
+
+
 def no_constant_sleep(source: SourceFile) -> Iterator[Violation]:
     """Check that a test has no fixed sleep, which wastes time on a fast machine and fails on a slow one."""
     for node in source.nodes if "sleep" in source.text else ():
@@ -515,6 +522,7 @@ PACKAGE_RULES: tuple[Rule, ...] = (
     asyncio_is_for_waiting_only,
     no_coroutines_in_pure_files,
     no_io_builtins,
+    json_is_parsed_in_one_place,
     has_module_docstring,
     kind_is_spelled_right,
 )

@@ -285,6 +285,11 @@ def test_pure_file_may_use_datetime_but_not_datetime_now() -> None:
         assert messages(rule, "target/a.py", head + "datetime.fromtimestamp(0)") == []
 
 
+def test_json_parser_outside_the_formats_module_is_reported() -> None:
+    assert len(messages(rules.json_is_parsed_in_one_place, "target/a.py", PURE + "json.loads(json.dumps(1))")) == 1
+    assert messages(rules.json_is_parsed_in_one_place, "storage_model/formats.py", PURE + "json.loads('1')") == []
+
+
 def test_missing_module_docstring_is_reported() -> None:
     assert len(messages(rules.has_module_docstring, "target/a.py", "x = 1\n")) == 1
     assert messages(rules.has_module_docstring, "target/a.py", PURE) == []

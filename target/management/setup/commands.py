@@ -79,7 +79,7 @@ class _Site:
                 f"iSCSI and the link cannot share port {portal.port}", fix="choose another with --link-port"
             )
         _check_is_local(options.host)
-        self.record.listen = str(self.listen)
+        self.record = replace(self.record, listen=str(self.listen))
 
     def _check_owner(self, old: Document | None, name: str, serial: str | None) -> None:
         """Refuse the directory of another site. ``serial`` is that of the token, or None for ``init``."""
@@ -174,7 +174,7 @@ async def join(state_dir: Path, options: SiteOptions, token: JoinToken, files: d
             await _confirm_membership(site, token)
             reason = _explain_unused_replacement(site, token, options.name)
             return site.describe(peer_site=token.issuer, status="unchanged", reason=reason, volumes=[])
-        site.record.pending_token, site.record.files = token.encode(), files or site.record.files
+        site.record = replace(site.record, pending_token=token.encode(), files=files or site.record.files)
         try:
             bundle, certificate = await _redeem_with_stored_key(site, token)
         except IssuerUnavailable as error:

@@ -5,7 +5,6 @@ if the server's certificate has the fingerprint in the token. The token's secret
 """
 
 import asyncio
-import json
 import logging
 import os
 import socket
@@ -13,14 +12,15 @@ import ssl
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
 
 from storage_model.errors import PairvolError, UserError
+from storage_model.formats import Message, decode_json, encode_json
 from storage_model.options.address import Address
 from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.process.tcp import listen
+from storage_model.protocol.management import JsonObject
+from target.configuration.schema import Document
 from target.management.setup.bundle import Bundle
 from target.management.setup.site_directory import (
     PEER_CERTIFICATE,
@@ -45,14 +45,12 @@ CONNECT_TIMEOUT_SECONDS = 5.0
 REQUEST_TIMEOUT_SECONDS = 10.0
 REPLY_TIMEOUT_SECONDS = 60.0
 
-Message: TypeAlias = dict[str, Any]
-
 
 class IssuerUnavailable(PairvolError):
     """The issuer gave no answer, or cannot accept the request at the moment. The same request may succeed later."""
 
 
-async def send_request(token: JoinToken, request: Message) -> Message:
+async def send_request(token: JoinToken, request: JsonObject) -> JsonObject:
     """Send ``request`` to the issuer of ``token`` and return its reply.
 
     Raises UserError if the issuer refuses or is an impostor, and IssuerUnavailable.
@@ -93,7 +91,9 @@ class JoinServer:
     """
 
     def __init__(
-        self, load_context: Callable[[], Awaitable[ssl.SSLContext]], handle: Callable[[Message], Awaitable[Message]]
+        self,
+        load_context: Callable[[], Awaitable[ssl.SSLContext]],
+        handle: Callable[[JsonObject], Awaitable[JsonObject]],
     ) -> None:
         self._load_context = load_context
         self._handle = handle
@@ -159,7 +159,7 @@ class JoinServer:
             if transport is not None:
                 transport.abort()
 
-    async def _answer(self, request: Message, host: str) -> Message:
+    async def _answer(self, request: JsonObject, host: str) -> JsonObject:
         try:
             return await self._handle(request)
         except (UserError, IssuerUnavailable) as error:
@@ -209,20 +209,16 @@ async def _read_preamble(connection: socket.socket) -> None:
         expected = expected.removeprefix(data)
 
 
-async def _read_message(reader: asyncio.StreamReader) -> Message:
+async def _read_message(reader: asyncio.StreamReader) -> JsonObject:
     """Read one line of JSON. Raises ValueError if it is too long, incomplete or not an object."""
     line = await reader.readline()
-    try:
-        message = json.loads(line) if line.endswith(b"\n") else None
-    except RecursionError:
-        message = None
-    if not isinstance(message, dict):
+    if not line.endswith(b"\n"):
         raise ValueError("no complete message")
-    return message
+    return decode_json(JsonObject, line)
 
 
-def _encode(message: Message) -> bytes:
-    return json.dumps(message).encode() + b"\n"
+def _encode(message: JsonObject) -> bytes:
+    return encode_json(message) + b"\n"
 
 
 def _describe(error: Exception) -> str:
@@ -231,8 +227,7 @@ def _describe(error: Exception) -> str:
     return "timeout" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
 
 
-@dataclass(frozen=True, slots=True)
-class JoinRequest:
+class JoinRequest(Message, frozen=True):
     """The request of the site ``site``, whose link is at ``listen`` and presents ``certificate``."""
 
     secret: str
@@ -248,6 +243,19 @@ class JoinRequest:
     has_joined: bool
     """True if the site has completed a join before, and so may hold pair records."""
 
+    def validate(self) -> None:
+        bytes.fromhex(self.secret)
+        for text in (self.retry_secret, self.site, self.listen, self.certificate, *self.volumes, *self.devices):
+            text.encode()  # rejects a lone surrogate, which cannot be stored
+
+
+class JoinReply(Message, frozen=True):
+    """The fields of the joining site's ``Bundle``, and the issuer's certificate."""
+
+    drop_ins: dict[str, Document]
+    secrets: dict[str, str]
+    certificate: str
+
 
 async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: SetupRecord) -> tuple[Bundle, bytes]:
     """Join the issuer of ``token``, and return this site's configuration and the issuer's certificate. Can be repeated.
@@ -262,20 +270,22 @@ async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: Setu
         token.secret.hex(), retry_secret, site, record.listen, own.certificate, sizes, devices, bool(record.joined_with)
     )
     try:
-        reply = await send_request(token, asdict(request))
+        reply = JoinReply.from_json(await send_request(token, request.as_json()))
+    except ValueError as error:
+        raise UserError(f"{token.issuer}: {error}", fix="use the same version of pairvol at both sites") from None
     except IssuerUnavailable:
         if time.time() < token.expires_at:
             raise
         lost = site if token.is_replacement else ""
         raise UserError(f"the join token has expired; {renewal_hint(token.issuer, lost)}") from None
-    Bundle(reply["drop_ins"], reply["secrets"]).check_received(token.issuer)
+    Bundle(reply.drop_ins, reply.secrets).check_received(token.issuer)
     link = link_document(record.listen, str(token.address), token.issuer, peer_serial_of(token.serial))
-    bundle = Bundle({"link": link, **reply["drop_ins"]}, reply["secrets"])
+    bundle = Bundle({"link": link, **reply.drop_ins}, reply.secrets)
     bundle.add_secret(PEER_CERTIFICATE, own.certificate.encode())
     for name, path in record.files.items():
         (volume,) = bundle.drop_ins[f"volume-{name}"]["volumes"]
         volume["file"] = path
-    return bundle, reply["certificate"].encode()
+    return bundle, reply.certificate.encode()
 
 
 def _measure(path: str) -> int:

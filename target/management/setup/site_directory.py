@@ -1,18 +1,20 @@
 """The state directory of a site that ``pairvol init`` or ``pairvol join`` has set up. [IO]"""
 
 import fcntl
-import json
 import os
 import secrets
 import ssl
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 
+from msgspec import field
+
 from storage_model.errors import UserError
+from storage_model.formats import Stored, encode_json
 from storage_model.options.address import Address, is_loopback
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.portals import DEFAULT_GROUP_TAG
@@ -34,8 +36,7 @@ ADMIN_SECRET = "admin.chap"  # noqa: S105 - a file name
 WEB_PASSWORD = "http.token"  # noqa: S105 - a file name
 
 
-@dataclass(slots=True)
-class IssuedToken:
+class IssuedToken(Stored, frozen=True):
     """The issuer's record of a token. ``digest`` is the hash of its secret."""
 
     digest: str
@@ -45,8 +46,7 @@ class IssuedToken:
     """The hash of the retry secret of the site that has used the token. Only that site may use it again."""
 
 
-@dataclass(slots=True)
-class SetupRecord:
+class SetupRecord(Stored, frozen=True):
     """The part of a site's setup that is not configuration."""
 
     listen: str = ""
@@ -86,13 +86,12 @@ class SiteDirectory(DropInStore):
     def load_record(self) -> SetupRecord:
         """Return the setup record, which is empty if there is none."""
         try:
-            values = json.loads(self.read_secret(_RECORD) or "{}")
-            return SetupRecord(**values | {"issued": [IssuedToken(**each) for each in values.get("issued", ())]})
-        except (ValueError, TypeError, AttributeError):
+            return SetupRecord.decode(self.read_secret(_RECORD) or "{}")
+        except ValueError:
             raise UserError(f"{self.state_dir / SECRETS_DIRECTORY / _RECORD} is damaged", fix="remove it") from None
 
     def save_record(self, record: SetupRecord) -> None:
-        self.write_secret(_RECORD, json.dumps(asdict(record), indent=1).encode())
+        self.write_secret(_RECORD, encode_json(record))
 
     def load_certificate(self, serial: str) -> SiteCertificate | None:
         """Return the key and certificate that the setup has generated for the array ``serial``, if any."""
@@ -119,8 +118,8 @@ class SiteDirectory(DropInStore):
         """Record and return a new token. ``site`` is ``site.toml``, and ``certificate`` this array's, in PEM format."""
         secret, expires_at = secrets.token_bytes(SECRET_BYTES), int(time.time()) + LIFETIME_SECONDS
         record = self.load_record()
-        record.issued = [*record.issued, IssuedToken(digest(secret), expires_at, is_replacement)][-MAX_TOKENS:]
-        self.save_record(record)
+        issued = [*record.issued, IssuedToken(digest(secret), expires_at, is_replacement)][-MAX_TOKENS:]
+        self.save_record(replace(record, issued=issued))
         fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(certificate))
         name, serial = site["array"]["site"], peer_serial_of(site["array"]["serial"])
         return JoinToken(name, listen, fingerprint, serial, expires_at, is_replacement, secret)

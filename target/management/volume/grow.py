@@ -7,9 +7,9 @@ raises the size where that is still missing.
 
 import asyncio
 import shutil
-from dataclasses import asdict, dataclass
 
 from storage_model.errors import UserError
+from storage_model.formats import Message
 from storage_model.options.sizes import format_bytes, format_exact_size, parse_size
 from storage_model.pair.states import PairState
 from storage_model.protocol.management import JsonObject
@@ -34,8 +34,7 @@ SUSPENDED_TIMEOUT_SECONDS = 30.0
 _NEEDS_OPERATOR = StatusFlag.SPLIT_BRAIN | StatusFlag.ROLLED_BACK | StatusFlag.DISK_FAILED
 
 
-@dataclass(frozen=True, slots=True)
-class SizeFacts:
+class SizeFacts(Message, frozen=True):
     """The sizes of a volume at one site, in bytes."""
 
     site: str
@@ -85,7 +84,7 @@ async def _resize_all(
     """Check all sites, and then enlarge their volumes. Return their previous facts, and the new size."""
     facts = [await _measure(context, _require_volume(context, name))]
     if peer is not None:
-        facts.append(SizeFacts(**await peer.call("volume.measure", pair=pair)))
+        facts.append(SizeFacts.from_json(await peer.call("volume.measure", pair=pair)))
     size_bytes = _choose_size(facts, wanted)
     for step in ("volume.check-size", "volume.resize"):
         await STEPS[step].handler(context, Arguments(step, {"name": name, "size_bytes": size_bytes}))
@@ -121,7 +120,7 @@ async def _wait_for_pair(context: Context, name: str, pair: str, size_bytes: int
     pending = f"volume {name} has grown at both sites, but hosts do not see that yet"
     while True:
         try:
-            peer = SizeFacts(**await context.query_peer("volume.measure", pair=pair))
+            peer = SizeFacts.from_json(await context.query_peer("volume.measure", pair=pair))
         except UserError as error:
             raise UserError(f"{pending}: {error}", fix="repeat the command when the link is up") from None
         local, control = await _measure(context, _require_volume(context, name)), find_control(context.array, name)
@@ -185,7 +184,7 @@ async def measure(context: Context, arguments: Arguments) -> JsonObject:
     pair = next((each for each in config.pairs if each.name == name), None)
     if pair is None:
         raise UserError(f"pair {name} is not configured at {config.site_name}", fix="see pairctl health")
-    return asdict(await _measure(context, _require_volume(context, pair.volume)))
+    return (await _measure(context, _require_volume(context, pair.volume))).as_json()
 
 
 async def check_size(context: Context, arguments: Arguments) -> JsonObject:

@@ -7,13 +7,14 @@ lets a repeated command continue after a crash.
 import asyncio
 import os
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.formats import Message
 from storage_model.health.report import site_argument
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.states import PairRole
@@ -41,8 +42,7 @@ LOCAL, REPLICATED, STRETCHED = "local", "replicated", "stretched"
 """The values of the setting ``mode``."""
 
 
-@dataclass(frozen=True, slots=True)
-class VolumeFacts:
+class VolumeFacts(Message, frozen=True):
     """The state of a volume at one site."""
 
     settings: dict[str, Any]
@@ -77,8 +77,7 @@ class VolumeFacts:
         return self.pair_state not in ("", "SMPL")
 
 
-@dataclass(frozen=True, slots=True)
-class SiteFacts:
+class SiteFacts(Message, frozen=True):
     """The result of :func:`inspect`. ``luns`` and ``ldevs`` are the numbers that are in use or were freed recently."""
 
     volume: VolumeFacts | None
@@ -92,10 +91,6 @@ class SiteFacts:
     def volume_at(self, lun: int) -> str:
         """Return the name of the volume that has ``lun``, or ""."""
         return next((name for name, each in self.configured.items() if each == lun), "")
-
-    @classmethod
-    def from_json(cls, document: JsonObject) -> "SiteFacts":
-        return replace(cls(**document), volume=document["volume"] and VolumeFacts(**document["volume"]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,18 +188,16 @@ async def inspect(context: Context, arguments: Arguments) -> JsonObject:
     """Return the ``SiteFacts`` for the volume ``name``."""
     name, config, history = take_name(arguments), context.reloader.config, context.reloader.lun_history
     volume = find_volume(config, name)
-    return asdict(
-        SiteFacts(
-            None if volume is None or volume.lun not in context.array.units else describe_volume(context, volume),
-            config.source,
-            any(record.name == name for record in history),
-            {each.name: each.lun for each in config.volumes},
-            [each.lun for each in history]
-            + [each.lun for each in config.volumes]
-            + [*context.array.volumes.exports.list_luns()],
-            [each.ldev for each in history] + [each.ldev for each in config.volumes],
-        )
-    )
+    return SiteFacts(
+        None if volume is None or volume.lun not in context.array.units else describe_volume(context, volume),
+        config.source,
+        any(record.name == name for record in history),
+        {each.name: each.lun for each in config.volumes},
+        [each.lun for each in history]
+        + [each.lun for each in config.volumes]
+        + [*context.array.volumes.exports.list_luns()],
+        [each.ldev for each in history] + [each.ldev for each in config.volumes],
+    ).as_json()
 
 
 async def probe(context: Context, arguments: Arguments) -> JsonObject:

@@ -18,7 +18,6 @@ from prometheus_client.registry import Collector
 from storage_model.health.facts import SnapshotFacts
 from storage_model.health.report import Health, Kind
 from storage_model.pair.states import PairState
-from storage_model.protocol.typed_json import decode_dataclass
 from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
 from target.scsi.unit.logical_unit import LogicalUnit
 
@@ -125,7 +124,7 @@ class _Collector(Collector):
             {key: array[key] for key in ("name", "serial", "version")},
         )
         yield GaugeMetricFamily("pairvol_start_time_seconds", "Unix time at which the array started.", array["since"])
-        yield from _collect_health(decode_dataclass(Health, self._status["health"]))
+        yield from _collect_health(Health.from_json(self._status["health"]))
         yield from self._collect_volumes(array["units"])
         yield from self._collect_commands(array["units"])
         sessions = GaugeMetricFamily("pairvol_sessions", "Logged-in iSCSI sessions.", labels=["portal_group"])

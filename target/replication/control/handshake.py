@@ -7,6 +7,7 @@ import json
 import logging
 from dataclasses import replace
 
+from storage_model.formats import encode_json
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.hello_frames import AdvertisedPair
@@ -151,7 +152,7 @@ class Handshake:
         self._last_sent = committed.epoch, replica.state, reservation_state, nothing_prepared, health_flags
         flags = (PeerStatusFlag.WRITTEN if replica.has_unmirrored_writes else PeerStatusFlag.NONE) | health_flags
         flags |= PeerStatusFlag.NOTHING_PREPARED if nothing_prepared else PeerStatusFlag.NONE
-        payload = encode_parts(committed.encode().encode(), self._resync.compress_bitmap(), reservation_state)
+        payload = encode_parts(encode_json(committed), self._resync.compress_bitmap(), reservation_state)
         replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload, statuses_left))
 
     def _health_flags(self) -> PeerStatusFlag:

@@ -1,13 +1,21 @@
 """Payloads of pair frames: PAIR_STATUS, refusals of requests, and outcomes of forwarded PR OUT requests."""
 
-import json
 from dataclasses import dataclass
-from typing import Any
 
 from storage_model.errors import CheckCondition, RemoteProtocolError
+from storage_model.formats import Message, Uint8, Uint16
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import PairState, Refusal
-from storage_model.protocol.link_frames import Answer, Frame, FrameType, PeerStatusFlag, decode_json, decode_parts
+from storage_model.protocol.link_frames import (
+    Answer,
+    Frame,
+    FrameType,
+    Payload,
+    PeerStatusFlag,
+    decode_parts,
+    decode_payload,
+)
+from storage_model.reservations.replicated import ReservationUpdate
 from storage_model.volume import MediumFailure
 
 ROLLBACK_FLAGS = PeerStatusFlag.SENDER_ROLLED_BACK | PeerStatusFlag.RECEIVER_ROLLED_BACK | PeerStatusFlag.WAS_IN_SYNC
@@ -44,7 +52,7 @@ class PeerStatus:
         flags = PeerStatusFlag(frame.flags)
         written, nothing_prepared = PeerStatusFlag.WRITTEN in flags, PeerStatusFlag.NOTHING_PREPARED in flags
         fields = (
-            decode_epoch(committed),
+            decode_payload(PairEpoch, committed, "the peer's pair epoch"),
             _decode_state(frame.pair_state),
             written,
             bitmap,
@@ -59,34 +67,6 @@ class PeerStatus:
         return cls(*fields, sender_lost_writes=lost, receiver_lost_writes=peer_lost, is_repaired=repaired)
 
 
-def decode_epoch(text: bytes) -> PairEpoch:
-    """Decode an epoch from a frame payload. Raises RemoteProtocolError."""
-    try:
-        return PairEpoch.decode(text.decode())
-    except ValueError as error:
-        raise RemoteProtocolError(str(error), 0) from None
-
-
-def encode_refusal(error: PairRefused, *, vote_is_free: bool = False) -> Frame:
-    """Build the reply that refuses the peer's pair-control request (REQUEST) or pairing check (READY).
-
-    ``vote_is_free`` reports that this array has no pair change prepared, so the request cannot commit later.
-    """
-    document = {"refusal": error.refusal.name, "vote_is_free": vote_is_free}
-    return Frame(FrameType.ANSWER, flags=Answer.REFUSED, payload=json.dumps(document).encode())
-
-
-def decode_refusal(reply: Frame) -> PairRefused:
-    """Return the PairRefused error that the peer's refusal frame describes. An unknown reason becomes NO_VOTE."""
-    name = decode_json(reply.payload).get("refusal", "") if reply.payload else ""
-    return PairRefused(Refusal.__members__.get(str(name), Refusal.NO_VOTE))
-
-
-def is_final_refusal(reply: Frame) -> bool:
-    """Return True if the peer refused with no epoch prepared, so that the request can never commit."""
-    return reply.flags == Answer.REFUSED and decode_json(reply.payload).get("vote_is_free") is True
-
-
 def _decode_state(number: int) -> PairState:
     try:
         return PairState(number)
@@ -94,17 +74,56 @@ def _decode_state(number: int) -> PairState:
         raise RemoteProtocolError(f"{number} is not a pair state", 0) from None
 
 
-def encode_pr_refusal(**details: Any) -> Frame:
-    """Build the reply that refuses a reservation frame, with the keyword arguments as its JSON payload."""
-    return Frame(FrameType.ANSWER, flags=Answer.REFUSED, payload=json.dumps(details).encode())
+class RefusedSense(Message, frozen=True):
+    """The fields of the ``CheckCondition`` with which a forwarded PR OUT request failed."""
+
+    sense_key: Uint8
+    asc_ascq: Uint16
+    field_pointer: Uint16 | None
+    bit_pointer: Uint8 | None
+    in_parameter_list: bool
 
 
-def encode_pr_error(error: CheckCondition | PairRefused) -> Frame:
-    """Build the reply for a forwarded PR OUT request that failed, so that the peer raises the same error."""
+class RefusalDetails(Payload, frozen=True):
+    """The payload of a REFUSED reply to REQUEST, READY, RESERVE_OUT or RESERVATION."""
+
+    label = "the peer's refusal"
+
+    refusal: str = ""
+    """The name of a ``Refusal``. A later version may have more of them."""
+    vote_is_free: bool = False
+    """True if the sender has no pair change prepared, so that the request cannot commit later."""
+    is_conflict: bool = False
+    """True if a reservation request or update ends with RESERVATION CONFLICT."""
+    sense: RefusedSense | None = None
+    update: ReservationUpdate | None = None
+    """The sender's committed reservation update, if the proposed one does not follow it."""
+
+    def to_frame(self) -> Frame:
+        """Build the reply."""
+        return Frame(FrameType.ANSWER, flags=Answer.REFUSED, payload=self.encode())
+
+    def to_error(self) -> PairRefused:
+        """Return the error that ``refusal`` names. An unknown reason becomes NO_VOTE."""
+        return PairRefused(Refusal.__members__.get(self.refusal, Refusal.NO_VOTE))
+
+
+def encode_refusal(error: CheckCondition | PairRefused, *, vote_is_free: bool = False) -> Frame:
+    """Build the reply to a request of the peer that failed, so that the peer raises the same error."""
     if isinstance(error, PairRefused):
-        return encode_pr_refusal(refusal=error.refusal.name)
+        return RefusalDetails(error.refusal.name, vote_is_free).to_frame()
     where = error.field_pointer, error.bit_pointer, error.in_parameter_list
-    return encode_pr_refusal(sense=[int(error.sense_key), int(error.asc_ascq), *where])
+    return RefusalDetails(sense=RefusedSense(error.sense_key, error.asc_ascq, *where)).to_frame()
+
+
+def decode_refusal(reply: Frame) -> PairRefused:
+    """Return the PairRefused error that the peer's refusal frame describes."""
+    return (RefusalDetails.decode(reply.payload) if reply.payload else RefusalDetails()).to_error()
+
+
+def is_final_refusal(reply: Frame) -> bool:
+    """Return True if the peer refused with no epoch prepared, so that the request can never commit."""
+    return reply.flags == Answer.REFUSED and RefusalDetails.decode(reply.payload).vote_is_free
 
 
 def decode_pr_outcome(answer: Frame) -> bool:
@@ -116,23 +135,7 @@ def decode_pr_outcome(answer: Frame) -> bool:
         return True
     if answer.flags != Answer.REFUSED:
         raise MediumFailure("the peer could not save the reservation update")
-    details = decode_json(answer.payload)
-    if details.get("conflict"):
+    details = RefusalDetails.decode(answer.payload)
+    if details.is_conflict:
         return False
-    if "sense" in details:
-        raise _decode_pr_sense(details["sense"])
-    raise PairRefused(Refusal.__members__.get(str(details.get("refusal")), Refusal.NO_VOTE))
-
-
-def _decode_pr_sense(fields: Any) -> CheckCondition:
-    try:
-        key, code, byte, bit, in_list = fields
-        return CheckCondition(
-            int(key),
-            int(code),
-            field_pointer=None if byte is None else int(byte),
-            bit_pointer=None if bit is None else int(bit),
-            in_parameter_list=bool(in_list),
-        )
-    except (TypeError, ValueError, OverflowError):
-        return CheckCondition(Refusal.NO_VOTE.sense_key, Refusal.NO_VOTE.asc_ascq)
+    raise details.to_error() if details.sense is None else CheckCondition(**details.sense.as_json())

@@ -16,13 +16,14 @@ from asyncio import Event, Lock, Semaphore
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from storage_model.errors import CheckCondition, RemoteProtocolError
+from storage_model.formats import encode_json
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import Owner, PairRefused
 from storage_model.pair.states import PairRole, Refusal
-from storage_model.protocol.link_frames import Answer, Frame, FrameType, decode_json
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, decode_payload
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
 from storage_model.reservations.replicated import (
     SECOND_ARRAY_PORT_OFFSET,
@@ -40,7 +41,7 @@ from storage_model.standards.scsi_cdb import PersistentReserveOut
 from storage_model.standards.scsi_persistent_reservation import TransportId
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import HoldTimedOut, MediumFailure, OutcomeUnknown, VolumeError
-from target.replication.control.messages import decode_pr_outcome, encode_pr_error, encode_pr_refusal
+from target.replication.control.messages import RefusalDetails, decode_pr_outcome, encode_refusal
 from target.replication.data_path.confirmed_reads import check_up_to_date
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
@@ -58,8 +59,6 @@ vote that one of them is waiting for.
 """
 
 RESERVATION_FRAMES = (FrameType.RESERVE_OUT, FrameType.RESERVATION, FrameType.ABORTED)
-
-T = TypeVar("T")
 
 
 class ReservationUnit(Protocol):
@@ -416,12 +415,12 @@ class PairReservations:
             return await self._apply(proposal)
         if reply.flags != Answer.REFUSED:
             raise PairRefused(Refusal.NO_VOTE, f"{self._replica.sites.peer} could not save the reservation update")
-        details = decode_json(reply.payload)
+        details = RefusalDetails.decode(reply.payload)
         peer_update = self.record.committed
-        if "entry" in details:
-            peer_update = max(peer_update, _decode_update(str(details["entry"])), key=lambda update: update.version)
+        if details.update is not None:
+            peer_update = max(peer_update, details.update, key=lambda update: update.version)
         await self._adopt(peer_update)
-        if details.get("reserved"):
+        if details.is_conflict:
             raise _ReservationConflict
         raise PairRefused(Refusal.BUSY)
 
@@ -461,16 +460,16 @@ class PairReservations:
 
     async def _handle_request(self, frame: Frame) -> Frame:
         """Execute a PR OUT request that the peer has forwarded. Raises RemoteProtocolError."""
-        request = _decode_payload(PrOutRequest.decode, frame)
+        request = decode_payload(PrOutRequest, frame.payload, "the peer's reservation request")
         if request.port_offset == self._first_port:
             raise RemoteProtocolError("forwarded PR OUT request names an I_T nexus of the receiving array", 0)
         waiting = _PeerRequest(request.requester, request.tag)
         self._peer_requests.append(waiting)  # the peer sends at most MAX_FORWARDED_REQUESTS
         try:
             good = await self._lead(request, lambda: waiting.is_aborted)
-            return Frame(FrameType.ANSWER) if good else encode_pr_refusal(conflict=True)
+            return Frame(FrameType.ANSWER) if good else RefusalDetails(is_conflict=True).to_frame()
         except (CheckCondition, PairRefused) as error:
-            return encode_pr_error(error)
+            return encode_refusal(error)
         except VolumeError as error:
             return self._report_save_failure(error)
         finally:
@@ -482,16 +481,16 @@ class PairReservations:
         A DONE reply means that the update is durable and enforced at this array. Raises RemoteProtocolError.
         """
         replica = self._replica
-        proposal = _decode_payload(ReservationProposal.decode, frame)
+        proposal = decode_payload(ReservationProposal, frame.payload, "the peer's reservation proposal")
         async with replica.change_lock, self.unit.lock:
             local_update = self.record.committed
             if proposal.update == local_update:
                 return Frame(FrameType.ANSWER)  # a retry after a lost reply
             stale = frame.epoch != replica.record.committed.epoch or replica.is_leader or replica.role is PairRole.SMPL
             if stale or proposal.previous_version != local_update.version or self.is_holder_gone(proposal.update):
-                return encode_pr_refusal(entry=local_update.encode())
+                return RefusalDetails(update=local_update).to_frame()
             if self.unit.is_reserved:
-                return encode_pr_refusal(reserved=True)
+                return RefusalDetails(is_conflict=True).to_frame()
             try:
                 aborts_done = await self._apply(proposal)
             except VolumeError as error:
@@ -531,7 +530,7 @@ class PairReservations:
 
     def encode_state(self) -> bytes:
         """Encode the committed reservation state, for the pair status that is sent to the peer."""
-        return self.record.committed.encode().encode()
+        return encode_json(self.record.committed)
 
     async def adopt(self, encoded: bytes, epoch: int) -> None:
         """Merge the reservation state that the peer has reported in its pair status (``encoded``).
@@ -541,7 +540,7 @@ class PairReservations:
         its prepared update is aborted. The caller holds ``change_lock``. Raises VolumeError.
         """
         replica, committed = self._replica, self._replica.record.committed
-        peer_update = _decode_update(encoded.decode(errors="replace"))
+        peer_update = decode_payload(ReservationUpdate, encoded, "the peer's reservation update")
         if (
             epoch != committed.epoch
             or replica.role is PairRole.SMPL
@@ -644,17 +643,3 @@ class PairReservations:
                 waiting.is_aborted = True
         local = frozenset(translate_nexus(nexus, self._first_port) for nexus in nexuses)
         return self.unit.abort(local, translate_nexus(requester, self._first_port), tag)
-
-
-def _decode_payload(decode: Callable[[str], T], frame: Frame) -> T:
-    try:
-        return decode(bytes(frame.payload).decode())
-    except ValueError as error:
-        raise RemoteProtocolError(str(error), 0) from None
-
-
-def _decode_update(text: str) -> ReservationUpdate:
-    try:
-        return ReservationUpdate.decode(text)
-    except ValueError as error:
-        raise RemoteProtocolError(str(error), 0) from None

@@ -5,14 +5,16 @@ because a step may take long. A call fails when its connection ends.
 """
 
 import asyncio
-import json
 import logging
 import uuid
 from collections.abc import Awaitable, Callable
 
+from msgspec import field
+
 from storage_model.errors import UserError
+from storage_model.formats import Message
 from storage_model.protocol.link_frames import Frame, FrameType
-from storage_model.protocol.management import JsonObject, decode_object
+from storage_model.protocol.management import JsonObject
 from target.replication.link.interface import LinkDown
 from target.runtime.background_tasks import RunningTasks
 
@@ -30,13 +32,24 @@ async def reject_call(connection: "RpcConnection", method: str, arguments: JsonO
     raise UserError("management commands are not available at the peer")
 
 
+class RpcMessage(Message, frozen=True, omit_defaults=True):
+    """A call, which has a ``method``, or its reply, which has a ``result`` or an ``error``."""
+
+    id: str
+    """A random ID that the reply repeats, or "" if the caller needs no reply."""
+    method: str | None = None
+    arguments: JsonObject = field(default_factory=dict)
+    result: JsonObject | None = None
+    error: str = ""
+
+
 class RpcConnection:
     """The calls in both directions on one connection of the replication link."""
 
     def __init__(self, send: Callable[[Frame], None], handler: RpcHandler) -> None:
         self._send = send
         self._handler = handler
-        self._replies: dict[str, asyncio.Future[JsonObject | None]] = {}  # by call ID; None if the connection ended
+        self._replies: dict[str, asyncio.Future[RpcMessage | None]] = {}  # by call ID; None if the connection ended
         self._running = RunningTasks()
         self.closed = asyncio.Event()
 
@@ -47,35 +60,35 @@ class RpcConnection:
         call_id = uuid.uuid4().hex
         self._replies[call_id] = asyncio.get_running_loop().create_future()
         try:
-            self._send_message(id=call_id, method=method, arguments=arguments)
+            self._send_message(RpcMessage(call_id, method, arguments))
             reply = await self._replies[call_id]
         finally:
             del self._replies[call_id]
-        match reply:
-            case None:
-                raise LinkDown
-            case {"result": dict(result)}:
-                return result
-        raise UserError(str(reply.get("error")))
+        if reply is None:
+            raise LinkDown
+        if reply.result is None:
+            raise UserError(reply.error)
+        return reply.result
 
     def notify(self, method: str, arguments: JsonObject) -> None:
         """Call ``method`` at the peer without waiting for the result."""
-        self._send_message(id="", method=method, arguments=arguments)
+        self._send_message(RpcMessage("", method, arguments))
 
     def receive(self, frame: Frame) -> None:
         """Start a call of the peer, or complete a call of this array."""
         try:
-            message = decode_object(frame.payload)
+            message = RpcMessage.decode(frame.payload)
         except ValueError as error:
             log.warning("replication link: ignored a malformed RPC frame: %s", error)
             return
-        match message:
-            case {"id": str(call_id), "method": str()} if not self._can_run(call_id):
-                self._send_message(id=call_id, error="too many commands are running at the peer; try again later")
-            case {"id": str(call_id), "method": str(method), "arguments": dict(arguments)}:
-                self._running.add(asyncio.create_task(self._execute(call_id, method, arguments)))
-            case {"id": str(call_id)} if call_id in self._replies and not self._replies[call_id].done():
-                self._replies[call_id].set_result(message)
+        if message.method is None:
+            if (reply := self._replies.get(message.id)) is not None and not reply.done():
+                reply.set_result(message)
+        elif not self._can_run(message.id):
+            problem = "too many commands are running at the peer; try again later"
+            self._send_message(RpcMessage(message.id, error=problem))
+        else:
+            self._running.add(asyncio.create_task(self._execute(message.id, message.method, message.arguments)))
 
     def close(self) -> None:
         """Fail the calls of this array. Running calls of the peer continue, but their replies are dropped."""
@@ -89,10 +102,10 @@ class RpcConnection:
 
     async def _execute(self, call_id: str, method: str, arguments: JsonObject) -> None:
         try:
-            self._send_message(id=call_id, result=await self._handler(self, method, arguments))
+            self._send_message(RpcMessage(call_id, result=await self._handler(self, method, arguments)))
         except UserError as error:
-            self._send_message(id=call_id, error=str(error))
+            self._send_message(RpcMessage(call_id, error=str(error)))
 
-    def _send_message(self, **message: object) -> None:
+    def _send_message(self, message: RpcMessage) -> None:
         if not self.closed.is_set():
-            self._send(Frame(FrameType.RPC, payload=json.dumps(message).encode()))
+            self._send(Frame(FrameType.RPC, payload=message.encode()))

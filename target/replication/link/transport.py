@@ -32,7 +32,7 @@ from storage_model.protocol.hello_frames import (
     STRETCHED_FEATURE,
     AdvertisedPair,
     Hello,
-    pairs_frame,
+    PairsUpdate,
 )
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.site_names import SiteNames
@@ -233,7 +233,7 @@ class LinkTransport:
         if self._connection is not None:
             pairs = self._get_pairs()
             self._connection.set_stretched(any(pair.stretched for pair in pairs))
-            self._connection.send(pairs_frame(pairs, changed))
+            self._connection.send(PairsUpdate(tuple(pairs), tuple(changed)).to_frame())
 
     async def start(self, listen: tuple[str, int], *peers: tuple[str, int]) -> None:
         """Start listening on ``listen``, or connecting to each of ``peers`` in turn. Raises UserError."""

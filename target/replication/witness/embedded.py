@@ -12,7 +12,6 @@ revisions or versions.
 import argparse
 import asyncio
 import base64
-import json
 import os
 import re
 import signal
@@ -27,6 +26,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from storage_model.errors import UserError
+from storage_model.formats import decode_json, encode_json
 from storage_model.options.address import Address, split_address
 from storage_model.process.standard_streams import print_checked
 
@@ -368,13 +368,13 @@ async def _read_request(reader: asyncio.StreamReader) -> tuple[str, object]:
         raise RequestError(f"request is too large: the limit is {MAX_BODY_BYTES} bytes")
     body = await reader.readexactly(int(length[1]))
     try:
-        return _CALLS[path], json.loads(body or b"{}")
-    except (ValueError, RecursionError):
+        return _CALLS[path], decode_json(Any, body or b"{}")
+    except ValueError:
         raise RequestError("the body is not valid JSON") from None
 
 
 def _http_response(status: HTTPStatus, document: Document) -> bytes:
-    body = json.dumps(document).encode()
+    body = encode_json(document)
     header = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
     connection = "keep-alive" if status is HTTPStatus.OK else "close"
     return f"{header}\r\nConnection: {connection}\r\n\r\n".encode() + body

@@ -5,7 +5,6 @@ array's polls keep the connection open and the token valid.
 """
 
 import asyncio
-import json
 import os
 import socket
 import ssl
@@ -20,6 +19,7 @@ from typing import Any, TypeAlias
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from storage_model.formats import decode_json, encode_json
 from storage_model.options.secret import Secret
 from storage_model.pair.timeouts import (
     WITNESS_CONNECT_TIMEOUT_SECONDS,
@@ -198,7 +198,7 @@ class EtcdMember:
         return await self._post(path, request, WITNESS_REQUEST_TIMEOUT_SECONDS)
 
     async def _post(self, path: str, request: Document, seconds: float) -> Document:
-        body = json.dumps(request, separators=(",", ":")).encode()
+        body = encode_json(request)
         seconds *= 1 + len(body) // _BYTES_PER_TIMEOUT
         try:
             return await self._exchange(path, body, seconds)
@@ -235,11 +235,11 @@ class EtcdMember:
 
 def _parse_response(status: int, text: bytes) -> Document:
     """Return the JSON body of an HTTP 200 response. Otherwise raise _Rejected, with etcd's message if there is one."""
-    with suppress(ValueError, RecursionError):
-        document = json.loads(text)
-        if isinstance(document, dict) and status == HTTPStatus.OK:
+    with suppress(ValueError):
+        document = decode_json(Document, text)
+        if status == HTTPStatus.OK:
             return document
-        if isinstance(document, dict) and (reason := document.get("error") or document.get("message")):
+        if reason := document.get("error") or document.get("message"):
             message = " ".join(str(reason).split())[:300]
             # etcd reports a token that predates a change of its users or roles as an invalid argument.
             needs_login = status == HTTPStatus.UNAUTHORIZED or "auth" in message or "user name is empty" in message

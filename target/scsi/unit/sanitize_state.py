@@ -3,10 +3,10 @@
 The record survives restarts, because a sanitize operation must resume and a failed one must stay failed (SBC-3 4.11.3).
 """
 
-import json
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import Enum
 
+from storage_model.formats import Stored, Unsigned, required
 from storage_model.standards.scsi_sense import AscAscq
 
 PROGRESS_DENOMINATOR = 0x10000
@@ -20,8 +20,7 @@ class EraseMethod(Enum):
     FORMAT = "format"
 
 
-@dataclass(frozen=True, slots=True)
-class MediumOperation:
+class MediumOperation(Stored, frozen=True):
     """The parameters and progress of one SANITIZE or FORMAT UNIT operation.
 
     ``pattern`` is repeated to fill each block. If it is empty, the blocks are unmapped (or the key is replaced) instead
@@ -30,13 +29,13 @@ class MediumOperation:
     """
 
     method: EraseMethod
-    size_bytes: int
-    pattern: bytes = b""
-    passes: int = 1
-    invert: bool = False
-    allows_unrestricted_exit: bool = False
-    done_bytes: int = 0
-    has_failed: bool = False
+    size_bytes: Unsigned
+    pattern: bytes = required(b"")
+    passes: Unsigned = required(1)
+    invert: bool = required(False)
+    allows_unrestricted_exit: bool = required(False)
+    done_bytes: Unsigned = required(0)
+    has_failed: bool = required(False)
 
     @property
     def is_sanitize(self) -> bool:
@@ -79,38 +78,3 @@ class MediumOperation:
 
     def as_failed(self) -> "MediumOperation":
         return replace(self, has_failed=True)
-
-    def encode(self) -> str:
-        """Encode the record as JSON for the metadata store."""
-        return json.dumps(
-            {
-                "method": self.method.name,
-                "size_bytes": self.size_bytes,
-                "pattern": self.pattern.hex(),
-                "passes": self.passes,
-                "invert": self.invert,
-                "unrestricted": self.allows_unrestricted_exit,
-                "done_bytes": self.done_bytes,
-                "failed": self.has_failed,
-            }
-        )
-
-    @classmethod
-    def decode(cls, text: str) -> "MediumOperation":
-        """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
-        try:
-            fields = json.loads(text)
-            return cls(
-                EraseMethod[fields["method"]],
-                int(fields["size_bytes"]),
-                bytes.fromhex(fields["pattern"]),
-                int(fields["passes"]),
-                bool(fields["invert"]),
-                bool(fields["unrestricted"]),
-                int(fields["done_bytes"]),
-                bool(fields["failed"]),
-            )
-        except (KeyError, TypeError) as error:
-            raise ValueError(
-                f"the saved erase progress is not a medium operation record: missing or invalid field: {error!r}"
-            ) from None

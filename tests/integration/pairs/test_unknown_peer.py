@@ -29,7 +29,7 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays
 
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")
-ADVERTISED_PAIRS = [AdvertisedPair("data", 1, 4 << 20, 512, False, "data").to_json()]
+ADVERTISED_PAIRS = [AdvertisedPair("data", 1, 4 << 20, 512, False, "data").as_json()]
 ACCEPT = Frame(FrameType.ACCEPT)
 
 
@@ -106,7 +106,7 @@ async def assert_serving(array: ArrayUnderTest) -> None:
 
 def hello_of(**changes: Any) -> Frame:
     """Return array A's HELLO frame with the given JSON fields replaced."""
-    document = json.loads(bytes(Hello(SERIALS["a"], SERIALS["b"], (), identity="a stranger").to_frame().payload))
+    document = Hello(SERIALS["a"], SERIALS["b"], (), identity="a stranger").as_json()
     return Frame(FrameType.HELLO, payload=json.dumps({**document, **changes}).encode())
 
 
@@ -128,7 +128,7 @@ def damaged_payload() -> bytes:
 INVALID_HANDSHAKES: dict[str, tuple[Callable[[], bytes | Frame], str]] = {
     "zeros": (lambda: bytes(4096), "not a remote-copy frame"),
     "another array": (lambda: hello_of(serial="31000"), "array 31000 is at the other end, but array 30095 is the"),
-    "expects another": (lambda: hello_of(peer="31000"), "array 30095 expects array 31000"),
+    "expects another": (lambda: hello_of(peer_serial="31000"), "array 30095 expects array 31000"),
     "itself": (lambda: hello_of(serial=SERIALS["b"]), "array 30096 is at the other end"),
     "another version": (lambda: hello_of(versions=[7, 9]), "no common version of the link protocol: the peer"),
     "no version": (lambda: hello_of(versions=[]), "no common version"),
@@ -136,9 +136,9 @@ INVALID_HANDSHAKES: dict[str, tuple[Callable[[], bytes | Frame], str]] = {
     "half a hello": (lambda: hello_text('{"versions": [3]}'), "HELLO cannot be read"),
     "another format": (lambda: hello_text('{"versions": [1]}'), "no common version of the link protocol: the peer"),
     "pairs of nothing": (lambda: hello_of(pairs=[[1, 2], 3]), "HELLO cannot be read"),
-    "not json": (lambda: hello_text("versions=1"), "frame payload is not JSON"),
-    "deep json": (lambda: hello_text("[" * 100_000), "frame payload is not JSON"),
-    "not an object": (lambda: hello_text("[1, 2]"), "frame payload is not a JSON object"),
+    "not json": (lambda: hello_text("versions=1"), "HELLO cannot be read: not JSON"),
+    "deep json": (lambda: hello_text("[" * 100_000), "HELLO cannot be read: not JSON"),
+    "not an object": (lambda: hello_text("[1, 2]"), "HELLO cannot be read: Expected `object`, got `array`"),
     "forged log line": (lambda: hello_of(serial="1\n2026-01-01 ERROR"), "array 1?2026-01-01 ERROR is at"),
     "endless serial": (lambda: hello_of(serial="9" * 100_000), "array 999999"),
     "half a character": (

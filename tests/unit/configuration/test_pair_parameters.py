@@ -91,5 +91,5 @@ def test_swapped_resized_or_unpaired_replica_is_refused() -> None:
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "x", '{"volume": 1}'])
 def test_corrupt_stored_parameters_raise_value_error(text: str) -> None:
-    with pytest.raises(ValueError, match="invalid stored pair parameters"):
+    with pytest.raises(ValueError, match="not a set of pair parameters"):
         PairParameters.decode(text)

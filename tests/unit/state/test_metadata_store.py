@@ -156,15 +156,16 @@ def test_path_that_cannot_be_opened_is_a_user_error(tmp_path: Path) -> None:
             MetadataStore(path, "30095")
 
 
+_WRONG_FIELDS = '"state": 9', '"withdrawn": [{}]', '"mismatches": [[2, 1]]', '"later": 1'
+
+
 @pytest.mark.parametrize(
     "text",
     [
         "x",
         "[]",
-        '{"committed": "{}"}',
-        '{"state": "OTHER"}',
-        '{"withdrawn": [["x", "00", 1]]}',
-        '{"later": 1}',
+        '{"committed": {}}',
+        *(f'{{"committed": {EPOCH.encode()}, {wrong}}}' for wrong in _WRONG_FIELDS),
         "[" * 99999,
     ],
 )
@@ -190,8 +191,8 @@ def test_a_record_is_written_with_all_of_its_fields() -> None:
 
 def test_missing_record_fields_get_their_defaults() -> None:
     """This allows a later version to add fields."""
-    assert PairRecord.decode("{}") == PairRecord()
-    assert PairRecord.decode('{"state": "PSUS"}') == PairRecord(state=PairState.PSUS)
+    text = f'{{"committed": {EPOCH.encode()}, "state": 3}}'
+    assert PairRecord.decode(text) == PairRecord(EPOCH, PairState.PSUS)
 
 
 async def test_failed_save_raises_and_changes_nothing(path: Path) -> None:

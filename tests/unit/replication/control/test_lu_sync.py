@@ -251,7 +251,16 @@ async def test_reset_of_quorum_volume_does_not_affect_reserve_at_peer(quorum: Pa
 
 @pytest.mark.parametrize("kind", [FrameType.UNIT_CHANGE, FrameType.UNIT_STATE])
 @pytest.mark.parametrize(
-    "payload", [b"", b"[]", b'{"pages": 1}', b'{"pages": {"x": ""}}', b'{"pages": {"8": "z"}}', b'{"reset": 1}']
+    "payload",
+    [
+        b"",
+        b"[]",
+        b'{"reset": 1}',
+        *(
+            b'{"is_current": true, "parameters": {"pages": %s}}' % pages
+            for pages in (b"1", b'{"x": ""}', b'{"8": "z"}')
+        ),
+    ],
 )
 async def test_malformed_payload_raises_protocol_error(pair: Pair, kind: FrameType, payload: bytes) -> None:
     with pytest.raises(RemoteProtocolError):

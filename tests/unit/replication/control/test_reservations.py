@@ -632,7 +632,7 @@ async def test_malformed_payload_drops_link(at: Setting, kind: FrameType) -> Non
     at.pair.wire.send("b", Frame(kind, at.pair.a.identity.ldev, payload=b"{}"))
     await at.pair.quiet()
     (error,) = at.pair.wire.errors
-    assert "not a reservation" in str(error)
+    assert str(error).startswith("the peer's reservation") and "missing required field" in str(error)
     at.pair.wire.errors.clear()
 
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.options.address import Address
-from storage_model.protocol.hello_frames import Hello, pairs_frame
+from storage_model.protocol.hello_frames import Hello, PairsUpdate
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure
@@ -78,7 +78,9 @@ async def test_later_frame_does_not_overtake_waiting_ones(
     peer: Peer, store: HeldStore, pairs_frames: tuple[int, ...]
 ) -> None:
     """If the last PAIR_STATUS of a batch overtook the others, their pairs would stay disconnected."""
-    frames = [pairs_frame((), ()) if index in pairs_frames else Frame(FrameType.HEALTH) for index in range(FRAMES)]
+    frames = [
+        PairsUpdate((), ()).to_frame() if index in pairs_frames else Frame(FrameType.HEALTH) for index in range(FRAMES)
+    ]
     delivery = asyncio.create_task(deliver_one_per_iteration(peer, frames))
     for _ in range(5):
         await asyncio.sleep(0)
@@ -100,7 +102,7 @@ async def test_waiting_frames_are_admitted_together(peer: Peer, store: HeldStore
 
 
 async def test_link_loss_does_not_overtake_waiting_frames(peer: Peer, store: HeldStore) -> None:
-    frames = [pairs_frame((), ()), Frame(FrameType.HEALTH, payload=b"facts")]
+    frames = [PairsUpdate((), ()).to_frame(), Frame(FrameType.HEALTH, payload=b"facts")]
     events = asyncio.gather(*map(peer.link.on_frame, frames), peer.link.on_disconnected("cable cut"))
     await asyncio.sleep(0)
     store.saved.set_result(None)

@@ -16,7 +16,7 @@ from storage_model.pair.timeouts import (
     STRETCHED_PEER_REQUEST_STALL_SECONDS,
     STRETCHED_PEER_TIMEOUT_SECONDS,
 )
-from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello, decode_pairs
+from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello, PairsUpdate
 from storage_model.protocol.link_frames import HEADER_LENGTH, Answer, Frame, FrameStream, FrameType
 from storage_model.volume import MediumFailure
 from target.replication.link import protocol
@@ -140,7 +140,7 @@ def test_peer_with_a_changed_identity_is_refused(known: str | None, accepted: bo
     [
         (wire(Frame(FrameType.PING)), "PING before HELLO"),
         (wire(Frame(FrameType.ANSWER, request=1)), "ANSWER before HELLO"),
-        (wire(Frame(FrameType.HELLO, payload=b"x")), "frame payload is not JSON"),
+        (wire(Frame(FrameType.HELLO, payload=b"x")), "HELLO cannot be read: not JSON"),
         (b"GET / HTTP/1.1\r\nHost: 127.0.0.1:3262\r\n\r\n", "not a remote-copy frame"),
         (wire(Frame(FrameType.HELLO, payload=bytes(MAX_HELLO_LENGTH + 1)))[:HEADER_LENGTH], "frame of "),
         *[
@@ -320,7 +320,7 @@ async def test_pair_added_during_the_handshake_restarts_the_handshake_of_its_who
         frame = await asyncio.wait_for(b.handling.get(), 20)
     finally:
         await asyncio.gather(a.transport.stop(), b.transport.stop())
-    assert set(decode_pairs(frame.payload)[1]) == {"db", "logs"}
+    assert set(PairsUpdate.decode(frame.payload).changed) == {"db", "logs"}
 
 
 async def test_pending_request_fails_with_link_down_on_disconnect() -> None:

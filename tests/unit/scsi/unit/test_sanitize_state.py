@@ -29,10 +29,10 @@ def test_operation_round_trips(operation: MediumOperation) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "null", "[]", "{}", "7", json.dumps({"method": "WISH"}), '{"method": "FORMAT", "size_bytes": null}', "{" * 9],
+    ["", "null", "[]", "{}", "7", json.dumps({"method": "WISH"}), '{"method": "format", "size_bytes": null}', "{" * 9],
 )
 def test_malformed_record_is_rejected(text: str) -> None:
-    with pytest.raises(ValueError, match=r"not a medium operation|Expecting|delimiter|is not a valid|'WISH'|column"):
+    with pytest.raises(ValueError, match="not a medium operation"):
         MediumOperation.decode(text)
 
 

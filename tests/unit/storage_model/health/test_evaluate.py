@@ -1,6 +1,5 @@
 """The health function: levels, findings and suggested commands for the facts of two sites."""
 
-import json
 import time
 from dataclasses import replace
 
@@ -24,7 +23,6 @@ from storage_model.health.report import Health, Kind, Level
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from storage_model.protocol.typed_json import decode_dataclass
 from tests.support.health import P_VOL
 
 GIB, DAY = 1 << 30, 86400
@@ -99,7 +97,7 @@ def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() ->
         " this replica may be stale, if berlin has continued alone",
         "  If berlin is certainly off: pairctl takeover shop --force",
     ]
-    assert decode_dataclass(Health, json.loads(json.dumps(health.as_json()))) == health
+    assert Health.from_json(health.as_json()) == health
 
 
 def test_survivor_is_at_risk_and_has_the_only_current_replica() -> None:
@@ -287,5 +285,5 @@ def test_restricted_facts_have_no_path_no_address_and_no_other_volume() -> None:
     "document", [[], {}, {"name": 1, "serial": ""}, {"name": "", "serial": "", "volumes": [{"service": "new"}]}]
 )
 def test_malformed_facts_are_rejected(document: object) -> None:
-    with pytest.raises(ValueError, match=r"malformed|not a valid"):
-        decode_dataclass(SiteFacts, document)
+    with pytest.raises(ValueError, match="malformed site facts"):
+        SiteFacts.from_json(document)

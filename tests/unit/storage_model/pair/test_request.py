@@ -340,14 +340,16 @@ def test_malformed_text_raises_value_error(decode, text: str) -> None:
         ("epoch", "7"),
         ("epoch", float("inf")),
         ("state", "OTHER"),
-        ("state", 1),
+        ("state", 9),
+        ("state", True),
+        ("size_bytes", 1 << 60),
         ("source", None),
         ("fence", "never"),
         ("owner", []),
-        ("owner", [A, "iqn", "00023d0000", 1]),
-        ("owner", [A, "iqn", "00023d0000zz", 1]),
-        ("owner", [A, "iqn", "00023d000001", 1 << 16]),
-        ("owner", [A, "iqn", "00023d000001", 1, 2]),
+        *(
+            ("owner", {"serial": A, "nexus": json.loads(HOST_A.encode()) | wrong})
+            for wrong in ({"isid": "AAAA"}, {"isid": "AAAAAAA!"}, {"target_port": 1 << 16}, {"more": 2})
+        ),
     ],
 )
 def test_invalid_epoch_field_is_rejected(key: str, value: object) -> None:
@@ -357,7 +359,7 @@ def test_invalid_epoch_field_is_rejected(key: str, value: object) -> None:
 
 @pytest.mark.parametrize(
     ("key", "value"),
-    [("expected_epoch", "x"), ("expected_epoch", -1), ("verb", "resync"), ("verb", []), ("claim", 5), ("more", 1)],
+    [("expected_epoch", "x"), ("expected_epoch", -1), ("verb", "RESYNC"), ("verb", []), ("claim", 5), ("more", 1)],
 )
 def test_invalid_request_field_is_rejected(key: str, value: object) -> None:
     with pytest.raises(ValueError, match="not a pair request"):

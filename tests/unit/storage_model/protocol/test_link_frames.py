@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.pair.generation import Generation
 from storage_model.pair.record import MAX_PAIRED_BYTES
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol import link_frames
@@ -20,7 +19,6 @@ from storage_model.protocol.link_frames import (
     FrameStream,
     FrameType,
     WriteFlag,
-    decode_json,
     decode_parts,
     encode_parts,
 )
@@ -252,21 +250,14 @@ def test_hello_with_the_maximum_number_of_pairs_fits_the_limit() -> None:
     assert len(Hello("30095", "30096", (one,) * MAX_VOLUMES).to_frame().payload) < MAX_HELLO_LENGTH
 
 
-_PAIR = """
-{"name": "n", "ldev": 1, "size_bytes": 2, "block_length": 3, "quorum": true, "group": "", "fence": "DATA", "medium": "m"}
-"""  # noqa: E501 - as it is on the wire
-_HELLO = """
-{"versions": [1], "serial": "1", "peer": "2", "identity": "3", "required": [], "counts": [4, 5]}
-"""
-_GOOD: dict[str, Any] = json.loads(_HELLO) | {"pairs": [json.loads(_PAIR)]}
+_GOOD_HELLO = Hello("1", "2", (AdvertisedPair("n", 1, 2, 3, True, "", FenceLevel.DATA, "m"),), identity="3")
+_GOOD = _GOOD_HELLO.as_json()
 
 
 def test_hello_with_unknown_fields_is_accepted() -> None:
     """A later version may add fields. It lists the features that its peer must support in ``required``."""
     later = _GOOD | {"hue": "red", "pairs": [_GOOD["pairs"][0] | {"hue": "red"}]}
-    pair = AdvertisedPair("n", 1, 2, 3, True, "", FenceLevel.DATA, "m")
-    expected = Hello("1", "2", (pair,), (1,), "3", generation=Generation(4, 5))
-    assert Hello.decode(json.dumps(later).encode()) == expected
+    assert Hello.decode(json.dumps(later).encode()) == _GOOD_HELLO
 
 
 _WRONG: tuple[dict[str, Any], ...] = (
@@ -278,14 +269,14 @@ _WRONG: tuple[dict[str, Any], ...] = (
     {"pairs": [_GOOD["pairs"][0] | {"fence": "HIGH"}]},
     {"versions": ["x"]},
     {"versions": None},
-    {"counts": None},
-    {"counts": [1]},
+    {"generation": None},
+    {"generation": {"own": 1}},
 )
 
 
 @pytest.mark.parametrize(
     "payload",
-    [b"", b"\xff", b"[]", b"7", b"[" * 100_000, b"{}", *(json.dumps(_GOOD | wrong).encode() for wrong in _WRONG)],
+    [b"", b"\xff", b"{", b"[]", b"7", b"[" * 100_000, b"{}", *(json.dumps(_GOOD | each).encode() for each in _WRONG)],
 )
 def test_malformed_hello_is_a_protocol_error(payload: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
@@ -305,9 +296,3 @@ def test_truncated_or_padded_parts_are_a_protocol_error(parts: list[bytes], data
     for wrong in (payload[:cut], payload + b"x"):
         with pytest.raises(RemoteProtocolError):
             decode_parts(wrong, len(parts))
-
-
-@pytest.mark.parametrize("payload", [b"", b"[1]", b"1", b"{", b"\xff\xfe"])
-def test_payload_that_is_not_a_json_object_is_a_protocol_error(payload: bytes) -> None:
-    with pytest.raises(RemoteProtocolError):
-        decode_json(payload)

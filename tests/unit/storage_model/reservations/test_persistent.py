@@ -1,5 +1,6 @@
 """The persistent reservation state machine (SPC-4 5.13): invariants under random requests, and edge cases."""
 
+import json
 from dataclasses import replace
 
 import pytest
@@ -190,9 +191,7 @@ class PersistentReservations(RuleBasedStateMachine):
     @invariant()
     def state_round_trips(self) -> None:
         again = PersistentReservation.decode(self.state.encode())
-        assert again.registrations == self.state.registrations
-        assert (again.reservation_type, again.holder) == (self.state.reservation_type, self.state.holder)
-        assert (again.generation, again.aptpl) == (0, True)
+        assert again == self.state and list(again.registrations) == list(self.state.registrations)
 
 
 PersistentReservations.TestCase.settings = settings(examples(60), stateful_step_count=40)
@@ -269,24 +268,26 @@ def test_the_generation_wraps():
     assert change is not None and change.state.generation == 0
 
 
+_A, _B = (json.loads(ITNexus(name, bytes(6)).encode()) for name in ("iqn.a", "iqn.b"))
+_KEY = {"key": 5, "all_target_ports": False}
+
+
 @pytest.mark.parametrize(
-    "text",
+    ("wrong", "problem"),
     [
-        "",
-        "[]",
-        "{}",
-        '{"type":null,"holder":null}',
-        '{"type":2,"holder":null,"registrations":[]}',
-        '{"type":1,"holder":null,"registrations":[["iqn.a","80",1,5,false]]}',
-        '{"type":null,"holder":["iqn.a","80",1],"registrations":[["iqn.a","80",1,5,false]]}',
-        '{"type":1,"holder":["iqn.b","80",1],"registrations":[["iqn.a","80",1,5,false]]}',
-        '{"type":7,"holder":null,"registrations":[]}',
-        '{"type":null,"holder":null,"registrations":[["iqn.a","80",1,0,false]]}',
-        '{"type":null,"holder":null,"registrations":[["iqn.a","80",1,18446744073709551616,false]]}',
-        '{"type":null,"holder":null,"registrations":[["iqn.a","8x",1,5,false]]}',
-        '{"type":null,"holder":null,"registrations":[["iqn.a",1]]}',
+        ({"reservation_type": 2}, "Invalid enum value"),
+        ({"reservation_type": 1}, "the holder is not registered"),
+        ({"holder": _A}, "cannot coexist"),
+        ({"reservation_type": 1, "holder": _B}, "the holder is not registered"),
+        ({"reservation_type": 7, "registrations": []}, "no I_T nexus is registered"),
+        ({"registrations": [[_A, _KEY | {"key": 0}]]}, "must be nonzero"),
+        ({"registrations": [[_A, _KEY | {"key": 1 << 64}]]}, "fit in eight bytes"),
+        ({"registrations": [[_A | {"isid": "8x"}, _KEY]]}, "base64"),
+        ({"registrations": [[_A, {"key": 5}]]}, "missing required field"),
+        ({"registrations": [[_A]]}, "length 2"),
     ],
 )
-def test_invalid_persisted_state_is_rejected(text):
-    with pytest.raises(ValueError):  # noqa: PT011 - the message differs from case to case
-        PersistentReservation.decode(text)
+def test_invalid_persisted_state_is_rejected(wrong: dict[str, object], problem: str) -> None:
+    good = json.loads(PersistentReservation().encode()) | {"registrations": [[_A, _KEY]]}
+    with pytest.raises(ValueError, match=problem):
+        PersistentReservation.decode(json.dumps(good | wrong))

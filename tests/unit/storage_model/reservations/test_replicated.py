@@ -32,10 +32,7 @@ PROPOSAL = ReservationProposal(
 REQUEST = PrOutRequest(
     replace(B, target_port=3), 5, PersistentReserveOut.PREEMPT, 0x03, bytes(24), (1, 3), SECOND_ARRAY_PORT_OFFSET
 )
-BAD = [
-    "", "7", "[]", "{}", "null", "[" * 100_000, "[1, 2, 3, true]", "[1, 2, -1, true, \"{}\"]",
-    '{"tag": 1e999, "nexus": ["a", "00", 1]}',
-]  # fmt: skip
+BAD = ["", "7", "[]", "{}", "null", "[" * 100_000, '{"tag": 1e999}', replace(UPDATE, number=-1).encode()]
 
 
 def test_update_proposal_and_request_round_trip() -> None:
@@ -43,6 +40,7 @@ def test_update_proposal_and_request_round_trip() -> None:
     assert ReservationUpdate.decode(ReservationUpdate().encode()) == ReservationUpdate()
     assert ReservationProposal.decode(PROPOSAL.encode()) == PROPOSAL
     assert PrOutRequest.decode(REQUEST.encode()) == REQUEST
+    assert PrOutRequest.decode(REQUEST.encode()).service_action is PersistentReserveOut.PREEMPT
 
 
 @pytest.mark.parametrize("text", BAD)
