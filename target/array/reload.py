@@ -28,8 +28,7 @@ from target.array.backends import backing_size_bytes
 from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
-from target.configuration.credentials import Secrets, load_secrets, load_witness
-from target.configuration.document import describe_changes
+from target.configuration.credentials import Secrets, changed_secrets, load_secrets, load_witness
 from target.configuration.lun_history import update_history
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import all_portal_groups
@@ -38,11 +37,11 @@ from target.configuration.reload import (
     access_state_changes,
     changed_copy_rates,
     check_new_size,
+    describe_changes,
     pair_changes,
     volume_changes,
 )
 from target.configuration.schema import Document
-from target.configuration.secret_digests import changed_secrets
 from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
 from target.replication.link.tls import LinkTls

@@ -239,6 +239,13 @@ def parse_document(
     return assign_default_files(config)
 
 
+def config_document(config: ArrayConfig) -> Document:
+    """Return a document that parses to ``config``. It has the locations of secrets, never their values."""
+    values = write_table(config)
+    array = {key: values.pop(key) for key in list_keys(ArraySection) if key in values}
+    return {"array": array} | {name: section for name, section in values.items() if section}
+
+
 def _expand_credentials(value: Any, directory: str | None, origin: Origin, key: str = "") -> Any:
     """Return parsed TOML in which ``directory`` replaces a leading ``$CREDENTIALS_DIRECTORY`` in ``*_file`` keys.
 

@@ -1,12 +1,14 @@
 """Loading of the secrets and certificates that the configuration refers to. [IO]
 
-These are the CHAP secrets of the access rules, the key and TLS files of the replication link, and the password and TLS
+These are the CHAP secrets of the access rules, the TLS files of the replication link, and the password and TLS
 files for the witness. Error messages name the configuration key or the file, never a secret.
 """
 
+import hashlib
 import logging
 import ssl
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,7 +20,7 @@ from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.monitoring import WebConfig
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.configuration.secret_digests import digest_secrets
+from target.configuration.schema import write_table
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
@@ -192,3 +194,41 @@ def load_configured_witness(config: ArrayConfig) -> WitnessClient | None:
     if config.remote_copy is None or config.witness is None:
         return None
     return load_witness(config.witness, config.remote_copy.peer.host)
+
+
+def digest_secrets(config: ArrayConfig) -> dict[str, bytes]:
+    """Return the digest of each file that ``config`` names, by configuration key. That of an unreadable file is empty.
+
+    A reload notices new contents under an old name by these digests.
+    Call this before the files are loaded, so that the next call detects a change in between.
+    """
+    return {key: _digest(Path(file)) for key, file in _list_files(config)}
+
+
+def changed_secrets(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
+    """Return the keys, such as ``remote_copy.ca_file``, that are in both results but have different contents."""
+    return [key for key, digest in new.items() if old.get(key, digest) != digest]
+
+
+def _list_files(config: ArrayConfig) -> Iterator[tuple[str, str]]:
+    sections = {
+        "remote_copy": config.remote_copy,
+        "witness": config.witness,
+        "events": config.events,
+        "http": config.web,
+    }
+    for name, section in sections.items():
+        values = {} if section is None else write_table(section)
+        yield from ((f"{name}.{key}", file) for key, file in values.items() if key.endswith("_file"))
+    for rule in (*config.access, config.discovery):
+        for key, account in (("chap_secret_file", rule.chap), ("mutual_secret_file", rule.mutual)):
+            if account is not None and account.secret.file is not None:
+                yield f"{key} of user {account.user}", account.secret.file
+
+
+def _digest(path: Path) -> bytes:
+    with suppress(OSError, ValueError):
+        if path.is_file():  # do not block on a FIFO
+            with path.open("rb") as file:
+                return hashlib.file_digest(file, "sha256").digest()
+    return b""

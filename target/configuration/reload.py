@@ -1,17 +1,25 @@
 """Comparison of two configurations for a reload: finds the changes, and rejects those that require a restart."""
 
+import json
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.standards.scsi_target_port_groups import AccessState
-from target.configuration.config import ArrayConfig
+from target.configuration.config import ArrayConfig, config_document
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
-from target.configuration.schema import list_fixed_changes
+from target.configuration.schema import Document, list_fixed_changes
 from target.configuration.volumes import VolumeConfig
 
+_ENTRY_LABELS = {
+    "volumes": ("volume", "name"),
+    "pairs": ("pair", "name"),
+    "portal_groups": ("portal group", "tag"),
+    "access": ("access rule for", "initiator"),
+}
 _LABEL_BY_SECTION = {"events": "events.broker", "http": "[http]", "login": "[login]"}
 
 
@@ -141,3 +149,33 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
     if wanted % config.block_length:
         raise UserError(f"{where}: {wanted} bytes are not a whole number of {config.block_length}-byte blocks")
     return wanted
+
+
+def describe_changes(old: ArrayConfig, new: ArrayConfig) -> list[str]:
+    """Return one line for each added or removed section and each changed key, such as ``volume db: added``."""
+    before, after = dict(_label_tables(config_document(old))), dict(_label_tables(config_document(new)))
+    lines = [f"{label}: removed" for label in before if label not in after]
+    for label, table in after.items():
+        if label not in before:
+            lines.append(f"{label}: added")
+            continue
+        for key in before[label] | table:
+            values = [json.dumps(each[key]) if key in each else "unset" for each in (before[label], table)]
+            if values[0] != values[1]:
+                lines.append(f"{label}: {key}: {values[0]} -> {values[1]}")
+    if not lines and old.access != new.access:
+        lines.append("access rules: reordered")
+    return lines
+
+
+def _label_tables(document: Document) -> Iterator[tuple[str, Document]]:
+    for section, value in document.items():
+        if section not in _ENTRY_LABELS:
+            yield f"[{section}]", value
+            continue
+        kind, key = _ENTRY_LABELS[section]
+        counts: dict[str, int] = {}
+        for entry in value:
+            label = f"{kind} {entry[key]}"
+            counts[label] = counts.get(label, 0) + 1  # several access rules may have the same pattern
+            yield (label if counts[label] == 1 else f"{label} (number {counts[label]})"), entry

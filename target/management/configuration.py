@@ -4,8 +4,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address, split_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
-from target.configuration.config import ArrayConfig
-from target.configuration.document import config_document
+from target.configuration.config import ArrayConfig, config_document
 from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
 from target.configuration.schema import Document
 from target.management.context import Arguments, Context

@@ -24,7 +24,7 @@ from storage_model.options.address import Address, is_wildcard_address, split_ad
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.management import JsonObject
 from target.array.peer import Peer
-from target.configuration.document import config_document
+from target.configuration.config import config_document
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.management.context import Arguments, Command, Context, PeerSession, PeerUnavailable
 from target.replication.link.tls import SiteCertificate, generate_certificate, is_self_signed

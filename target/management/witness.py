@@ -15,8 +15,8 @@ from storage_model.errors import UserError
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import JsonObject
 from target.array.peer import Peer
+from target.configuration.config import config_document
 from target.configuration.credentials import load_witness
-from target.configuration.document import config_document
 from target.configuration.drop_ins import merge_drop_ins
 from target.configuration.schema import Document
 from target.configuration.witness import parse_witness

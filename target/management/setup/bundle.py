@@ -8,8 +8,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from storage_model.errors import UserError
-from target.configuration.config import ArrayConfig
-from target.configuration.document import config_document
+from target.configuration.config import ArrayConfig, config_document
 from target.configuration.schema import Document
 from target.management.setup.site_directory import CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD, read_file
 from target.state.drop_in_store import SECRETS_DIRECTORY

@@ -7,8 +7,7 @@ import pytest
 
 from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
-from target.configuration.config import parse_config, parse_document
-from target.configuration.document import config_document
+from target.configuration.config import config_document, parse_config, parse_document
 from target.configuration.drop_ins import label_drop_in_keys, merge_drop_ins
 
 BASE = tomllib.loads("""
