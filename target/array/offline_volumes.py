@@ -44,8 +44,8 @@ class OfflineSet:
     """The cause for each offline volume."""
     pairs: Mapping[str, str] = field(default_factory=dict)
     """The volume name of each stored pair that gets no replica, by pair name."""
-    orphans: Mapping[str, str] = field(default_factory=dict)
-    """The message for each of these pairs whose volume is not configured either, by pair name."""
+    orphans: Mapping[str, UserError] = field(default_factory=dict)
+    """The error for each of these pairs whose volume is not configured either, by pair name."""
 
     @property
     def volume_names(self) -> set[str]:
@@ -80,7 +80,7 @@ def find_offline(
     config: ArrayConfig,
     stored: Mapping[str, StoredPair],
     volume_of: Mapping[str, str],
-    conflicts: Mapping[str, str],
+    conflicts: Mapping[str, UserError],
     failures: Mapping[str, UserError],
 ) -> OfflineSet:
     """Return the offline part of ``config``.
@@ -88,14 +88,14 @@ def find_offline(
     ``stored``, ``volume_of`` and ``conflicts`` give the metadata, the volume's name and the result of
     ``find_conflicts``, by pair name. ``failures`` has the error of each store that did not open, by volume name.
     """
-    causes = {volume_of[name]: OfflineCause(UserError(message)) for name, message in conflicts.items()}
+    causes = {volume_of[name]: OfflineCause(error) for name, error in conflicts.items()}
     causes |= {volume: OfflineCause(error) for volume, error in failures.items()}
     causes = _extend_to_groups(config, stored, volume_of, causes)
     configured = {volume.name for volume in config.volumes}
     return OfflineSet(
         {volume: causes[volume.name] for volume in config.volumes if volume.name in causes},
         {name: volume for name, volume in volume_of.items() if volume in causes},
-        {name: message for name, message in conflicts.items() if volume_of[name] not in configured},
+        {name: error for name, error in conflicts.items() if volume_of[name] not in configured},
     )
 
 
@@ -103,9 +103,7 @@ def check_none_added(before: OfflineSet, offline: OfflineSet) -> None:
     """Raise UserError if ``offline`` has a volume or pair that ``before`` lacks."""
     names = before.volume_names
     causes = [cause for volume, cause in offline.volumes.items() if volume.name not in names]
-    causes += [
-        OfflineCause(UserError(message)) for name, message in offline.orphans.items() if name not in before.pairs
-    ]
+    causes += [OfflineCause(error) for name, error in offline.orphans.items() if name not in before.pairs]
     if causes:
         raise min(causes, key=lambda cause: cause.kind is CauseKind.GROUP).error
 

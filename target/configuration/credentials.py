@@ -199,8 +199,8 @@ def load_configured_witness(config: ArrayConfig) -> WitnessClient | None:
 def digest_secrets(config: ArrayConfig) -> dict[str, bytes]:
     """Return the digest of each file that ``config`` names, by configuration key. That of an unreadable file is empty.
 
-    A reload notices new contents under an old name by these digests.
-    Call this before the files are loaded, so that the next call detects a change in between.
+    A reload notices new contents under an old name by these digests. Call this before the files are loaded, so that
+    the next call detects a change in between.
     """
     return {key: _digest(Path(file)) for key, file in _list_files(config)}
 

@@ -81,8 +81,8 @@ def check_state_directory(config: ArrayConfig) -> None:
         raise UserError(f"{config.source}: array.state_dir is missing", fix="pairs need it to persist their state")
 
 
-def find_conflicts(config: ArrayConfig, stored_pairs: Mapping[str, StoredPair]) -> dict[str, str]:
-    """Return a message with the fix for each stored pair that ``config`` omits or contradicts, by pair name."""
+def find_conflicts(config: ArrayConfig, stored_pairs: Mapping[str, StoredPair]) -> dict[str, UserError]:
+    """Return an error for each stored pair that ``config`` omits or contradicts, by pair name."""
     pairs = {pair.name: number for number, pair in enumerate(config.pairs)}
     volumes = {volume.name: number for number, volume in enumerate(config.volumes)}
     conflicts = {}
@@ -94,15 +94,15 @@ def find_conflicts(config: ArrayConfig, stored_pairs: Mapping[str, StoredPair]) 
     return conflicts
 
 
-def _describe_missing_pair(source: str, name: str, stored: StoredPair) -> str:
-    return (
-        f"{source}: [[pairs]] has no {name}, but this array holds a replica of that pair in state {stored.state.name};"
-        f' restore the section (name = "{name}", volume = "{stored.parameters.volume_name}"). To remove the pair, run'
-        f" pairctl delete {name} before removing the section"
+def _describe_missing_pair(source: str, name: str, stored: StoredPair) -> UserError:
+    return UserError(
+        f"{source}: [[pairs]] has no {name}, but this array holds a replica of that pair in state {stored.state.name}",
+        fix=f'restore the section (name = "{name}", volume = "{stored.parameters.volume_name}"). To remove the pair,'
+        f" run pairctl delete {name} before removing the section",
     )
 
 
-def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, stored: StoredPair) -> str:
+def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, stored: StoredPair) -> UserError | None:
     pair, volume, original = config.pairs[pair_number], config.volumes[volume_number], stored.parameters
     size_bytes = min(volume.size_bytes or original.size_bytes, original.size_bytes)  # a volume may grow
     current = configured_parameters(config, pair, volume, original.volume, size_bytes)
@@ -110,12 +110,13 @@ def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, st
         value, expected = getattr(current, field), getattr(original, field)
         if value != expected:
             location = key.replace("volumes", f"volumes[{volume_number}]").replace("pairs", f"pairs[{pair_number}]")
-            return (
+            return UserError(
                 f"{config.source}: {location} = {_format_toml(value)}, but pair {pair.name} ({stored.state.name}) was"
-                f" created with {_format_toml(expected)}; restore that value. To change it, run pairctl delete"
-                f" {pair.name} first, and create the pair again afterwards"
+                f" created with {_format_toml(expected)}",
+                fix=f"restore that value. To change it, run pairctl delete {pair.name} first, and create the pair again"
+                " afterwards",
             )
-    return ""
+    return None
 
 
 def _format_toml(value: object) -> str:
