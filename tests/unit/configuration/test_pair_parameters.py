@@ -1,8 +1,7 @@
 """A configuration that conflicts with a stored pair is refused in one line: file, key, both values and the fix."""
 
-from typing import get_type_hints
-
 import pytest
+from msgspec.structs import fields
 
 from storage_model.errors import UserError
 from storage_model.pair.states import PairState
@@ -51,7 +50,7 @@ def test_unchanged_configuration_is_accepted() -> None:
 
 
 def test_every_recorded_setting_is_compared() -> None:
-    assert set(PAIR_KEYS.values()) == set(get_type_hints(PairParameters)) - {"volume", "volume_name"}
+    assert set(PAIR_KEYS.values()) == {each.name for each in fields(PairParameters)} - {"volume", "volume_name"}
 
 
 @pytest.mark.parametrize(
