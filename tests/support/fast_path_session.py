@@ -226,8 +226,8 @@ class MirroredVolume(FileVolume):
     is_stalled = is_declining = False
     bad = -1
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
         self._is_in_memory = False
         self.slow: set[int] = set()
         self.batches: list[tuple[str, int]] = []
