@@ -11,7 +11,7 @@ from scripts.harness.processes import ROOT
 
 SAMPLE = """
 import signal, subprocess, sys
-import pytest
+import hypothesis.strategies, pytest
 
 @pytest.fixture
 def server(require_tool):
@@ -25,6 +25,9 @@ def test_missing_module(require_module):
     require_module("no_such_module")
 def test_present(require_tool, require_module):
     assert require_tool("sh").startswith("/") and require_module("struct").calcsize("I") == 4
+@hypothesis.given(hypothesis.strategies.just(0))
+def test_property_runs_in_both_suites(pytestconfig, number):
+    assert hypothesis.settings().max_examples == (100 if pytestconfig.getoption("system") else 25)
 @pytest.mark.slow
 def test_slow():
     pass
@@ -55,12 +58,12 @@ def run_sample(directory: Path, *arguments: str) -> str:
 
 
 def test_default_suite_leaves_out_system_tests_and_resets_signals(tmp_path: Path) -> None:
-    assert "3 passed, 5 deselected in" in run_sample(tmp_path)
+    assert "4 passed, 5 deselected in" in run_sample(tmp_path)
 
 
 def test_missing_requirement_fails_in_system_suite(tmp_path: Path) -> None:
     output = run_sample(tmp_path, "--system")
-    assert "2 failed, 2 passed, 3 deselected, 1 error in" in output
+    assert "2 failed, 3 passed, 3 deselected, 1 error in" in output
     assert "no-such-tool is missing; `scripts/test --system` prints" in output
 
 
