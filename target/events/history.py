@@ -13,6 +13,7 @@ tasks and callbacks of an array inherit it from :meth:`EventHistory.open`.
 """
 
 import asyncio
+import json
 import logging
 import os
 import re
@@ -25,10 +26,10 @@ from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from msgspec import Meta
-from msgspec.structs import force_setattr
+from msgspec.structs import asdict, force_setattr
 
 from storage_model import __version__
 from storage_model.formats import Message
@@ -73,6 +74,9 @@ class Event(Message, frozen=True):
     kind: str
     """An opaque key that is equal for all events with the same message template."""
     text: str
+
+    def as_json(self) -> dict[str, Any]:
+        return asdict(self)  # faster than the general conversion, because a command can return thousands of events
 
     def validate(self) -> None:
         """Make the texts printable, because they come from a file or from the peer."""
@@ -212,7 +216,7 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def _encode(events: Iterable[Event]) -> bytes:
-    return b"".join(event.encode() + b"\n" for event in events)
+    return "".join(f"{json.dumps(event.as_json())}\n" for event in events).encode()
 
 
 def _append_to_file(path: Path, events: Sequence[Event]) -> None:
