@@ -120,9 +120,9 @@ class Peer:
             lambda: uuid.uuid4().hex,
             self._witness_timer.sleep,
             EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
+            self.replacement,
         )
         self._self_fencing = SelfFencing(store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep)
-        self._registers.retirements = self.replacement
         self._failover = FailoverMonitor(
             self.controls,
             self.link,
@@ -135,7 +135,7 @@ class Peer:
         )
 
     def _create_link(self, hello: Hello, tls: LinkTls | None) -> LinkTransport:
-        link = LinkTransport(
+        return LinkTransport(
             hello,
             self._on_link_up,
             self._on_link_down,
@@ -147,11 +147,10 @@ class Peer:
             is_dispensable=self._is_dispensable,
             get_generation=lambda: self._generations.generation,
             get_pairs=lambda: tuple(map(PairControl.describe, self.controls.values())),
+            add_history=self._add_history,
+            on_identity_refused=self._on_identity_refused,
             tls=tls,
         )
-        link.add_history = self._add_history
-        link.on_identity_refused = self._on_identity_refused
-        return link
 
     @property
     def replicas(self) -> list[Replica]:

@@ -140,6 +140,8 @@ class LinkTransport:
         is_dispensable: Callable[[int], bool] = lambda pair: False,
         get_generation: Callable[[], Generation] = Generation,
         get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
+        add_history: Callable[[Hello], Hello] = lambda hello: hello,
+        on_identity_refused: Callable[[Hello], None] = lambda hello: None,
         tls: LinkTls | None = None,
     ) -> None:
         self.hello = hello
@@ -160,9 +162,9 @@ class LinkTransport:
         self.on_disk_stall = on_disk_stall
         self.is_dispensable = is_dispensable
         self.get_peer_identity = get_peer_identity
-        self.add_history: Callable[[Hello], Hello] = lambda hello: hello
+        self.add_history = add_history
         """Fills in the fields of a HELLO that describe this array's pair records and former peers."""
-        self.on_identity_refused: Callable[[Hello], None] = lambda hello: None
+        self.on_identity_refused = on_identity_refused
         """Receives the authenticated peer's HELLO if either array refuses the identity of the other."""
         self._get_generation = get_generation
         self._get_pairs = get_pairs

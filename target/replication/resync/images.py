@@ -74,13 +74,18 @@ class ImageRestore:
     """
 
     def __init__(
-        self, replicas: ReplicaGroup, snapshots: ArraySnapshots, tasks: BackgroundTasks, on_restored: Callable[[], None]
+        self,
+        replicas: ReplicaGroup,
+        snapshots: ArraySnapshots,
+        tasks: BackgroundTasks,
+        on_restored: Callable[[], None],
+        on_ended: Callable[[], None],
     ) -> None:
         self._replicas = replicas
         self._snapshots = snapshots
         self._tasks = tasks
         self._on_restored = on_restored
-        self.on_ended: Callable[[], None] = lambda: None
+        self._on_ended = on_ended
         """Called after a restore has succeeded or failed."""
         self.progress: dict[Replica, RestoreProgress] = {}
 
@@ -125,7 +130,7 @@ class ImageRestore:
             self._update_pins()
             log.warning("pair %s: resync image restored; hosts must rescan, because the WWID is new", ", ".join(names))
             self._on_restored()
-        self.on_ended()
+        self._on_ended()
 
     async def _restore(self, number: int, replicas: dict[Replica, RestoreProgress]) -> None:
         chains = {each: self._snapshots.get_snapshots(each.identity.volume_name) for each in replicas}
@@ -174,8 +179,7 @@ class ResyncImages:
         self._wait_for = wait_for
         self._lock = Lock()  # held from the choice of images until the records name them; taken after the write gates
         self._is_sweep_due = False
-        self._restore = ImageRestore(replicas, snapshots, tasks, on_restored)
-        self._restore.on_ended = self._start_sweep
+        self._restore = ImageRestore(replicas, snapshots, tasks, on_restored, self._start_sweep)
 
     def start(self, replica: Replica) -> None:
         """Resume the restore that a restart has interrupted, and delete the snapshots that no record names."""

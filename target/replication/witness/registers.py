@@ -253,6 +253,7 @@ class WitnessRegisters:
         random_name: Callable[[], str],
         sleep: Callable[[float], Awaitable[None]],
         confirm_mirroring: Callable[[], Awaitable[bool]],
+        retirements: Retirements | None = None,
     ) -> None:
         self._store = store
         self._generation_store = generation_store
@@ -282,7 +283,7 @@ class WitnessRegisters:
         """True if the last poll found the peer's generation."""
         self._has_logged_mismatch = self._has_logged_distrust = self._is_enrolling = self._is_healthy = False
         self.is_usable_by_peer = False
-        self.retirements: Retirements | None = None
+        self.retirements = retirements
 
     @property
     def is_usable(self) -> bool:
