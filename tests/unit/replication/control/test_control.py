@@ -45,7 +45,7 @@ def other(pair: Pair, site: Site) -> Site:
 
 
 @pytest.mark.parametrize("order", ["ab", "ba"])
-@pytest.mark.parametrize("turns", [0, 1, 3, 5, 8, 13, 21])
+@pytest.mark.parametrize("turns", [0, 1, 3, 5, 8, 13, 21, 34])
 async def test_exactly_one_of_two_concurrent_claims_succeeds(pair: Pair, order: str, turns: int) -> None:
     await pair.arm()
     sites = {"a": pair.a, "b": pair.b}
@@ -351,7 +351,7 @@ async def test_vote_survives_crash_and_leader_releases_its_unacknowledged_claim(
 
 
 @pytest.mark.parametrize("crashed", ["a", "b"])
-@pytest.mark.parametrize("turns", range(0, 40, 2))
+@pytest.mark.parametrize("turns", range(0, 56, 2))  # the claim takes 51 iterations
 async def test_crash_at_any_point_of_claim_keeps_agreement_and_data(pair: Pair, crashed: str, turns: int) -> None:
     await pair.arm()
     assert await pair.a.write(5, "acknowledged")

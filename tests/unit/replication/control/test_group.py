@@ -218,7 +218,7 @@ async def test_leader_that_failed_to_save_commit_recovers_while_group_vote_is_pe
 
 
 @pytest.mark.parametrize("crashed", ["a", "b"])
-@pytest.mark.parametrize("turns", range(0, 60, 3))
+@pytest.mark.parametrize("turns", range(0, 75, 3))  # the swap takes 58 iterations
 async def test_crash_at_any_point_of_takeover_keeps_group_atomic(group: Group, crashed: str, turns: int) -> None:
     await group.mirror()
     site = {"a": group.a, "b": group.b}[crashed]

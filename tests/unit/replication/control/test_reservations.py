@@ -580,7 +580,7 @@ async def test_an_owner_and_registrations_exclude_each_other(quorum: Setting) ->
     assert await refusal(quorum.pair.a.claim()) is None
 
 
-@pytest.mark.parametrize("turns", range(0, 40, 3))
+@pytest.mark.parametrize("turns", range(0, 55, 3))  # a claim takes up to 51 iterations
 @pytest.mark.parametrize("claims", ["a", "b"])
 async def test_exactly_one_of_concurrent_claim_and_registration_succeeds(
     quorum: Setting, claims: str, turns: int
