@@ -212,6 +212,6 @@ def answers_proposal(wire: Wire) -> Condition:
     return condition
 
 
-def runs_out(frames: Iterator[int]) -> Condition:
+def when_exhausted(frames: Iterator[int]) -> Condition:
     """Return a condition that consumes one item of ``frames`` per frame, and matches once it is exhausted."""
     return lambda frame: next(frames, None) is None

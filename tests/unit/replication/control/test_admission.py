@@ -1,6 +1,6 @@
 """Every command of the command table, in every condition of a replica that is not current.
 
-Such a replica must report a path failure. Its own state is outdated, so each test first gives it reasons for a final
+Such a replica must report a path failure. Its own state is stale, so each test first gives it reasons for a final
 rejection: a reservation of another host, or write protection.
 """
 

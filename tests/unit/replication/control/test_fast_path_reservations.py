@@ -112,18 +112,18 @@ async def test_preempt_and_abort_waits_for_a_batch_on_a_stalled_disk(
     await writing
 
 
-@pytest.mark.parametrize("outdated", ["reservation_seq", "epoch"])
-async def test_batch_admitted_under_an_outdated_state_is_not_applied(pair: Stretched, outdated: str) -> None:
+@pytest.mark.parametrize("stale_field", ["reservation_seq", "epoch"])
+async def test_batch_admitted_under_a_stale_state_is_not_applied(pair: Stretched, stale_field: str) -> None:
     """The P-VOL's array may have preempted the host alone, and the S-VOL's array has not adopted that yet."""
     holder, _ = await register(pair.b, pair.a)
 
-    def outdate(frame: Frame) -> bool:
+    def make_stale(frame: Frame) -> bool:
         if frame.type in (FrameType.FORWARD, FrameType.FORWARD_WRITES):
-            frame.epoch -= outdated == "epoch"
+            frame.epoch -= stale_field == "epoch"
         return False
 
-    pair.wire.cut_at(outdate, delivered=True)
-    pair.b.replica.reservation_seq -= outdated == "reservation_seq"
+    pair.wire.cut_at(make_stale, delivered=True)
+    pair.b.replica.reservation_seq -= stale_field == "reservation_seq"
     assert (await start_write(holder)).status is ScsiStatus.BUSY
     assert await texts(pair) == {"old"}
 

@@ -12,7 +12,7 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal
 from storage_model.volume import MediumFailure
 from tests.support.two_sites.array import Site
-from tests.support.two_sites.link import answers_proposal, is_type, runs_out
+from tests.support.two_sites.link import answers_proposal, is_type, when_exhausted
 from tests.support.two_sites.pairs import Group, refusal
 
 PAIRS = ("data", "index", "log")
@@ -238,7 +238,7 @@ async def test_crash_at_any_point_of_takeover_keeps_group_atomic(group: Group, c
 async def test_link_loss_at_any_frame_of_takeover_keeps_group_atomic(group: Group, cut_after: int) -> None:
     await group.mirror()
     frames = iter(range(cut_after))
-    group.wire.cut_at(runs_out(frames), delivered=bool(cut_after % 2))
+    group.wire.cut_at(when_exhausted(frames), delivered=bool(cut_after % 2))
     await refusal(group.b.do(PairVerb.SWAP_RESYNC))
     await group.quiet()
     await group.connect()
@@ -386,7 +386,7 @@ async def test_s_vols_hold_a_prefix_of_dependent_writes_after_link_loss(group: G
     members = list(group.a.members.values())
     for cut_after in range(0, 40, 3):
         frames = iter(range(cut_after))
-        group.wire.cut_at(runs_out(frames), delivered=bool(cut_after % 2))
+        group.wire.cut_at(when_exhausted(frames), delivered=bool(cut_after % 2))
         for number in range(30):
             assert await members[number % 3].write(number, f"{cut_after}/{number}")
         await group.quiet()

@@ -10,7 +10,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
-from tests.support.two_sites.link import answers_proposal, is_type, runs_out
+from tests.support.two_sites.link import answers_proposal, is_type, when_exhausted
 from tests.support.two_sites.pairs import Group, refusal
 from tests.support.two_sites.reserving_hosts import GOOD, host
 
@@ -207,7 +207,7 @@ async def test_crash_at_any_point_changes_all_pairs_or_none(
 @pytest.mark.parametrize("cut_after", range(18))
 async def test_link_loss_at_any_frame_changes_all_pairs_or_none(group: Group, verb: PairVerb, cut_after: int) -> None:
     await before(group, verb)
-    group.wire.cut_at(runs_out(iter(range(cut_after))), delivered=bool(cut_after % 2))
+    group.wire.cut_at(when_exhausted(iter(range(cut_after))), delivered=bool(cut_after % 2))
     await refusal(group.b.do(verb))
     await group.quiet()
     await group.connect()

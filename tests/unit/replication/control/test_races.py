@@ -47,7 +47,7 @@ class Race:
             (8, self.write),
             (3, self.release),
             (3, self.split),
-            (3, self.break_wire),
+            (3, self.cut_link),
             (4, self.reconnect),
             (1, self.crash),
             (1, self.recover),
@@ -151,7 +151,7 @@ class Race:
             self.split_in_doubt = False
         self.believers = dict.fromkeys(self.believers, True)
 
-    async def break_wire(self) -> None:
+    async def cut_link(self) -> None:
         self.history.append("cut")
         count = iter(range(self.random.randrange(6)))
         self.pair.wire.cut_at(lambda frame: next(count, None) is None, delivered=self.random.random() < 0.5)

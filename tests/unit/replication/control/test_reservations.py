@@ -229,7 +229,7 @@ async def test_preempt_and_abort_whose_own_session_ends_does_not_wait_for_itself
     at.pair.b.state_dir.running.set()
     async with asyncio.timeout(5):
         await asyncio.gather(preempting, ending)
-    assert {entry.key for entry in agreed_reservations(at.pair).registrations.values()} == {0xA}
+    assert {each.key for each in agreed_reservations(at.pair).registrations.values()} == {0xA}
 
 
 async def test_queued_pr_out_of_preempted_host_is_aborted(at: Setting) -> None:
@@ -244,7 +244,7 @@ async def test_queued_pr_out_of_preempted_host_is_aborted(at: Setting) -> None:
     at.pair.a.state_dir.running.set()
     assert await preempting is GOOD
     await late  # aborted, so its status is never sent
-    assert {entry.key for entry in agreed_reservations(at.pair).registrations.values()} == {0xA}
+    assert {each.key for each in agreed_reservations(at.pair).registrations.values()} == {0xA}
 
 
 async def test_pr_out_sent_after_preemption_is_not_aborted(at: Setting) -> None:
@@ -263,7 +263,7 @@ async def test_pr_out_sent_after_preemption_is_not_aborted(at: Setting) -> None:
     at.pair.a.state_dir.running.set()
     assert await preempting is GOOD
     assert await registering is GOOD
-    assert {entry.key for entry in agreed_reservations(at.pair).registrations.values()} == {0xA, 0xBB}
+    assert {each.key for each in agreed_reservations(at.pair).registrations.values()} == {0xA, 0xBB}
 
 
 # Without the peer's vote
@@ -296,7 +296,7 @@ async def test_disconnected_p_vol_commits_reservation_changes_standalone(at: Set
     assert at.a.has_access and await at.a.keys() == (3, [0xA])
     assert await host(at.pair.a, "x", 0xE).register() is GOOD
     await at.pair.connect()
-    assert {entry.key for entry in agreed_reservations(at.pair).registrations.values()} == {0xA, 0xE}
+    assert {each.key for each in agreed_reservations(at.pair).registrations.values()} == {0xA, 0xE}
     assert not at.b.has_access and await at.b.take_unit_attentions() == [0x2A05]
 
 
@@ -545,7 +545,7 @@ async def test_register_during_reconnect_reaches_superseded_replica(at: Setting,
         await asyncio.sleep(0)
     assert await at.b.register() is GOOD
     await at.pair.quiet()
-    assert [entry.key for entry in agreed_reservations(at.pair).registrations.values()] == [0xB]
+    assert [each.key for each in agreed_reservations(at.pair).registrations.values()] == [0xB]
     assert await at.a.take_unit_attentions() == [0x2A05]
     assert await at.a.register() is GOOD
     assert await at.b.keys() == await at.a.keys()

@@ -116,23 +116,11 @@ async def test_read_under_lease_needs_no_confirm_frame(leased: Stretched) -> Non
     leased.a.replica.range_lock.release(held)
 
 
-class Clock:
-    def __init__(self) -> None:
-        self.now, self.calls = asyncio.get_running_loop().time(), 0
-
-    def __call__(self) -> float:
-        self.calls += 1
-        return self.now
-
-
-async def test_takeover_waits_until_granted_lease_expires(leased: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
-    heartbeat, clock = leased.a.replica.peer.heartbeat, Clock()
-    monkeypatch.setattr(heartbeat, "_clock", clock)
+async def test_takeover_waits_until_granted_lease_expires(leased: Stretched) -> None:
     leased.witness.set_reachable_from(leased.a)
     leased.wire.cut()
-    await wait_until(lambda: clock.calls > 100, what="the time at which A would contact the witness")
+    await asyncio.sleep(LEASE_GRANT_SECONDS / 2)  # the tiebreak's own delays are 100 times shorter
     assert not leased.witness.registers
-    clock.now += LEASE_GRANT_SECONDS
     await wait_until(lambda: leased.a.replica.state is PairState.PSUE, what="the takeover by A")
 
 

@@ -37,11 +37,11 @@ async def copying(pair: Pair) -> None:
     """Create the pair and hold it in COPY by stalling the throttle."""
     never = asyncio.Event()
 
-    async def spend(count: int) -> None:
+    async def wait_for_throttle(count: int) -> None:
         await never.wait()
 
     assert await pair.a.write(0, "to be copied")
-    pair.a.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
+    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.COPY)
 

@@ -101,7 +101,7 @@ async def test_in_doubt_swap_disables_synchronous_reads(pair: Pair) -> None:
 
 
 @pytest.fixture
-async def marked(pair: Pair) -> Pair:
+async def with_intent(pair: Pair) -> Pair:
     """A pair in PAIR whose first region has a durable dirty bit."""
     await pair.mirror()
     assert await pair.a.write(0, "first")
@@ -112,8 +112,8 @@ def submit_text(pair: Pair, text: str) -> Awaitable[bool] | None:
     return submit_write(pair.a.volume, 0, block(text))
 
 
-async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(marked: Pair) -> None:
-    pair = marked
+async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(with_intent: Pair) -> None:
+    pair = with_intent
     pair.b.disk.volume.hold("write")
     completion = submit_text(pair, "second")
     assert completion is not None
@@ -128,19 +128,21 @@ async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(marked
     assert not pair.a.replica.host_gate.in_flight and not len(pair.a.replica.dirty)
 
 
-async def test_single_write_is_sent_before_it_is_applied_locally(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_single_write_is_sent_before_it_is_applied_locally(
+    with_intent: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This lets both arrays write in parallel."""
     order: list[str] = []
-    send_request = marked.a.replica.link.send_request
+    send_request = with_intent.a.replica.link.send_request
 
     def sent(*arguments: Any) -> None:
         order.append("sent")
         send_request(*arguments)
 
-    monkeypatch.setattr(marked.a.replica.link, "send_request", sent)
-    marked.a.disk.volume.on_call = lambda call: order.append(call.operation)
-    marked.b.disk.volume.on_call = lambda call: order.append(f"{call.operation} at the peer")
-    completion = submit_text(marked, "second")
+    monkeypatch.setattr(with_intent.a.replica.link, "send_request", sent)
+    with_intent.a.disk.volume.on_call = lambda call: order.append(call.operation)
+    with_intent.b.disk.volume.on_call = lambda call: order.append(f"{call.operation} at the peer")
+    completion = submit_text(with_intent, "second")
     assert completion is not None and await completion is True
     assert order[:2] == ["sent", "write"]
 
@@ -160,12 +162,12 @@ async def test_fast_path_write_is_not_started_without_its_preconditions(pair: Pa
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
-async def test_fast_path_write_that_fails_locally_suspends_pair(marked: Pair) -> None:
+async def test_fast_path_write_that_fails_locally_suspends_pair(with_intent: Pair) -> None:
     """The write may be partly applied. The host may not retry, and a successful retry would not clear the dirty bit."""
 
-    replica = marked.a.replica
-    marked.a.disk.volume.fail("write")
-    completion = submit_text(marked, "second")
+    replica = with_intent.a.replica
+    with_intent.a.disk.volume.fail("write")
+    completion = submit_text(with_intent, "second")
     assert completion is not None
     with pytest.raises(MediumFailure):
         await completion
@@ -173,8 +175,10 @@ async def test_fast_path_write_that_fails_locally_suspends_pair(marked: Pair) ->
     assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
 
 
-async def test_fast_path_write_that_cannot_be_sent_suspends_pair(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    replica = marked.a.replica
+async def test_fast_path_write_that_cannot_be_sent_suspends_pair(
+    with_intent: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica = with_intent.a.replica
     send_request = replica.link.send_request
 
     def fails(frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
@@ -183,14 +187,14 @@ async def test_fast_path_write_that_cannot_be_sent_suspends_pair(marked: Pair, m
         send_request(frame, on_reply)
 
     monkeypatch.setattr(replica.link, "send_request", fails)
-    completion = submit_text(marked, "second")
+    completion = submit_text(with_intent, "second")
     assert completion is not None and await completion is True, "fence level never"
     assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0), "only this replica has the write"
     assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
 
 
-async def test_fast_path_write_whose_reply_is_lost_suspends_pair(marked: Pair) -> None:
-    pair = marked
+async def test_fast_path_write_whose_reply_is_lost_suspends_pair(with_intent: Pair) -> None:
+    pair = with_intent
     completion = submit_text(pair, "second")
     assert completion is not None
     pair.wire.cut()
@@ -199,8 +203,8 @@ async def test_fast_path_write_whose_reply_is_lost_suspends_pair(marked: Pair) -
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
-async def test_link_loss_suspends_pair_even_if_write_waiter_was_cancelled(marked: Pair) -> None:
-    pair = marked
+async def test_link_loss_suspends_pair_even_if_write_waiter_was_cancelled(with_intent: Pair) -> None:
+    pair = with_intent
     completion = submit_text(pair, "second")
     assert completion is not None
     waiter = asyncio.ensure_future(completion)
@@ -212,9 +216,9 @@ async def test_link_loss_suspends_pair_even_if_write_waiter_was_cancelled(marked
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
-async def test_fast_path_write_can_be_awaited_after_completion(marked: Pair) -> None:
-    completion = submit_text(marked, "second")
-    await marked.quiet()
+async def test_fast_path_write_can_be_awaited_after_completion(with_intent: Pair) -> None:
+    completion = submit_text(with_intent, "second")
+    await with_intent.quiet()
     assert completion is not None and await completion is True
 
 

@@ -127,10 +127,10 @@ async def test_unknown_reply_code_suspends_pair(pair: Pair, monkeypatch: pytest.
     """A newer peer may send such a code. The write must still release its gate entry and range lock."""
     send_request = pair.a.replica.link.send_request
 
-    def answered_otherwise(frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
+    def with_unknown_answer(frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
         send_request(frame, lambda reply: on_reply(replace(reply, flags=99) if isinstance(reply, Frame) else reply))
 
-    monkeypatch.setattr(pair.a.replica.link, "send_request", answered_otherwise)
+    monkeypatch.setattr(pair.a.replica.link, "send_request", with_unknown_answer)
     assert await ended(pair, [write(pair, 0, block("first"))]) == [0]
     await pair.quiet()
     assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)

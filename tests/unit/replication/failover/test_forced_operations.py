@@ -32,7 +32,7 @@ async def pair() -> AsyncIterator[Stretched]:
     await pair.stop()
 
 
-def remarks(site: Site) -> str:
+def health(site: Site) -> str:
     return health_text(site.control.status())
 
 
@@ -52,11 +52,11 @@ async def test_s_vol_without_witness_and_peer_only_may_be_stale(
     await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B suspended")
     assert "may be stale" in caplog.text and "STALE" not in caplog.text
     assert StatusFlag.STALE not in pair.b.control.status().flags
-    assert remarks(pair.b).startswith("NO SERVICE at array 30096") and "may be stale" in remarks(pair.b)
-    assert remarks(pair.b).endswith("pairctl takeover quorum0 --force")
+    assert health(pair.b).startswith("NO SERVICE at array 30096") and "may be stale" in health(pair.b)
+    assert health(pair.b).endswith("pairctl takeover quorum0 --force")
     await pair.b.do(PairVerb.TAKEOVER)
     assert pair.b.replica.wwid == WWID and await write(pair.b, 1, "b")
-    assert remarks(pair.b).startswith("AT RISK") and "takeover" not in remarks(pair.b)
+    assert health(pair.b).startswith("AT RISK") and "takeover" not in health(pair.b)
 
 
 @pytest.mark.parametrize("incomplete", [False, True])
@@ -71,7 +71,7 @@ async def test_loser_learns_from_the_witness_that_it_is_stale(pair: Stretched) -
     await lose_tiebreak(pair)
     assert await write(pair.b, 1, "b")
     await wait_until(lambda: StatusFlag.STALE in pair.a.control.status().flags, what="A known to be stale")
-    assert "pairctl takeover quorum0 --force --incomplete" in remarks(pair.a)
+    assert "pairctl takeover quorum0 --force --incomplete" in health(pair.a)
     assert await refusal(pair.a.do(PairVerb.TAKEOVER)) is Refusal.STALE
 
 

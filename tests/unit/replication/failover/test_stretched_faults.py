@@ -57,12 +57,12 @@ async def test_p_vol_waits_for_witness_while_switch_to_witness_is_in_doubt() -> 
         await pair.lose_witness()
         answer = _next_answer(pair, b"register-")
 
-        def with_the_witness(frame: Frame) -> bool:
+        def has_witness_arbiter(frame: Frame) -> bool:
             if lost := answer(frame):
                 pair.witness.set_reachable_from(pair.b)
             return lost
 
-        pair.wire.cut_at(with_the_witness, delivered=False)
+        pair.wire.cut_at(has_witness_arbiter, delivered=False)
         pair.witness.set_reachable_from(pair.a, pair.b)
         await wait_until(lambda: not pair.wire.up, what="the cut")
         assert await write(pair.b, 1, "new")

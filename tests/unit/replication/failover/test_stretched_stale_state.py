@@ -136,7 +136,7 @@ async def test_disk_that_recovers_before_failover_keeps_later_writes(pair: Stret
     await pair.b.replica.suspend("a fault")  # so that A suspends the pair before it hands over
     async with replica.change_lock:  # delays the handover
         pair.a.disk.volume.fail("write")
-        await write(pair.a, 1, "in vain")
+        await write(pair.a, 1, "lost")
         await wait_until(lambda: replica.group.is_yielding, what="the P-VOL yields")
         await pair.quiet()
         pair.a.disk.volume.repair()

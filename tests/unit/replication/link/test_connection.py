@@ -351,8 +351,8 @@ def test_ping_reports_receive_progress() -> None:
 
 
 @pytest.mark.parametrize("kind", [FrameType.FORWARD, FrameType.FORWARD_WRITES])
-@pytest.mark.parametrize("behind", [0, 3])
-def test_forwarded_write_on_a_stalled_disk_blocks_no_other_frame(kind: FrameType, behind: int) -> None:
+@pytest.mark.parametrize("queued", [0, 3])
+def test_forwarded_write_on_a_stalled_disk_blocks_no_other_frame(kind: FrameType, queued: int) -> None:
     async def main(loop: HandoffLoop) -> None:
         disk, data, written = Disk(), b"x" * MEBIBYTE, list[bytes]()
         async with two_ends() as (a, b):
@@ -366,7 +366,7 @@ def test_forwarded_write_on_a_stalled_disk_blocks_no_other_frame(kind: FrameType
 
             b.transport.on_frame = received
             held = asyncio.ensure_future(a.transport.request(Frame(kind, payload=data)))
-            others = [a.transport.request(Frame(FrameType.READY)) for _ in range(behind)]  # in the same receive
+            others = [a.transport.request(Frame(FrameType.READY)) for _ in range(queued)]  # in the same receive
             async with asyncio.timeout(5):
                 await asyncio.gather(*others)
                 for length in (0, 100, MEBIBYTE):

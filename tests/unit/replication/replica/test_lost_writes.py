@@ -325,7 +325,7 @@ async def test_replica_recovers_when_lost_ranges_are_rewritten(pair: LosingPair,
     if disconnected:
         pair.wire.cut()
         await pair.quiet()
-    await pair.volumes["a"].write(7 * BLOCK, block("anew"))
+    await pair.volumes["a"].write(7 * BLOCK, block("again"))
     await pair.a.replica.dirty.mark_out_of_sync(range(1))
     await pair.a.replica.flush()
     if disconnected:
@@ -336,14 +336,14 @@ async def test_replica_recovers_when_lost_ranges_are_rewritten(pair: LosingPair,
         assert "disk failed" not in health_text(site.control.status())
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
-    assert pair.a.stored(7) == pair.b.stored(7) == "anew"
+    assert pair.a.stored(7) == pair.b.stored(7) == "again"
 
 
 async def test_replica_that_loses_more_writes_during_recovery_stays_failed(pair: LosingPair) -> None:
     await pair.mirror()
     await lose_at_a(pair)
     replica, volume = pair.a.replica, pair.volumes["a"]
-    await volume.write(7 * BLOCK, block("anew"))
+    await volume.write(7 * BLOCK, block("again"))
     async with replica.saving.lock:
         healing = asyncio.create_task(replica.flush())
         await pair.quiet()

@@ -34,14 +34,14 @@ async def group() -> AsyncIterator[Group]:
     await group.stop()
 
 
-def hold_copies_back(site: Site) -> asyncio.Event:
+def stall_copy(site: Site) -> asyncio.Event:
     """Stall the site's copy until the returned event is set."""
     resume = asyncio.Event()
 
-    async def spend(count: int) -> None:
+    async def wait_for_throttle(count: int) -> None:
         await resume.wait()
 
-    site.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
+    site.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
     return resume
 
 
@@ -51,7 +51,7 @@ async def swap_that_still_fetches(pair: Pair) -> asyncio.Event:
     assert await pair.a.write(FETCHED, "old")
     await pair.a.volume.flush()
     assert await pair.a.write(LEFT, "left")
-    resume = hold_copies_back(pair.b)
+    resume = stall_copy(pair.b)
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.until(PairState.COPY)
     return resume
@@ -210,7 +210,7 @@ async def test_source_flushes_once_before_it_is_fetched_from(pair: Pair) -> None
         assert await pair.a.write(region * PER_REGION, f"region {region}")
     volume = pair.a.disk.volume
     volume.hold("flush")
-    hold_copies_back(pair.b)
+    stall_copy(pair.b)
     await pair.b.do(PairVerb.SWAP_RESYNC)
     reads = [asyncio.create_task(pair.b.read(region * PER_REGION)) for region in range(4)]
     await pair.quiet()

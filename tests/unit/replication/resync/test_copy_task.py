@@ -44,11 +44,11 @@ def stop_after(chunks: int, site: Site) -> asyncio.Event:
     """Stall the site's copy after ``chunks`` chunks, until the returned event is set."""
     turns, resume = iter(range(chunks)), asyncio.Event()
 
-    async def spend(count: int) -> None:
+    async def wait_for_throttle(count: int) -> None:
         if next(turns, None) is None:
             await resume.wait()
 
-    site.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
+    site.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
     return resume
 
 
@@ -146,10 +146,10 @@ async def test_read_from_peer_is_split_into_frames_of_bounded_length(
     """The peer also rejects a READ frame that exceeds the limit."""
     turn = asyncio.Event()
 
-    async def spend(count: int) -> None:
+    async def wait_for_throttle(count: int) -> None:
         await turn.wait()
 
-    pair.b.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
+    pair.b.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
     for module in (p_vol, s_vol):
         monkeypatch.setattr(module, "MAX_READ_LENGTH", 2 * REGION_BYTES)
     await pair.arm()
@@ -170,10 +170,10 @@ async def test_hole_written_during_copy_is_not_sent_as_a_hole(pair: Pair) -> Non
     pair.a.replica.copy.throttle.bytes_per_second = 1
     turn = asyncio.Event()
 
-    async def spend(count: int) -> None:
+    async def wait_for_throttle(count: int) -> None:
         await turn.wait()
 
-    pair.a.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
+    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
     await write_regions(pair.a, 0)
     await pair.a.do(PairVerb.CREATE)
     await pair.quiet()
@@ -258,13 +258,13 @@ async def test_final_flush_overtaken_by_state_change_does_not_suspend_pair(pair:
     primary = pair.b.control.pair.p_vol
     checkpoint, begun = primary.checkpoint, asyncio.Event()
 
-    async def forget_late() -> bool:
+    async def checkpoint_late() -> bool:
         begun.set()
         for _ in range(turns):
             await asyncio.sleep(0)
         return await checkpoint()
 
-    primary.checkpoint = forget_late  # type: ignore[method-assign]
+    primary.checkpoint = checkpoint_late  # type: ignore[method-assign]
     await pair.b.claim()
     await begun.wait()
     pair.wire.delivered.clear()
@@ -320,14 +320,14 @@ async def test_chunks_are_small_while_a_host_writes(pair: Pair, monkeypatch: pyt
     await write_regions(pair.a, *range(REGIONS))
     chunks: list[int] = []
 
-    async def spend(count: int) -> None:
+    async def wait_for_throttle(count: int) -> None:
         chunks.append(count // REGION_BYTES)
         if len(chunks) == 1:
             pair.a.replica.host_gate.enter_nowait()  # simulate a host write in flight
         if len(chunks) == 4:
             pair.a.replica.host_gate.leave()
 
-    pair.a.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
+    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
     assert chunks == [3, 1, 1, 1, 3, 3]
