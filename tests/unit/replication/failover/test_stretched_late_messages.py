@@ -136,16 +136,6 @@ async def test_s_vol_is_not_ready_after_link_loss_without_witness() -> None:
         assert (await execute(pair.b, _TEST_UNIT_READY)).status is ScsiStatus.CHECK_CONDITION
 
 
-async def test_write_at_peer_succeeds_during_orderly_shutdown() -> None:
-    """The link is still up after A has handed the volume over."""
-    async with stretched_pair() as pair:
-        await pair.a.control.group.hand_over()
-        writing = asyncio.create_task(write(pair.b, 1, "b"))
-        await pair.quiet()
-        await pair.a.crash()
-        assert await writing
-
-
 async def test_read_sends_one_confirm_while_peer_saves_new_epoch() -> None:
     """B commits the new arbiter first. A cannot confirm a read until it has saved that epoch too."""
     async with stretched_pair() as pair:

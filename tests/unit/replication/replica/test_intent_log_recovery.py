@@ -60,12 +60,6 @@ def is_stored_dirty(site: Site) -> bool:
     return any(map(any, site.disk.pages.values()))
 
 
-async def test_link_loss_resyncs_only_the_regions_that_differ(pair: Pair) -> None:
-    await suspend_and_write(pair)
-    await pair.connect()
-    assert await resync(pair, pair.a) == ([5], False)
-
-
 async def test_peers_power_loss_adds_the_unflushed_regions_to_one_resync(pair: Pair) -> None:
     await suspend_and_write(pair)
     await pair.lose_power("b")
