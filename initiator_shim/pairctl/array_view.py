@@ -28,9 +28,9 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
         title,
         *report.problems,
         "",
-        *format_table(_UNIT_COLUMNS, units),
+        *format_table([_UNIT_COLUMNS, *units]),
         "",
-        *format_table(_SESSION_COLUMNS, sessions),
+        *format_table([_SESSION_COLUMNS, *sessions]),
     ]
 
 
@@ -50,10 +50,10 @@ def _per_second(now: tuple[int, int], before: tuple[int, int], seconds: float) -
     return round((now[0] - before[0]) / seconds), round((now[1] - before[1]) / seconds)
 
 
-def format_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return the heading and the rows as lines with left-aligned columns."""
-    widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in (head, *rows)]
+def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return ``rows``, of which the first is the heading, as lines with left-aligned columns."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
 def _format_duration(seconds: float) -> str:

@@ -15,8 +15,8 @@ from initiator_shim.initiator.session_errors import CommandTimeout, SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
-from initiator_shim.pairctl.arguments import FROM_PROFILE
-from initiator_shim.pairctl.profile import Endpoint, find_profile, load_profile
+from initiator_shim.pairctl.commands.registry import SiteRule
+from initiator_shim.pairctl.profile import FROM_PROFILE, Endpoint, find_profile, load_profile
 from storage_model.errors import PairvolError, UserError
 from storage_model.options.address import Address, format_address
 from storage_model.pair.states import Refusal
@@ -24,14 +24,6 @@ from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import FIND_ADMIN_SOCKET, ManagementRequest
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.volume import Buffer
-
-_ANY_SITE_VERBS = frozenset(
-    {"health", "status", "display", "watch", "wait", "evtwait", "events", "split", "resync", "volume list", "host list"}
-    | {"snapshot list"}
-)
-"""The commands that mean the same at both sites, and so go to a profile's second array if the first is unreachable."""
-_ONE_SITE_VERBS = frozenset({"create", "takeover", "volchk", "curchk", "rate", "fault", "activate", "reload"})
-"""The commands whose meaning depends on the site. All others go to a profile's first array."""
 
 
 class _ArrayFailed(SessionError):
@@ -123,11 +115,11 @@ def _select_endpoints(array: str, flag: str, args: argparse.Namespace) -> list[E
     """Return the arrays to try, in order. ``array`` is a URL, a state directory, a profile's site or FROM_PROFILE."""
     path = find_profile(args.profile)
     if array == FROM_PROFILE:
-        endpoints = load_profile(path)
-        if len(endpoints) > 1 and _depends_on_site(args):
+        endpoints, command = load_profile(path), args.command
+        if len(endpoints) > 1 and (command.sites is SiteRule.CHOSEN or command.needs_chosen_site(args)):
             choices = " or ".join(f"-a {endpoint.site}" for endpoint in endpoints)
             raise UserError(f"{args.verb} depends on the site at which it runs", fix=f"select one with {choices}")
-        return endpoints if args.verb in _ANY_SITE_VERBS else endpoints[:1]
+        return endpoints if command.sites is SiteRule.ANY else endpoints[:1]
     may_be_site = "/" not in array and not os.path.isdir(array) and os.path.exists(path)
     if args.profile is None and not may_be_site:
         return [Endpoint(array)]
@@ -136,11 +128,6 @@ def _select_endpoints(array: str, flag: str, args: argparse.Namespace) -> list[E
         sites = " or ".join(endpoint.site for endpoint in endpoints)
         raise UserError(f"{flag} {array.rpartition('@')[2]}: profile {path} has no such site", fix=f"use {sites}")
     return named
-
-
-def _depends_on_site(args: argparse.Namespace) -> bool:
-    is_local_delete = args.verb in ("delete", "split") and args.force
-    return args.verb in _ONE_SITE_VERBS or is_local_delete or (args.verb == "resync" and args.swap)
 
 
 def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:

@@ -29,9 +29,6 @@ EX_ENQVOL = 236
 EX_ENORMT = 242
 """Invalid arguments, no such pair, or the array is unreachable."""
 
-STATUS_CODE_VERBS = frozenset({"volchk", "curchk", "evtwait", "takeover"})
-"""The verbs that report their result in the exit status."""
-
 _REJECTED = frozenset(
     {
         Refusal.NOT_CONFIGURED,

@@ -112,7 +112,7 @@ def _format_volumes(health: Health) -> list[str]:
         "STATE": [each.state for each in volumes],
     }
     columns = {title: cells for title, cells in columns.items() if cells}
-    return format_table(list(columns), list(zip(*columns.values(), strict=True)))
+    return format_table([list(columns), *zip(*columns.values(), strict=True)])
 
 
 def _describe_service(volume: VolumeSummary, sites: Sequence[SiteSummary]) -> str:

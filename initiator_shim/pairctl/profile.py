@@ -12,6 +12,8 @@ from storage_model.errors import UserError, did_you_mean
 from storage_model.options.secret import Secret, SecretSource, make_secret
 from storage_model.process.secret_files import read_secret, read_secret_file
 
+FROM_PROFILE = "the profile's arrays"
+"""The default of --array if a profile applies."""
 _DEFAULT_NAME = "pairctl"
 _MAX_PROFILE_BYTES = 64 << 10
 _KEYS = ("site", "url", "chap_user", "chap_secret", "chap_secret_file")

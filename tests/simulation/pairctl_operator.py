@@ -3,17 +3,20 @@
 import argparse
 import functools
 import re
+import sys
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 
-import initiator_shim.pairctl.__main__ as pairctl
+from initiator_shim.pairctl.__main__ import execute
 from initiator_shim.pairctl.arguments import parse_arguments
 from storage_model.errors import PairvolError
 from tests.simulation.arrays import IQN, PORTAL, SimulatedArray
 from tests.simulation.oracle import Oracle
 from tests.simulation.sites import Sites
 
+_PRINTING_MODULES = [each for name, each in sys.modules.items() if name.startswith("initiator_shim.pairctl.commands.")]
 _UNREACHABLE = 242
 _TAKEOVER_SUCCEEDED = (0, 1, 2, 4)
 _PROTECTED = "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues"
@@ -52,7 +55,8 @@ class PairctlOperator:
 
         async def main() -> int:
             try:
-                return await pairctl._run(_parse(array.name, command))
+                args = _parse(array.name, command)
+                return await execute(args.command, args)
             except PairvolError as error:
                 lines.append(str(error))
                 return _UNREACHABLE
@@ -60,7 +64,9 @@ class PairctlOperator:
         def collect(text: str = "", **_: Any) -> None:
             lines.extend(text.splitlines())
 
-        with patch.object(pairctl, "print", collect, create=True):
+        with ExitStack() as patches:
+            for module in _PRINTING_MODULES:
+                patches.enter_context(patch.object(module, "print", collect, create=True))
             status = await self._sites.operator.start(main())
         self._journal.note("operator", array.name, f"pairctl {command}: exit status {status}")
         self._journal.outcomes[f"pairctl {command.split()[0]}"] += 1

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pairctl.arguments import ALIASES
 from initiator_shim.pairctl.commands.table import COMMANDS
 from initiator_shim.pairctl.display import PairUnit, as_json
 from storage_model.health.report import Kind
@@ -130,7 +129,7 @@ def test_wire_formats_list_every_frame_type() -> None:
 def test_pairctl_reference_lists_every_command() -> None:
     rows = PAIRCTL.table("command", "CCI name", "effect")
     listed = {code.split()[0] for command, *_ in rows for code in _CODE.findall(command)}
-    assert listed - {command.name.split()[0] for command in COMMANDS} == set(ALIASES)
+    assert listed == {command.name.split()[0] for command in COMMANDS}
 
 
 def test_pairctl_reference_lists_every_json_key_once() -> None:

@@ -2,7 +2,7 @@
 
 import tomli_w
 
-from initiator_shim.pairctl.commands.registry import CliCommand
+from initiator_shim.pairctl.commands.registry import SiteRule, management_command
 from storage_model.protocol.management import JsonObject
 
 
@@ -21,9 +21,11 @@ def _format_config(document: JsonObject) -> str:
 
 
 COMMANDS = [
-    CliCommand("reload", "apply the edited configuration files, and print the changes", _format_reload),
-    CliCommand("config show", "print the configuration in effect, as TOML", _format_config),
-    CliCommand(
+    management_command(
+        "reload", "apply the edited configuration files, and print the changes", _format_reload, sites=SiteRule.CHOSEN
+    ),
+    management_command("config show", "print the configuration in effect, as TOML", _format_config),
+    management_command(
         "profile",
         "print a profile with the administrator's account, for pairctl on another machine",
         _format_config,

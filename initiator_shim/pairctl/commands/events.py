@@ -1,14 +1,18 @@
 """The command ``pairctl events``. [IO]"""
 
 import argparse
+import asyncio
 import re
 import time
 from datetime import datetime
 
-from initiator_shim.pairctl.commands.registry import CliCommand
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import run_command
+from initiator_shim.pairctl.commands.registry import SiteRule, management_command, print_result
 from storage_model.errors import UserError
-from storage_model.protocol.management import JsonObject
+from storage_model.protocol.management import JsonObject, ManagementRequest
 
+_FOLLOW_SECONDS = 1.0
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 
@@ -44,12 +48,24 @@ def _format_events(result: JsonObject) -> str:
     return "\n".join((*(lines or ["no matching events"]), *(f"note: {note}" for note in result["notes"])))
 
 
+async def _follow(session: IscsiSession, args: argparse.Namespace, result: JsonObject) -> None:
+    """With --follow, print the events that come after those of ``result``, until interrupted."""
+    while args.follow:
+        await asyncio.sleep(_FOLLOW_SECONDS)
+        request = ManagementRequest("events", args.request.arguments | {"after": result["cursor"]})
+        result = await run_command(session, request, args.timeout_seconds)
+        if result["events"]:
+            print_result(args, result, _format_events)
+
+
 COMMANDS = [
-    CliCommand(
+    management_command(
         "events",
         "show the event history of both sites: state changes, faults and commands",
         _format_events,
         _add_arguments,
         _build_request,
+        sites=SiteRule.ANY,
+        follow=_follow,
     )
 ]

@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Iterator
 
 from initiator_shim.pairctl.array_view import format_table
-from initiator_shim.pairctl.commands.registry import CliCommand
+from initiator_shim.pairctl.commands.registry import SiteRule, management_command
 from storage_model.protocol.management import JsonObject
 
 MULTIPATH_CONF = """\
@@ -118,7 +118,7 @@ def _format_removed(result: JsonObject) -> str:
 def _format_list(result: JsonObject) -> str:
     sites = result["sites"]
     rows = sorted((_format_row(site["site"], host) for site in sites for host in site["hosts"]), key=lambda row: row[0])
-    lines = format_table(_LIST_HEADER, rows) if rows else ["no hosts"]
+    lines = format_table([_LIST_HEADER, *rows]) if rows else ["no hosts"]
     managed = {host["name"] for site in sites for host in site["hosts"] if host["managed"]}
     for site in sites:
         if not site["has_rules"]:
@@ -137,7 +137,7 @@ def _format_row(site: str, host: JsonObject) -> tuple[str, ...]:
 
 
 COMMANDS = [
-    CliCommand(
+    management_command(
         "host add",
         "give a host access to volumes at both sites, and print its CHAP secret and login commands",
         _format_added,
@@ -145,12 +145,14 @@ COMMANDS = [
         _build_add_request,
         epilog=_ADD_EPILOG,
     ),
-    CliCommand(
+    management_command(
         "host remove",
         "remove a host, or some of its volumes, at both sites",
         _format_removed,
         _add_remove_arguments,
         lambda args: {"name": args.name, "volumes": args.volumes, "force": args.force},
     ),
-    CliCommand("host list", "list the access rules and sessions of both sites", _format_list),
+    management_command(
+        "host list", "list the access rules and sessions of both sites", _format_list, sites=SiteRule.ANY
+    ),
 ]

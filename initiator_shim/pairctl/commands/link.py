@@ -2,7 +2,7 @@
 
 import argparse
 
-from initiator_shim.pairctl.commands.registry import CliCommand
+from initiator_shim.pairctl.commands.registry import management_command
 from storage_model.protocol.management import JsonObject
 
 
@@ -45,20 +45,20 @@ def _format_portals(result: JsonObject) -> str:
 
 
 COMMANDS = [
-    CliCommand("link rekey", "replace the link's certificates at both sites", _format_rekey),
-    CliCommand(
+    management_command("link rekey", "replace the link's certificates at both sites", _format_rekey),
+    management_command(
         "link move",
         "change the link address of a site",
         _format_move,
         _add_move_arguments,
         lambda args: {"name": args.name, "address": args.address},
     ),
-    CliCommand(
+    management_command(
         "link reconnect",
         "replace the connection by one with the current settings; hosts pause briefly",
         _format_reconnect,
     ),
-    CliCommand(
+    management_command(
         "portal set",
         "change the iSCSI addresses of this site",
         _format_portals,

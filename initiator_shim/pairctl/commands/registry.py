@@ -1,68 +1,106 @@
-"""The definition of a management command of ``pairctl``: its arguments, its request and the text of its result. [IO]"""
+"""The definition of a command of ``pairctl``, and the commands that the array executes as a whole. [IO]"""
 
 import argparse
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any
+import asyncio
+import json
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass
+from enum import Enum, auto
+from functools import partial
 
-from initiator_shim.pairctl.exit_codes import OK
-from storage_model.protocol.management import JsonObject
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import run_command
+from initiator_shim.pairctl.exit_codes import OK, USER_ERROR
+from storage_model.protocol.management import JsonObject, ManagementRequest
 
-NOUNS = {
-    "config": "show the configuration",
-    "host": "add, remove and list hosts",
-    "link": "change the replication link",
-    "portal": "change the iSCSI addresses",
-    "site": "replace a lost site",
-    "snapshot": "create, list, export, restore and delete snapshots",
-    "volume": "add, grow, replace, remove and list volumes",
-    "witness": "change the witness",
-}
-"""The help text of the first word of each two-word command."""
+Runner = Callable[[IscsiSession, argparse.Namespace], Awaitable[int]]
+"""A function that executes a command, prints its output and returns the exit status. Raises PairvolError."""
+Formatter = Callable[[JsonObject], str]
+
+
+class SiteRule(Enum):
+    """The array of a profile to which a command goes, unless --array names one."""
+
+    FIRST = auto()
+    ANY = auto()
+    """The command means the same at both sites, so it goes to the second array if the first is unreachable."""
+    CHOSEN = auto()
+    """The meaning of the command depends on the site, so the user must choose."""
 
 
 @dataclass(frozen=True, slots=True)
 class CliCommand:
-    """A command such as ``volume add``, which the array executes under the same ``name``.
+    """One row of the command table. ``name`` is a verb, such as ``split``, or a noun and a verb: ``volume add``.
 
-    ``add_arguments`` defines its options; their destinations must differ from those of pairctl's common options.
-    ``build_request`` returns the arguments to send, or raises UserError. ``format_result`` returns the text to print
-    without --json, and ``exit_status`` the exit status for a result.
+    ``add_arguments`` defines the options; their destinations must differ from those of pairctl's common options.
+    ``prepare`` runs before pairctl connects to the array, and raises UserError for invalid arguments.
     """
 
     name: str
     help: str
-    format_result: Callable[[JsonObject], str]
-    add_arguments: Callable[[argparse.ArgumentParser], object] = lambda parser: None
-    build_request: Callable[[argparse.Namespace], JsonObject] = lambda args: {}
-    exit_status: Callable[[JsonObject], int] = lambda result: OK
+    run: Runner
+    add_arguments: Callable[[argparse.ArgumentParser], object]
+    prepare: Callable[[argparse.Namespace], object] = lambda args: None
+    _: KW_ONLY
+    description: str | None = None
+    """The paragraph at the top of the command's --help, instead of the line ``help``."""
     epilog: str | None = None
+    cci_name: str | None = None
+    """The command's name in Hitachi's CCI. It is an alias, and also works as the name of a symbolic link to pairctl."""
+    error_status: int = USER_ERROR
+    """The exit status for invalid arguments or an unreachable array."""
+    sites: SiteRule = SiteRule.FIRST
+    needs_chosen_site: Callable[[argparse.Namespace], bool] = lambda args: False
+    """Returns True for arguments with which ``SiteRule.CHOSEN`` applies instead of ``sites``."""
+    runs_at_peer: Callable[[argparse.Namespace], bool] = lambda args: False
+    """Returns True for arguments with which the command goes to --peer instead of --array."""
 
 
-def format_table(rows: Sequence[Sequence[str]]) -> str:
-    """Return ``rows`` as lines with aligned columns."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+def management_command(
+    name: str,
+    help_text: str,
+    format_result: Formatter,
+    add_arguments: Callable[[argparse.ArgumentParser], object] = lambda parser: None,
+    build_request: Callable[[argparse.Namespace], JsonObject] = lambda args: {},
+    exit_status: Callable[[JsonObject], int] = lambda result: OK,
+    *,
+    epilog: str | None = None,
+    sites: SiteRule = SiteRule.FIRST,
+    follow: Callable[[IscsiSession, argparse.Namespace, JsonObject], Awaitable[None]] | None = None,
+) -> CliCommand:
+    """Return the row of a command such as ``volume add``, which the array executes under the same ``name``.
 
+    ``build_request`` returns the arguments to send, or raises UserError. ``format_result`` returns the text to print
+    without --json, and ``exit_status`` the exit status for a result. ``follow`` runs after the result is printed.
+    """
 
-def add_commands(verbs: Any, commands: list[CliCommand]) -> list[Any]:
-    """Add ``commands`` to the subparsers ``verbs``, and return their parsers. Each sets ``args.management``."""
-    nouns: dict[str, Any] = {"": verbs}
-    parsers = []
-    for command in commands:
-        noun, _, verb = command.name.rpartition(" ")
-        if noun not in nouns:
-            group = verbs.add_parser(noun, help=NOUNS[noun], description=NOUNS[noun])
-            nouns[noun] = group.add_subparsers(required=True, metavar="COMMAND", help="one of these:")
-        parser = nouns[noun].add_parser(
-            verb,
-            help=command.help,
-            description=command.help,
-            epilog=command.epilog,
-            formatter_class=argparse.RawDescriptionHelpFormatter,
-        )
-        command.add_arguments(parser)
+    def add_all_arguments(parser: argparse.ArgumentParser) -> None:
+        add_arguments(parser)
         parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
-        parser.set_defaults(verb=command.name, management=command)
-        parsers.append(parser)
-    return parsers
+
+    def prepare(args: argparse.Namespace) -> None:
+        args.request = ManagementRequest(name, build_request(args))
+
+    async def run(session: IscsiSession, args: argparse.Namespace) -> int:
+        try:  # progress goes to standard error, so that standard output has only the result
+            result = await run_command(session, args.request, args.timeout_seconds, partial(print, file=sys.stderr))
+        except asyncio.CancelledError:  # Ctrl-C
+            print_error(f"interrupted; {name} continues in the array, and pairctl events shows its outcome")
+            raise
+        print_result(args, result, format_result)
+        if follow is not None:
+            await follow(session, args, result)
+        return exit_status(result)
+
+    return CliCommand(name, help_text, run, add_all_arguments, prepare, epilog=epilog, sites=sites)
+
+
+def print_result(args: argparse.Namespace, result: JsonObject, format_result: Formatter) -> None:
+    """Print the result of a management command, as JSON if the command line has --json."""
+    if text := json.dumps(result, indent=2) if args.json else format_result(result):
+        print(text, flush=True)
+
+
+def print_error(text: str) -> None:
+    print(f"pairctl: {text}", file=sys.stderr)

@@ -2,7 +2,7 @@
 
 import time
 
-from initiator_shim.pairctl.commands.registry import CliCommand
+from initiator_shim.pairctl.commands.registry import management_command
 from storage_model.protocol.management import JsonObject
 
 _EPILOG = """\
@@ -28,7 +28,7 @@ def _format_replace(result: JsonObject) -> str:
 
 
 COMMANDS = [
-    CliCommand(
+    management_command(
         "site replace",
         "print a token with which a new machine replaces the lost site",
         _format_replace,

@@ -3,7 +3,8 @@
 import argparse
 import time
 
-from initiator_shim.pairctl.commands.registry import CliCommand, format_table
+from initiator_shim.pairctl.array_view import format_table
+from initiator_shim.pairctl.commands.registry import SiteRule, management_command
 from storage_model.options.sizes import format_bytes
 from storage_model.protocol.management import JsonObject
 
@@ -87,8 +88,8 @@ def _format_list(result: JsonObject) -> str:
     for each in result["snapshots"]:
         used = format_bytes(each["used_bytes"])
         rows.append((each["name"], each["snapshot"], each["site"], _format_time(each), used, _describe_state(each)))
-    table = format_table(rows) if rows[1:] else "no snapshots; take one with pairctl snapshot create NAME SNAPSHOT"
-    return _add_notes(result, table)
+    lines = format_table(rows) if rows[1:] else ["no snapshots; take one with pairctl snapshot create NAME SNAPSHOT"]
+    return _add_notes(result, "\n".join(lines))
 
 
 def _add_export_arguments(parser: argparse.ArgumentParser) -> None:
@@ -104,7 +105,7 @@ def _format_export(result: JsonObject) -> str:
     for each in result["luns"]:
         rows += [(each["volume"], str(each["lun"]), each["wwid"], url) for url in each["urls"]]
     title = f"{_describe(result)} is exported to {result['host']}, {access}"
-    return "\n".join((title, format_table(rows), *([f"warning: {result['warning']}"] if result["warning"] else [])))
+    return "\n".join((title, *format_table(rows), *([f"warning: {result['warning']}"] if result["warning"] else [])))
 
 
 def _describe(result: JsonObject) -> str:
@@ -112,7 +113,7 @@ def _describe(result: JsonObject) -> str:
 
 
 COMMANDS = [
-    CliCommand(
+    management_command(
         "snapshot create",
         "take a snapshot of a volume, pair or group while hosts use it",
         _format_created,
@@ -120,14 +121,15 @@ COMMANDS = [
         build_request,
         epilog=_CREATE_EPILOG,
     ),
-    CliCommand(
+    management_command(
         "snapshot list",
         "list the snapshots and resync images of both sites",
         _format_list,
         lambda parser: parser.add_argument("name", metavar="NAME", nargs="?", help=f"{_NAME_HELP} (default: all)"),
         lambda args: {"name": args.name},
+        sites=SiteRule.ANY,
     ),
-    CliCommand(
+    management_command(
         "snapshot restore",
         "return the volumes to a snapshot, and resync their pairs",
         _format_restored,
@@ -135,14 +137,14 @@ COMMANDS = [
         build_request,
         epilog=_RESTORE_EPILOG,
     ),
-    CliCommand(
+    management_command(
         "snapshot delete",
         "delete a snapshot, and free its space",
         _format_deleted,
         add_names_and_site,
         build_request,
     ),
-    CliCommand(
+    management_command(
         "snapshot export",
         "show a snapshot to one host, for a backup or a drill",
         _format_export,
@@ -150,7 +152,7 @@ COMMANDS = [
         lambda args: build_request(args) | {"host": args.export_host, "writable": args.writable},
         epilog=_EXPORT_EPILOG,
     ),
-    CliCommand(
+    management_command(
         "snapshot unexport",
         "remove the LUNs of an exported snapshot, and discard the writes to them",
         lambda result: f"{_describe(result)} {'is no longer' if result['luns'] else 'was not'} exported",

@@ -3,7 +3,8 @@
 import argparse
 import os
 
-from initiator_shim.pairctl.commands.registry import CliCommand, format_table
+from initiator_shim.pairctl.array_view import format_table
+from initiator_shim.pairctl.commands.registry import SiteRule, management_command
 from initiator_shim.pairctl.exit_codes import OK
 from storage_model.options.sizes import format_exact_size
 from storage_model.protocol.management import JsonObject
@@ -97,7 +98,7 @@ def _format_list(result: JsonObject) -> str:
         (*(str(each.get(key, "-")) for key in ("name", "lun", "size", "mode", "group", "wwid")), _describe_state(each))
         for each in result["volumes"]
     ]
-    return format_table(rows)
+    return "\n".join(format_table(rows))
 
 
 def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:
@@ -144,24 +145,24 @@ def _format_replaced(result: JsonObject) -> str:
 
 
 COMMANDS = [
-    CliCommand(
+    management_command(
         "volume add",
         "add a volume at this site or at both, and print its LUN, WWID and URLs",
         _format_added,
         _add_arguments,
         _build_add_request,
         lambda result: OK if result.get("state", "PAIR") == "PAIR" else _NOT_REPLICATED,
-        _ADD_EPILOG,
+        epilog=_ADD_EPILOG,
     ),
-    CliCommand(
+    management_command(
         "volume remove",
         "remove a volume that no host uses, at both sites",
         _format_removed,
         _add_remove_arguments,
         lambda args: {"name": args.name, "erase": args.erase, "force": args.force},
     ),
-    CliCommand("volume list", "list the volumes of this site", _format_list),
-    CliCommand(
+    management_command("volume list", "list the volumes of this site", _format_list, sites=SiteRule.ANY),
+    management_command(
         "volume grow",
         "enlarge a volume while hosts use it, at both sites",
         _format_grown,
@@ -169,7 +170,7 @@ COMMANDS = [
         lambda args: {"name": args.name, "size": args.size},
         epilog=_GROW_EPILOG,
     ),
-    CliCommand(
+    management_command(
         "volume replace",
         "give one site's replica a new disk, and resync it",
         _format_replaced,

@@ -3,7 +3,7 @@
 import argparse
 from pathlib import Path
 
-from initiator_shim.pairctl.commands.registry import CliCommand
+from initiator_shim.pairctl.commands.registry import management_command
 from storage_model.errors import UserError
 from storage_model.options.secret import SecretSource
 from storage_model.process.secret_files import read_secret_file
@@ -68,4 +68,6 @@ def _format(result: JsonObject) -> str:
     return "\n".join(lines + [f"{name}: NOT PROTECTED: {reason}" for name, reason in result["unprotected"].items()])
 
 
-COMMANDS = [CliCommand("witness set", "replace the witness at both sites", _format, _add_arguments, _build_request)]
+COMMANDS = [
+    management_command("witness set", "replace the witness at both sites", _format, _add_arguments, _build_request)
+]

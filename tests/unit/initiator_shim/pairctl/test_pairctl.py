@@ -8,8 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from initiator_shim.pairctl.__main__ import _parse_owner, main
-from initiator_shim.pairctl.arguments import argument_parser, build_pair_command, parse_arguments
+from initiator_shim.pairctl.__main__ import main
+from initiator_shim.pairctl.arguments import argument_parser, parse_arguments
+from initiator_shim.pairctl.commands.pairs import build_pair_command
+from initiator_shim.pairctl.commands.takeover import _parse_owner
 from initiator_shim.pairctl.display import (
     PairUnit,
     as_json,

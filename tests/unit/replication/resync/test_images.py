@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from initiator_shim.pairctl import __main__
+from initiator_shim.pairctl.commands import takeover as takeover_command
 from initiator_shim.pairctl.display import PairUnit
 from initiator_shim.pairctl.exit_codes import EX_VOLCUR, OK
 from scripts.harness.waiting import wait_until
@@ -335,14 +335,14 @@ async def test_pairctl_waits_for_the_restore_and_reports_its_result(
         lines.append(line)
         volume.release("write")
 
-    monkeypatch.setattr(__main__, "find_pairs", find_pairs)
-    monkeypatch.setattr(__main__, "_POLL_SECONDS", 0)
+    monkeypatch.setattr(takeover_command, "find_pairs", find_pairs)
+    monkeypatch.setattr(takeover_command, "POLL_SECONDS", 0)
     before = await find_pairs()
     if is_broken:
         volume.fail("write")
     volume.hold("write")
     await interrupted.take_over(b)
-    exit_code = await __main__.wait_for_restore(Mock(), before[:1], 1, report)
+    exit_code = await takeover_command.wait_for_restore(Mock(), before[:1], 1, report)
     assert re.fullmatch(r"takeover: restoring the resync image: [1-9]\d %", lines[0])
     assert exit_code == (EX_VOLCUR if is_broken else OK)
     assert ("cannot restore the resync image: EIO" if is_broken else "rescan the hosts") in lines[-1]

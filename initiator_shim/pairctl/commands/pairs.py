@@ -1,0 +1,271 @@
+"""The commands ``pairctl display``, ``create``, ``split``, ``resync`` and ``delete``. [IO]"""
+
+import argparse
+import asyncio
+import json
+from dataclasses import replace
+
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pairctl.cci import format_cli_table
+from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule, print_error
+from initiator_shim.pairctl.commands.selection import (
+    POLL_SECONDS,
+    add_json,
+    add_peer,
+    add_selection,
+    check_optional_selection,
+    fetch_health,
+    fetch_problems,
+    find_selected,
+    find_shown,
+    listing_pairs,
+    refresh_status,
+    selected_name,
+)
+from initiator_shim.pairctl.commands.watch import watch_copies
+from initiator_shim.pairctl.connection import open_session
+from initiator_shim.pairctl.display import (
+    PairUnit,
+    as_json,
+    format_owners,
+    format_pair_table,
+    format_role_and_state,
+    format_table_notes,
+)
+from initiator_shim.pairctl.exit_codes import OK
+from initiator_shim.pairctl.health_view import format_findings
+from initiator_shim.pairctl.operations import change_pairs, check_copy_finished, find_pairs, list_delete_losses
+from initiator_shim.pairctl.progress import format_copy_details, is_copying_or_verifying
+from storage_model.errors import UserError
+from storage_model.pair.states import FenceLevel
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+
+_FORCE_DELETE_HELP = (
+    "delete even if the pair has an owner or registered hosts, or only its S-VOL is complete; if the peer is"
+    " unreachable, delete the pair on this array only. Drops the owner and all reservations, so that fenced hosts can"
+    " write again; after the loss of a site or disk, use site replace or volume replace instead"
+)
+
+
+def add_display_arguments(parser: argparse.ArgumentParser) -> None:
+    add_selection(parser)
+    parser.add_argument("--json", action="store_true", help="print a JSON list with one object per pair")
+    parser.add_argument("-CLI", dest="cli", action="store_true", help="print space-separated columns, for scripts")
+    parser.add_argument("-l", dest="local", action="store_true", help="with -CLI: show only the local replicas")
+    parser.add_argument(
+        "--columns",
+        default="",
+        metavar="cx",
+        help="with -CLI: c adds the percentage, x prints LDEVs in hex (also as -fcx)",
+    )
+    parser.add_argument(
+        "-v",
+        "--verbose",
+        action="store_true",
+        help="also show the epoch, owner, arbiter, and copy and verify progress",
+    )
+    add_peer(parser, "query the peer for the (R) lines instead of inferring them")
+
+
+async def display_pairs(session: IscsiSession, args: argparse.Namespace) -> int:
+    """Print the selected pairs, or all pairs, as a table or as JSON."""
+    units = await find_shown(session, args)
+    if args.peer:
+        units = await _add_peer_status(units, args)
+    if args.json:
+        print(json.dumps([as_json(unit) for unit in units], indent=2))
+    elif args.cli:
+        print(format_cli_table(units, args.columns, local=args.local), end="")
+    else:
+        notes = format_table_notes(units, peer_asked=bool(args.peer))
+        notes += format_findings(await fetch_health(session, args))
+        print(format_pair_table(units) + "".join(f"{line}\n" for line in notes), end="")
+        if args.verbose:
+            print_details(units)
+    return OK
+
+
+async def _add_peer_status(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+    async with open_session(args.peer, "--peer", args) as session:
+        peer_statuses = {unit.status.pair_name: unit.status for unit in await find_pairs(session, args.timeout_seconds)}
+    return [replace(unit, peer=peer_statuses.get(unit.status.pair_name)) for unit in units]
+
+
+def print_details(units: list[PairUnit]) -> None:
+    """Print the additional lines of --verbose."""
+    print(format_owners(units) + format_copy_details(units), end="")
+
+
+def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
+    add_selection(parser)
+    p_vol_side = parser.add_mutually_exclusive_group()
+    p_vol_side.add_argument(
+        "-vl", dest="remote_p_vol", action="store_false", help="make the local volume the P-VOL (default)"
+    )
+    p_vol_side.add_argument("--remote-p-vol", "-vr", action="store_true", help="make the peer's volume the P-VOL")
+    parser.set_defaults(remote_p_vol=False)
+    levels = ["never", "data", "status"]
+    parser.add_argument("--fence", "-f", choices=levels, help="fence level (default: as configured)")
+    _add_wait(parser)
+    parser.add_argument(
+        "--no-copy", "-nocopy", action="store_true", help="skip the initial copy; the volumes must be identical"
+    )
+    parser.add_argument(
+        "--overwrite", action="store_true", help="copy even if the future S-VOL has data, or hosts are using it"
+    )
+    parser.add_argument("--force", action="store_true", help="copy even from an array that has lost its pair record")
+    add_json(parser)
+
+
+def _add_split_arguments(parser: argparse.ArgumentParser) -> None:
+    add_selection(parser)
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("-r", dest="writable", action="store_false", help="make the S-VOL read-only (default)")
+    mode.add_argument("-rw", dest="writable", action="store_true", help="make the S-VOL writable")
+    mode.add_argument("-S", dest="simplex", action="store_true", help="delete the pair; same as the delete verb")
+    parser.set_defaults(writable=False)
+    parser.add_argument("--force", action="store_true", help=f"with -S: {_FORCE_DELETE_HELP}")
+    add_json(parser)
+
+
+def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:
+    add_selection(parser)
+    swaps = parser.add_mutually_exclusive_group()
+    swaps.add_argument("--swap", "-swaps", action="store_true", help="swap roles; run on the S-VOL's array")
+    swaps.add_argument("-swapp", action="store_true", help="swap roles; run on the P-VOL's array, with --peer")
+    parser.add_argument(
+        "--good",
+        choices=["p", "s"],
+        help="resync source, P-VOL or S-VOL; writes that only the other replica has are discarded (required in PSUE)",
+    )
+    _add_wait(parser)
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="with --good: accept a source that is inconsistent, rolled back or on a failed disk",
+    )
+    add_peer(parser, "with -swapp: the S-VOL's array, to which the command is sent")
+    add_json(parser)
+
+
+def _add_delete_arguments(parser: argparse.ArgumentParser) -> None:
+    add_selection(parser)
+    parser.add_argument("--force", action="store_true", help=_FORCE_DELETE_HELP)
+    add_json(parser)
+
+
+def _add_wait(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--wait", action="store_true", help="wait for the copy to finish, and show its progress")
+
+
+def _check_split(args: argparse.Namespace) -> None:
+    selected_name(args)
+    if args.force and not args.simplex:
+        raise UserError("split: --force requires -S")
+
+
+def _check_resync(args: argparse.Namespace) -> None:
+    selected_name(args)
+    if args.force and args.good is None:
+        raise UserError("resync: --force requires --good")
+    if args.swapp and not args.peer:
+        raise UserError("resync -swapp: --peer must name the S-VOL's array")
+
+
+def build_pair_command(args: argparse.Namespace) -> PairControlOut:
+    """Return the PAIR CONTROL OUT command for a parsed create, split, resync or delete."""
+    options = PairOption.NONE
+    match args.verb:
+        case "create":
+            options |= PairOption.REMOTE_P_VOL if args.remote_p_vol else PairOption.NONE
+            options |= PairOption.NO_COPY if args.no_copy else PairOption.NONE
+            options |= PairOption.FORCE if args.force else PairOption.NONE
+            options |= PairOption.OVERWRITE if args.overwrite else PairOption.NONE
+            fence = FenceLevel[args.fence.upper()] if args.fence else None
+            return PairControlOut(PairOut.CREATE, options, fence)
+        case "split" if not args.simplex:
+            return PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE if args.writable else PairOption.NONE)
+        case "resync":
+            if args.good is not None:
+                options = PairOption.GOOD_P_VOL if args.good == "p" else PairOption.GOOD_S_VOL
+            options |= PairOption.FORCE if args.force else PairOption.NONE
+            return PairControlOut(PairOut.SWAP_RESYNC if args.swap or args.swapp else PairOut.RESYNC, options)
+        case "delete" | "split":
+            return PairControlOut(PairOut.DELETE, PairOption.FORCE if args.force else PairOption.NONE)
+    raise AssertionError(args.verb)
+
+
+@listing_pairs
+async def _run_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
+    units, command = await find_selected(session, args), build_pair_command(args)
+    losses = await list_delete_losses(session, units, command, args.timeout_seconds)
+    exit_code = await change_pairs(session, units, command, args.verb, args.timeout_seconds, print_error)
+    for line in losses if exit_code == OK else ():
+        print_error(line)
+    if exit_code == OK and args.json:
+        units = await refresh_status(session, units, args)
+        while getattr(args, "wait", False) and is_copying_or_verifying(units):
+            await asyncio.sleep(POLL_SECONDS)
+            units = await refresh_status(session, units, args)
+    elif exit_code == OK:
+        for unit in await refresh_status(session, units, args):
+            print(f"{unit.status.pair_name}: {format_role_and_state(unit.status)}")
+        if getattr(args, "wait", False):
+            await watch_copies(session, argparse.Namespace(**vars(args), interval=0.5, follow=False))
+    else:
+        for line in await fetch_problems(session, units, args):
+            print_error(line)
+    if exit_code == OK and getattr(args, "wait", False):
+        return check_copy_finished(await refresh_status(session, units, args), args.verb, print_error)
+    return exit_code
+
+
+COMMANDS = [
+    CliCommand(
+        "display",
+        "show the pairs of the array in CCI's table (pairdisplay)",
+        display_pairs,
+        add_display_arguments,
+        check_optional_selection,
+        cci_name="pairdisplay",
+        sites=SiteRule.ANY,
+    ),
+    CliCommand(
+        "create",
+        "create a pair: SMPL to COPY (paircreate)",
+        _run_change_pair,
+        _add_create_arguments,
+        selected_name,
+        cci_name="paircreate",
+        sites=SiteRule.CHOSEN,
+    ),
+    CliCommand(
+        "split",
+        "suspend replication: COPY or PAIR to PSUS (pairsplit)",
+        _run_change_pair,
+        _add_split_arguments,
+        _check_split,
+        cci_name="pairsplit",
+        sites=SiteRule.ANY,
+        needs_chosen_site=lambda args: args.force,
+    ),
+    CliCommand(
+        "resync",
+        "resume replication: PSUS to COPY (pairresync)",
+        _run_change_pair,
+        _add_resync_arguments,
+        _check_resync,
+        cci_name="pairresync",
+        sites=SiteRule.ANY,
+        needs_chosen_site=lambda args: args.swap,
+        runs_at_peer=lambda args: args.swapp,  # Figure 4: a swap resync succeeds only at the S-VOL
+    ),
+    CliCommand(
+        "delete",
+        "delete the pair: back to SMPL (pairsplit -S)",
+        _run_change_pair,
+        _add_delete_arguments,
+        selected_name,
+        needs_chosen_site=lambda args: args.force,
+    ),
+]

@@ -1,0 +1,138 @@
+"""The selection of pairs on the command line, and the options and queries that commands on pairs share. [IO]"""
+
+import argparse
+import json
+import math
+from contextlib import suppress
+from dataclasses import replace
+
+from initiator_shim.initiator.logical_units import report_luns
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import run_command
+from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
+from initiator_shim.pairctl.commands.registry import Runner
+from initiator_shim.pairctl.display import PairUnit, as_json, select_by_name, select_group
+from initiator_shim.pairctl.operations import find_pairs
+from storage_model.errors import UserError
+from storage_model.health.evaluate import select_pairs
+from storage_model.health.report import Health
+from storage_model.pair.states import PairState
+from storage_model.protocol.management import ManagementRequest
+from storage_model.protocol.pair_status import StatusFlag
+
+POLL_SECONDS = 0.2
+MIN_INTERVAL_SECONDS = 0.05
+
+
+def add_selection(parser: argparse.ArgumentParser) -> None:
+    """Add NAME, -g and -d, which select pairs."""
+    parser.add_argument("name", nargs="?", metavar="NAME", help="name of a pair or a consistency group")
+    parser.add_argument("-g", dest="group", metavar="GROUP", help="select the pairs of this consistency group")
+    parser.add_argument("-d", dest="pair", metavar="PAIR", help="select this pair (with -g: within that group)")
+
+
+def add_json(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
+
+
+def add_follow_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--interval",
+        type=parse_seconds,
+        default=1.0,
+        metavar="S",
+        help="refresh interval in seconds (default %(default)s)",
+    )
+    parser.add_argument("--follow", action="store_true", help="keep running until Ctrl-C")
+
+
+def add_peer(parser: argparse.ArgumentParser, text: str) -> None:
+    parser.add_argument("--peer", metavar="iscsi://HOST:PORT[/IQN]", help=text)
+
+
+def parse_seconds(text: str) -> float:
+    """Parse a duration in seconds for argparse, rejecting negative values, NaN and infinity."""
+    try:
+        seconds = float(text)
+    except ValueError:
+        seconds = math.nan
+    if not (math.isfinite(seconds) and seconds >= 0):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds, 0 or more")
+    return seconds
+
+
+def selected_name(args: argparse.Namespace) -> str:
+    """Return the selected pair or group name, for messages.
+
+    Raises UserError unless the command line has one of these: NAME, -g GROUP, -d PAIR, or both -g and -d.
+    """
+    names = [name for name in (args.name, args.group, args.pair) if name is not None]
+    if len(names) == 2 and args.name is None:
+        return f"{args.group} -d {args.pair}"
+    if len(names) != 1:
+        raise UserError(f"{args.verb}: select the pairs with either NAME, or -g GROUP and/or -d PAIR")
+    return str(names[0])
+
+
+def has_selection(args: argparse.Namespace) -> bool:
+    return (args.name, args.group, args.pair) != (None, None, None)
+
+
+def check_optional_selection(args: argparse.Namespace) -> None:
+    """Raise UserError if the command line selects pairs, but in more than one way."""
+    if has_selection(args):
+        selected_name(args)
+
+
+def _select_units(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+    selected_name(args)
+    return select_by_name(units, args.name) if args.name is not None else select_group(units, args.group, args.pair)
+
+
+async def find_selected(session: IscsiSession, args: argparse.Namespace) -> list[PairUnit]:
+    """Return the pairs that the command line selects."""
+    return _select_units(await find_pairs(session, args.timeout_seconds), args)
+
+
+async def find_shown(session: IscsiSession, args: argparse.Namespace) -> list[PairUnit]:
+    """Return the pairs that the command line selects, or all pairs if it selects none."""
+    units = await find_pairs(session, args.timeout_seconds)
+    return _select_units(units, args) if has_selection(args) else units
+
+
+async def refresh_status(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+    seconds = args.timeout_seconds
+    return [replace(unit, status=await report_pair_status(session, unit.lun, seconds)) for unit in units]
+
+
+async def fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
+    """Return the array's problems if they can explain a failure: a pair is disconnected, unpaired or stretched."""
+    for unit in units:
+        status = unit.status
+        if StatusFlag.LINK_UP not in status.flags or status.state is PairState.SMPL or status.is_stretched:
+            with suppress(PairRefused):
+                return (await report_array(session, unit.lun, args.timeout_seconds)).problems
+    return ()
+
+
+async def fetch_health(session: IscsiSession, args: argparse.Namespace) -> Health:
+    """Return the health that the array reports, limited to the selected pairs if the command line selects any."""
+    if luns := await report_luns(session, args.timeout_seconds):
+        health = (await report_array(session, min(luns), args.timeout_seconds)).health
+    else:
+        health = Health.from_json(await run_command(session, ManagementRequest("health", {})))
+    if not has_selection(args):
+        return health
+    return select_pairs(health, (unit.status.pair_name for unit in await find_selected(session, args)))
+
+
+def listing_pairs(run: Runner) -> Runner:
+    """Extend ``run`` so that --json prints the selected pairs as they are after the command, even if it has failed."""
+
+    async def run_and_list(session: IscsiSession, args: argparse.Namespace) -> int:
+        exit_code = await run(session, args)
+        if args.json:
+            print(json.dumps([as_json(unit) for unit in await find_selected(session, args)], indent=2))
+        return exit_code
+
+    return run_and_list
