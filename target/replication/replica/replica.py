@@ -29,6 +29,7 @@ from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.pair_status import ImageStatus
+from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer, InTransition, Volume, VolumeError
 from target.replication.link.interface import LinkDown, ReplicationLink
 from target.replication.replica.dirty_regions import DirtyRegions
@@ -118,7 +119,6 @@ class Replica:
         grace_seconds: float,
     ) -> None:
         self.identity = identity
-        self.sites = identity.sites
         self.volume = volume
         self.dirty = dirty
         self.group = group
@@ -214,6 +214,11 @@ class Replica:
             self.hooks.on_wwid_changed()
         if self.size_bytes != size_bytes:
             self.hooks.on_resized()
+
+    @property
+    def sites(self) -> SiteNames:
+        """The names of both sites, for messages."""
+        return self.identity.sites
 
     @property
     def size_bytes(self) -> int:
