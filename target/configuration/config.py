@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from hashlib import sha256
 from typing import Annotated, Any
 
-from msgspec import Meta, field
+from msgspec import NODEFAULT, Meta, field
 from msgspec.structs import asdict, replace
 
 from storage_model.errors import UserError
@@ -185,7 +185,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
 def list_sections() -> dict[str, Key]:
     """Return the top-level keys of a configuration file, by name."""
     others = {name: key for name, key in list_keys(ArrayConfig).items() if key.section is not None}
-    return {"array": Key("array", "array", ArraySection), **others}
+    return {"array": Key("array", "array", ArraySection, NODEFAULT), **others}
 
 
 def assign_default_files(config: ArrayConfig) -> ArrayConfig:

@@ -155,7 +155,7 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
 
 def _split_volume_option(text: str, where: str) -> Document:
     """Return the settings by key. The size comes first without a name, and ``thin`` and ``full`` are flags."""
-    settings = list_settings(VolumeConfig) | {name: Key(name, name, bool) for name in ("thin", "full")}
+    settings = list_settings(VolumeConfig) | {name: Key(name, name, bool, False) for name in ("thin", "full")}
     del settings["size"], settings["provisioning"]
     items, values = text.split(","), Document()
     if (first := settings.get(items[0].partition("=")[0])) is None or first.kind is bool:

@@ -87,8 +87,7 @@ class Trait(Enum):
 RELOADABLE, RELATIVE_PATH, ALWAYS_SHOWN, FILE_ONLY, NOT_A_KEY = Trait
 
 
-@dataclass(frozen=True, slots=True)
-class Converted:
+class Converted(Struct, frozen=True):
     """The annotation of a field whose value differs from the TOML value, of type ``kind``, or needs its own check.
 
     ``parse`` receives the TOML value and the key's label, and raises UserError. ``format`` is its inverse.
@@ -99,15 +98,13 @@ class Converted:
     kind: type = str
 
 
-@dataclass(frozen=True, slots=True)
-class Metavar:
+class Metavar(Struct, frozen=True):
     """The annotation that gives the placeholder for a setting's value on the command line."""
 
     text: str
 
 
-@dataclass(frozen=True, slots=True)
-class RecordedAs:
+class RecordedAs(Struct, frozen=True):
     """The annotation of a key that cannot change while a pair exists, with its field of ``PairParameters``."""
 
     parameter: str
@@ -134,14 +131,13 @@ class Table(Struct, frozen=True, kw_only=True):
         return SecretSource(file, variable, self.origin.label(f"{name}_env" if file is None else f"{name}_file"))
 
 
-@dataclass(frozen=True, slots=True)
-class Key:
+class Key(Struct, frozen=True):
     """The declaration of one key. ``value_type`` is the field's type without None; ``markers`` are its annotations."""
 
     name: str
     attribute: str
     value_type: Any
-    default: Any = NODEFAULT
+    default: Any
     markers: tuple[object, ...] = ()
 
     def find(self, marker_type: type[_Marker]) -> _Marker | None:
