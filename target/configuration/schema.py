@@ -248,9 +248,8 @@ def write_table(table: Table) -> Document:
 
 
 def _is_unset(key: Key, value: Any) -> bool:
-    if value is False or value == ():
-        return value == key.default and ALWAYS_SHOWN not in key.markers
-    return value is None or value == ""
+    is_blank = value is None or value is False or value in ("", ())
+    return is_blank and value == key.default and ALWAYS_SHOWN not in key.markers
 
 
 def write_value(key: Key, value: Any) -> Any:

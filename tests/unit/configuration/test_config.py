@@ -216,6 +216,8 @@ WRONG = [
     ('fence = "data"', "fence = 2", "f.toml: pairs[0].fence = 2 must be text"),
     ("mqtt://127.0.0.1:1883", "http://127.0.0.1:1883",
      "f.toml: events.broker: 'http://127.0.0.1:1883' is not a broker URL (mqtt://host:port or mqtts://user@host:port)"),
+    ("[events]", '[events]\npassword_env = ""',
+     "f.toml: events.password_env must be the name of an environment variable"),
     ("broker =", "brocker =", "f.toml: events.brocker is not a known key: did you mean broker?"),
 ]  # fmt: skip
 
