@@ -13,7 +13,7 @@ import asyncio
 import copy
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -115,10 +115,16 @@ class Reloader:
         """Reload whenever ``signal`` is set, until cancelled. Signals that arrive during a reload cause one more."""
         while await signal.wait():
             signal.clear()
-            try:
-                await self.apply({})
-            except UserError as error:
-                log.error("%s", error)
+            with suppress(UserError):  # it has been logged
+                await self.reload()
+
+    async def reload(self) -> list[str]:
+        """Read the configuration again, and return the result of :meth:`apply`. Logs and raises UserError."""
+        try:
+            return await self.apply({})
+        except UserError as error:
+            log.error("%s", error)
+            raise
 
     async def apply(self, changes: DropInChanges, prepare: Preparation | None = None) -> list[str]:
         """Make ``changes`` to the drop-ins and reload. Return one line for each setting that has changed.

@@ -14,9 +14,11 @@ from target.scsi.unit.lun_mask import Privilege
 
 
 async def reload(context: Context, arguments: Arguments) -> JsonObject:
-    """Read the configuration files again, and apply them."""
-    async with context.this_site():
-        return {"site": context.array.config.site_name, "changes": await context.apply({})}
+    """Read the configuration files again, and apply them.
+
+    Like SIGHUP, this does not take the command lock, which the peer can hold for any time.
+    """
+    return {"site": context.array.config.site_name, "changes": await context.reloader.reload()}
 
 
 async def show_config(context: Context, arguments: Arguments) -> JsonObject:

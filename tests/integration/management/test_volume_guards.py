@@ -1,5 +1,6 @@
 """Failures and races in ``volume add``, ``remove`` and ``grow``, on one array that runs in the test's process."""
 
+import asyncio
 import shutil
 import tomllib
 from collections.abc import AsyncIterator, Mapping
@@ -41,7 +42,7 @@ class Site:
         await self.stop()
         self.array = Array.open(self._read_config(DropInStore(self.state).read_all()))
         reloader = Reloader(self.array, self._read_config)
-        self._context = ManagementService(self.array, reloader).new_context("a test", is_local=True)
+        self.context = ManagementService(self.array, reloader).new_context("a test", is_local=True)
         await self.array.start()
         self._running.push_async_callback(self.array.stop)
 
@@ -49,7 +50,7 @@ class Site:
         await self._running.aclose()
 
     async def run(self, command: str, /, **arguments: Any) -> JsonObject:
-        return await COMMANDS[command].handler(self._context, Arguments(command, arguments))
+        return await COMMANDS[command].handler(self.context, Arguments(command, arguments))
 
 
 @pytest.fixture
@@ -136,3 +137,15 @@ async def test_volume_is_removed_only_after_its_snapshots_are_deleted(site: Site
     await site.array.snapshots.invalidate("db", "a test")
     await site.run("volume remove", name="db", erase=True)
     assert not site.array.metadata.load_snapshots() and not list(site.state.glob("db.img*"))
+
+
+async def test_reload_does_not_wait_for_the_command_lock_and_logs_a_refusal_as_an_error(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    """``systemctl reload`` runs this command."""
+    async with site.context.this_site(), asyncio.timeout(30):
+        assert (await site.run("reload"))["changes"] == []
+        site.text += "typo = 1\n"
+        with pytest.raises(UserError, match="typo"):
+            await site.run("reload")
+    assert [each.levelname for each in caplog.records if "not reloaded" in each.message] == ["ERROR"]
