@@ -4,7 +4,7 @@ from datetime import datetime
 
 from storage_model.pair.change_log import describe_lost_record
 from storage_model.pair.states import PairRole, Refusal
-from storage_model.protocol.pair_json import INCONSISTENT_SIDES, good_side, sides_needing_force
+from storage_model.protocol.pair_json import advise_resync, good_side, sides_needing_force
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _HINTS_BY_VERB = {
@@ -67,17 +67,11 @@ def resync_hint(status: PairStatus, name: str = "") -> str:
     ``name`` is the pair or group in the command; the default is the pair of ``status``.
     """
     name = name or status.pair_name
-    good, need_force = good_side(status), sides_needing_force(status)
-    if good:
-        return f"pairctl resync --good {good} {name}"
-    complete = [side for flag, side in INCONSISTENT_SIDES.items() if not flag & status.flags]
-    if need_force and len(complete) == 1:
-        (side,) = complete
-        return f"pairctl resync --good {side} --force {name}, because only the {_SIDE_LABELS[side]} has complete data"
-    force = " --force" if need_force else ""
-    return " or ".join(
-        f"pairctl resync --good {side}{force} {name} (keep the data of {_site_of(status, side)})" for side in "ps"
-    )
+    commands = {side: f"pairctl resync {options} {name}" for side, options in advise_resync(status).items()}
+    if len(commands) > 1:
+        return " or ".join(f"{each} (keep the data of {_site_of(status, side)})" for side, each in commands.items())
+    ((side, command),) = commands.items()
+    return command if good_side(status) else f"{command}, because only the {_SIDE_LABELS[side]} has complete data"
 
 
 def _site_of(status: PairStatus, side: str) -> str:

@@ -11,7 +11,7 @@ from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.extents import Extents
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection
-from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, sides_needing_force
+from storage_model.protocol.pair_json import INCONSISTENT_SIDES, advise_resync, sides_needing_force
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _MAX_SHOWN_EXTENTS = 8
@@ -58,8 +58,6 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
         text = f"{format_bytes(sizes[0])} at {view.site}, but {format_bytes(sizes[1])} at {view.peer}"
         fix = Fix("To complete the growth", f"pairctl volume grow {volume.name} {format_exact_size(max(sizes))}")
         yield view.report(Kind.SIZES_DIFFER, f"the sizes differ: {text}", "", fix)
-    elif volume.growth_problem:
-        yield view.report(Kind.SIZES_DIFFER, "the volumes have grown, but the pair has not", volume.growth_problem)
     elif volume.mismatch:
         detail = "they cannot be mirrored until both arrays are configured with the same value"
         yield view.report(Kind.SETTINGS_DIFFER, f"the volumes do not match: {volume.mismatch}", detail)
@@ -100,22 +98,16 @@ def _command_name(status: PairStatus) -> str:
 
 
 def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> tuple[Fix, ...]:
-    """Return a resync command for each reasonable source, or only for the site ``source``.
-
-    The commands have --force only if the array accepts neither source without it.
-    """
+    """Return a resync command for each reasonable source, or only for the site ``source``."""
     status = view.status
     assert status is not None
-    sides = [side for side in OTHER_SIDE if side not in sides_needing_force(status)]
-    force = "" if sides else " --force"
-    sides = sides or [side for flag, side in INCONSISTENT_SIDES.items() if not view.has(flag)] or list(OTHER_SIDE)
     condition = condition or ("" if view.has(StatusFlag.LINK_UP) else f"Once {view.peer} is connected")
     return tuple(
         Fix(
             f"{condition}{', to' if condition else 'To'} keep the data of {_site_of(view, side)}",
-            f"pairctl resync {_command_name(status)} --good {side}{force}",
+            f"pairctl resync {_command_name(status)} {options}",
         )
-        for side in sides
+        for side, options in advise_resync(status).items()
         if source in ("", _site_of(view, side))
     )
 

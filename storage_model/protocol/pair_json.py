@@ -108,6 +108,17 @@ def seconds_left(status: PairStatus) -> int | None:
     return left // status.bytes_per_second
 
 
+def advise_resync(status: PairStatus) -> dict[str, str]:
+    """Return the options of ``pairctl resync`` for each reasonable source: ``p`` (P-VOL), ``s`` (S-VOL), or both.
+
+    They include --force only if the array accepts neither source without it. Then a complete replica is preferred.
+    """
+    if accepted := [side for side in OTHER_SIDE if side not in sides_needing_force(status)]:
+        return {side: f"--good {side}" for side in accepted}
+    complete = [side for flag, side in INCONSISTENT_SIDES.items() if not flag & status.flags]
+    return {side: f"--good {side} --force" for side in complete or OTHER_SIDE}
+
+
 def good_side(status: PairStatus) -> str:
     """Return the replica to recommend as the resync source: ``p`` (P-VOL), ``s`` (S-VOL), or "" for neither.
 

@@ -216,7 +216,13 @@ def test_interrupted_commands_are_reported() -> None:
     assert one_sided.summary == "logs: the pair is configured at berlin, but not at paris"
     grown = with_volume(PARIS, replace(DB, peer_size_bytes=200 * GIB))
     assert commands(evaluate(grown)) == ["pairctl volume grow db 200GiB"]
-    assert kinds(evaluate(with_volume(PARIS, replace(DB, growth_problem="no space")))) == [Kind.SIZES_DIFFER]
+
+
+@pytest.mark.parametrize("peer_size_bytes", [None, DB.size_bytes, 200 * GIB])
+def test_failed_growth_is_reported_once_with_its_cause(peer_size_bytes: int | None) -> None:
+    volume = replace(DB, growth_problem="no space", peer_size_bytes=peer_size_bytes)
+    (finding,) = evaluate(with_volume(PARIS, volume)).findings
+    assert (finding.kind, finding.describe()) == (Kind.SIZES_DIFFER, "the pair is smaller than its volumes; no space")
 
 
 def test_witness_problem_of_one_site_names_that_site_and_does_not_suggest_a_new_witness() -> None:
