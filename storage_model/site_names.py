@@ -6,6 +6,11 @@ Each message gets its names where it is written: ``f"{sites.peer} is unreachable
 from dataclasses import dataclass
 
 
+def name_site(site: str, serial: str) -> str:
+    """Return ``site``, the configured name of the site of the array ``serial``, or else ``array SERIAL``."""
+    return site or f"array {serial}"
+
+
 @dataclass(slots=True)
 class SiteNames:
     """The serial number and the site name of this array and of its peer. A name is "" if none is configured.
@@ -25,7 +30,7 @@ class SiteNames:
 
     def of(self, serial: str) -> str:
         """Return the name of the site of the array ``serial``, or else ``array SERIAL``."""
-        return {self.serial: self.site, self.peer_serial: self.peer_site}.get(serial) or f"array {serial}"
+        return name_site({self.serial: self.site, self.peer_serial: self.peer_site}.get(serial, ""), serial)
 
     def update(self, names: "SiteNames") -> None:
         """Take over all of ``names``."""

@@ -2,6 +2,7 @@
 
 from enum import Enum
 
+from storage_model.errors import UserError
 from storage_model.formats import Stored, required
 
 MAX_SNAPSHOTS = 64
@@ -14,6 +15,13 @@ MAX_RESERVE_BYTES = 4 << 30
 def compute_reserve_bytes(total_bytes: int) -> int:
     """Return the space that side files leave free in a file system of ``total_bytes``, for volumes and metadata."""
     return min(int(total_bytes * RESERVE_FRACTION), MAX_RESERVE_BYTES)
+
+
+class SnapshotExported(UserError):
+    """A command is refused while the snapshot is exported. The fix ends with a command, which can take ``--site``."""
+
+    def __init__(self, problem: str, scope: str, name: str) -> None:
+        super().__init__(problem, fix=f"first run pairctl snapshot unexport {scope} {name}")
 
 
 class SnapshotKind(Enum):

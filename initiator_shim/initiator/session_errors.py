@@ -12,6 +12,10 @@ class SessionLost(SessionError):
     """The connection was lost or could not be established. Commands in flight may or may not have been executed."""
 
 
+class ConnectionFailed(SessionLost):
+    """The connection or the login could not be completed. The message has the address."""
+
+
 class CommandTimeout(SessionError):
     """The request timed out. A SCSI command is then aborted, and may or may not have been executed."""
 

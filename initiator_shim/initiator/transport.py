@@ -10,7 +10,13 @@ from typing import Any
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.login import NegotiatedParameters, SessionParameters
 from initiator_shim.initiator.session import InitiatorSession
-from initiator_shim.initiator.session_errors import LoginRedirected, SessionError, SessionLost, access_rule_hint
+from initiator_shim.initiator.session_errors import (
+    ConnectionFailed,
+    LoginRedirected,
+    SessionError,
+    SessionLost,
+    access_rule_hint,
+)
 from initiator_shim.initiator.task import Completed, Ended, Event, Failed, LoggedIn, ScsiOutcome
 from storage_model.errors import RemoteProtocolError, UserError
 from storage_model.options.address import ISCSI_PORT, Address, split_address
@@ -93,10 +99,10 @@ class IscsiSession:
                 await self._logged_in
         except TimeoutError:
             self.close()
-            raise SessionLost(f"connection or login to {address} timed out") from None
+            raise ConnectionFailed(f"connection or login to {address} timed out") from None
         except OSError as error:
             self.close()
-            raise SessionLost(f"cannot connect to {address}: {describe_os_error(error)}") from None
+            raise ConnectionFailed(f"cannot connect to {address}: {describe_os_error(error)}") from None
         except BaseException:
             self.close()
             raise

@@ -11,7 +11,7 @@ from dataclasses import replace
 from initiator_shim.chap_arguments import load_chap_credentials
 from initiator_shim.config import UnitUrl, parse_unit_url
 from initiator_shim.initiator.command_executor import parse_sense
-from initiator_shim.initiator.session_errors import CommandTimeout, SessionError, SessionLost
+from initiator_shim.initiator.session_errors import CommandTimeout, ConnectionFailed, SessionError, SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
@@ -96,7 +96,7 @@ async def open_session(array: str, flag: str, args: argparse.Namespace) -> Async
             raise  # from a nested session, and already has its address
         except SessionError as error:
             address = f"{unit.address.host}:{unit.address.port}" if is_url else unit.address.host
-            text = str(error) if address in str(error) else f"{address}: {error}"
+            text = str(error) if isinstance(error, ConnectionFailed) else f"{address}: {error}"
             text = f"{endpoint.site}: {text}" if endpoint.site else text
             if session is not None or endpoint is endpoints[-1] or not isinstance(error, SessionLost | CommandTimeout):
                 raise _ArrayFailed(text) from None

@@ -69,15 +69,15 @@ def _command_names(volumes: Iterable[VolumeSummary]) -> set[str]:
 def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
     remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
     return [
-        VolumeView(local.name, volume)
+        VolumeView(local, volume)
         if local.link is None
-        else VolumeView(local.name, volume, pairs.get(volume.pair), local.link, remote.get(volume.pair))
+        else VolumeView(local, volume, pairs.get(volume.pair), local.link, remote.get(volume.pair))
         for volume in local.volumes
     ]
 
 
 def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
-    return [] if peer is None else [VolumeView(peer.name, volume) for volume in peer.volumes if not volume.pair]
+    return [] if peer is None else [VolumeView(peer, volume) for volume in peer.volumes if not volume.pair]
 
 
 def _check_volume(view: VolumeView) -> Iterator[Finding]:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from enum import StrEnum
 
 from storage_model.formats import Message
+from storage_model.site_names import name_site
 
 
 class Service(StrEnum):
@@ -77,7 +78,8 @@ class VolumeFacts(Message, frozen=True):
 class LinkFacts(Message, frozen=True):
     """The replication link. ``since`` is the time at which it went up or down, or the array started."""
 
-    peer_name: str
+    peer_site: str
+    """The configured name of the peer's site, or ""."""
     peer_serial: str
     is_up: bool
     since: float | None = None
@@ -92,6 +94,16 @@ class LinkFacts(Message, frozen=True):
     """True from the join of a replacement for the peer until its array has connected."""
     settings_problem: str = ""
     """A message for the operator if the link is up, but a new connection with the current settings would fail."""
+
+    @property
+    def peer_name(self) -> str:
+        """The name of the peer's site, or else "array SERIAL"."""
+        return name_site(self.peer_site, self.peer_serial)
+
+    @property
+    def peer_argument(self) -> str:
+        """The peer's site as a command line takes it."""
+        return self.peer_site or self.peer_serial
 
 
 class EndpointFacts(Message, frozen=True):
@@ -151,15 +163,18 @@ class SnapshotFacts(Message, frozen=True):
 
 
 class SiteFacts(Message, frozen=True):
-    """One array. ``name`` is the site's name, or "array SERIAL". ``link`` is None if the array has no peer."""
+    """One array. ``site`` is its configured name, or "". ``link`` is None if the array has no peer."""
 
-    name: str
+    site: str
     serial: str
     volumes: tuple[VolumeFacts, ...] = ()
     link: LinkFacts | None = None
     witness: WitnessFacts = WitnessFacts()
     file_systems: tuple[FileSystemFacts, ...] = ()
-    certificates: tuple[CertificateFacts, ...] = ()
+    link_certificates: tuple[CertificateFacts, ...] = ()
+    witness_certificates: tuple[CertificateFacts, ...] = ()
+    refusing_endpoints: tuple[str, ...] = ()
+    """The URLs of the witness's endpoints whose latest error is a refused connection."""
     isolation: str = ""
     """The failure of the state directory for which the array has dropped the link."""
     isolation_since: float | None = None
@@ -169,6 +184,21 @@ class SiteFacts(Message, frozen=True):
     """The reason why the array has not completed the join that ``pairvol join`` has left to it."""
     snapshots: tuple[SnapshotFacts, ...] = ()
 
+    @property
+    def name(self) -> str:
+        """The name of the site, or else "array SERIAL"."""
+        return name_site(self.site, self.serial)
+
+    @property
+    def argument(self) -> str:
+        """The site as a command line takes it."""
+        return self.site or self.serial
+
+    @property
+    def certificates(self) -> tuple[CertificateFacts, ...]:
+        """All certificates on which the site depends."""
+        return self.link_certificates + self.witness_certificates
+
     def restrict_to(self, volumes: Collection[VolumeFacts]) -> "SiteFacts":
         """Return the facts that an initiator may see if LUN masking limits it to ``volumes``.
 
@@ -177,10 +207,12 @@ class SiteFacts(Message, frozen=True):
         pairs, link = {volume.pair for volume in volumes}, self.link
         if link is not None:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
-            link = LinkFacts(link.peer_name, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
+            link = LinkFacts(link.peer_site, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
         witness = replace(self.witness, reason="", endpoints=())
         visible = tuple(
             replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="") for each in volumes
         )
         isolation = self.isolation and "its state directory has failed"
-        return SiteFacts(self.name, self.serial, visible, link, witness, (), (), isolation, self.isolation_since)
+        return SiteFacts(
+            self.site, self.serial, visible, link, witness, isolation=isolation, isolation_since=self.isolation_since
+        )

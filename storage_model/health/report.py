@@ -174,11 +174,6 @@ class Health(Message, frozen=True):
         return {"headline": self.format_headline(), **super().as_json()}
 
 
-def site_argument(name: str) -> str:
-    """Return a site as a command line takes it: its name, or its serial number if it has no name."""
-    return name.removeprefix("array ")
-
-
 def list_names(names: Sequence[str]) -> str:
     """Join the first few names with commas, and count the others."""
     if len(names) <= MAX_LISTED_NAMES:

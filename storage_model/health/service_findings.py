@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from storage_model.health.facts import CauseKind, DiskState, Service, VolumeFacts
-from storage_model.health.report import Finding, Fix, Kind, Level, site_argument
+from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.health.volume_view import VolumeView
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import sides_needing_force
@@ -30,7 +30,7 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
         yield view.report(
             Kind.NOT_SERVED,
             f"{_REFUSALS[Service.READ_ONLY if is_readable else Service.REFUSED]} at {view.site}",
-            f"this is the S-VOL{_describe_risk(view)}",
+            _add_risk(view, "this is the S-VOL"),
             *_suggest_takeover(view),
             site=view.site,
             since=view.status.suspended_at or None,
@@ -54,7 +54,7 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
     elif volume.cause_kind is CauseKind.RESTORE:
         fixes = (Fix("To see the state of the snapshot", "pairctl snapshot list"),)
     elif volume is view.volume:
-        detail = (detail + _describe_risk(view)).removeprefix("; ")
+        detail = _add_risk(view, detail)
     text = f"{_REFUSALS[volume.service]} at {site}"
     return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
 
@@ -66,13 +66,14 @@ def _is_known_bad(view: VolumeView) -> bool:
     return has_image or view.has(_STALE_FLAGS) or own in sides_needing_force(view.status)
 
 
-def _describe_risk(view: VolumeView) -> str:
-    """Return the clause that warns of lost writes after a forced takeover, if the array cannot rule them out."""
+def _add_risk(view: VolumeView, cause: str) -> str:
+    """Return ``cause`` with a warning of lost writes after a forced takeover, if the array cannot rule them out."""
     if view.status is None or view.status.role is PairRole.SMPL or view.has(StatusFlag.LINK_UP):
-        return ""
+        return cause
     if _is_known_bad(view) or view.volume.service is Service.READ_ONLY:
-        return ""
-    return f"; this replica may be stale, if {view.peer} has continued alone"
+        return cause
+    risk = f"this replica may be stale, if {view.peer} has continued alone"
+    return f"{cause}; {risk}" if cause else risk
 
 
 def _suggest_takeover(view: VolumeView) -> tuple[Fix, ...]:
@@ -95,7 +96,8 @@ def _suggest_takeover(view: VolumeView) -> tuple[Fix, ...]:
 
 def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     """Return the command that rebuilds the replica at ``site`` on a new disk."""
-    command = f"pairctl volume replace {view.volume.name} --site {site_argument(site)}"
+    argument = view.local.argument if site == view.site else view.link.peer_argument
+    command = f"pairctl volume replace {view.volume.name} --site {argument}"
     return (Fix(f"If the disk at {site} is lost", command),)
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from storage_model.health.facts import CertificateFacts, EndpointFacts, FileSystemFacts, Service, SiteFacts
-from storage_model.health.report import Finding, Fix, Kind, list_names, site_argument
+from storage_model.health.report import Finding, Fix, Kind, list_names
 from storage_model.health.snapshot_findings import suggest_freeing_space
 from storage_model.options.sizes import format_bytes
 from storage_model.snapshot import compute_reserve_bytes
@@ -39,17 +39,17 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
 
 def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:
     """Yield a finding for each certificate that expires soon. One that both sites depend on is reported once."""
-    users: dict[CertificateFacts, str] = {}
+    users: dict[CertificateFacts, SiteFacts] = {}
     for site in sites:
         for certificate in site.certificates:
-            users.setdefault(certificate, site.name)
-    for certificate, name in users.items():
+            users.setdefault(certificate, site)
+    for certificate, site in users.items():
         days = (certificate.expires_at - now) / _SECONDS_PER_DAY
         if days >= CERTIFICATE_WARNING_DAYS:
             continue
         text = "has expired" if days <= 0 else f"expires in {days:.0f} days" if days >= 2 else "expires within 2 days"
-        fixes = (_REKEY, _RELOAD_CERTIFICATE) if certificate.name.startswith("link") else (_RELOAD_CERTIFICATE,)
-        yield Finding(Kind.CERTIFICATE, name, f"the {certificate.name} {text}", site=name, fixes=fixes)
+        fixes = (_REKEY, _RELOAD_CERTIFICATE) if certificate in site.link_certificates else (_RELOAD_CERTIFICATE,)
+        yield Finding(Kind.CERTIFICATE, site.name, f"the {certificate.name} {text}", site=site.name, fixes=fixes)
 
 
 def _describe_space_risk(file_system: FileSystemFacts) -> str:
@@ -91,7 +91,7 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
     detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
     detail += link.down_reason and f" ({link.down_reason})"
-    replace_site = Fix(f"If {peer} is lost for good", f"pairctl site replace {site_argument(peer)}")
+    replace_site = Fix(f"If {peer} is lost for good", f"pairctl site replace {link.peer_argument}")
     fixes = (replace_site,) if is_serving else ()
     yield Finding(Kind.LINK_DOWN, peer, "no answer", detail, link.since, site=peer, fixes=fixes)
 
@@ -125,16 +125,16 @@ def _list_witness_problems(site: SiteFacts) -> Iterator[tuple[Kind, str, str, fl
     failed = [endpoint for endpoint in witness.endpoints if endpoint.error]
     if failed and len(failed) < len(witness.endpoints):
         for each in failed:
-            yield Kind.WITNESS_ENDPOINT, _describe_failure(each), "the other endpoints are used", each.since
+            yield Kind.WITNESS_ENDPOINT, _describe_failure(site, each), "the other endpoints are used", each.since
     if witness.reason and failed and len(failed) == len(witness.endpoints):
-        yield from ((Kind.WITNESS_UNUSABLE, _describe_failure(each), "", each.since) for each in failed)
+        yield from ((Kind.WITNESS_UNUSABLE, _describe_failure(site, each), "", each.since) for each in failed)
     elif witness.reason:
         yield Kind.WITNESS_UNUSABLE, "cannot be used", witness.reason, witness.since
 
 
-def _describe_failure(endpoint: EndpointFacts) -> str:
+def _describe_failure(site: SiteFacts, endpoint: EndpointFacts) -> str:
     address = endpoint.url.partition("://")[2]
-    if endpoint.error == "Connection refused":
+    if endpoint.url in site.refusing_endpoints:
         return f"{address} has refused connections"
     return f"{address} has failed ({endpoint.error})"
 

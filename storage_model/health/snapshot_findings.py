@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from storage_model.health.facts import SiteFacts, SnapshotFacts
-from storage_model.health.report import Finding, Fix, Kind, Level, site_argument
+from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
@@ -41,7 +41,7 @@ def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) ->
 
 def _format_command(verb: str, site: SiteFacts, snapshot: SnapshotFacts) -> str:
     """Return a command that works at either site. The other site may have a snapshot of the same name."""
-    return f"pairctl snapshot {verb} {snapshot.scope} {snapshot.name} --site {site_argument(site.name)}"
+    return f"pairctl snapshot {verb} {snapshot.scope} {snapshot.name} --site {site.argument}"
 
 
 def check_resync_image(view: VolumeView) -> Iterator[Finding]:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from storage_model.health.facts import LinkFacts, Service, VolumeFacts
+from storage_model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts
 from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -12,16 +12,21 @@ _NO_LINK = LinkFacts("", "", is_up=False)
 
 @dataclass(frozen=True, slots=True)
 class VolumeView:
-    """A volume of ``site``. ``status`` is None without a pair, and ``remote`` is None unless the peer has reported it.
+    """A volume of ``local``. ``status`` is None without a pair, and ``remote`` is None unless the peer reports it.
 
     The peer's report can be a second old, so the status of a pair that is replicating takes precedence over it.
     """
 
-    site: str
+    local: SiteFacts
     volume: VolumeFacts
     status: PairStatus | None = None
     link: LinkFacts = _NO_LINK
     remote: VolumeFacts | None = None
+
+    @property
+    def site(self) -> str:
+        """The name of the volume's site."""
+        return self.local.name
 
     @property
     def peer(self) -> str:

@@ -10,7 +10,7 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -46,6 +46,7 @@ from target.array.volumes import ServedVolumes
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.replication.data_path.status_report import build_pair_status, get_host_service
+from target.replication.link.tls import list_expiry_dates
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -236,7 +237,7 @@ class HealthMonitor:
         except ValueError as error:
             log.debug("health: %s's report cannot be read: %s", peer.sites.peer, error)
             return None
-        return replace(facts, name=self._volumes.config.peer_site_name)
+        return replace(facts, site=peer.sites.peer_site)
 
     async def _sample_forever(self) -> None:
         sent: tuple[Peer, SiteFacts] | None = None
@@ -272,7 +273,7 @@ class HealthMonitor:
             for volume in sorted((*config.volumes, *offline.volumes), key=lambda volume: volume.lun)
             if (unit := served.units.get(volume.lun)) is not None
         ]
-        facts = SiteFacts(config.site_name, config.serial, tuple(volumes), file_systems=self._file_systems)
+        facts = SiteFacts(config.site, config.serial, tuple(volumes), file_systems=self._file_systems)
         facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=self._remote.join_problem)
         facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
         if peer is None:
@@ -281,7 +282,9 @@ class HealthMonitor:
             facts,
             link=self._observe_link(peer, now),
             witness=self._observe_witness(peer, now),
-            certificates=tuple(self._list_certificates()),
+            link_certificates=_observe_certificates(peer.certificates),
+            witness_certificates=_observe_certificates(self._remote.witness.certificates),
+            refusing_endpoints=self._remote.witness.refusing_endpoints,
             isolation=peer.isolation_reason,
             isolation_since=self._history.since("isolation", bool(peer.isolation_reason), now),
         )
@@ -339,9 +342,9 @@ class HealthMonitor:
         return service, "" if service is Service.READ_WRITE else control.group.problem
 
     def _observe_link(self, peer: Peer, now: float) -> LinkFacts:
-        link, config = peer.link, self._volumes.config
+        link = peer.link
         return LinkFacts(
-            config.peer_site_name,
+            peer.sites.peer_site,
             link.hello.peer_serial,
             link.is_up,
             self._history.since("link", link.is_up, now),
@@ -363,9 +366,9 @@ class HealthMonitor:
         since = self._history.since("witness", peer.is_witness_responding, now)
         return WitnessFacts(is_needed, peer.is_witness_responding, peer.witness_unusable_reason, since, endpoints)
 
-    def _list_certificates(self) -> Iterator[CertificateFacts]:
-        for name, expiry in self._remote.list_certificates():
-            yield CertificateFacts(name, expiry.timestamp())
+
+def _observe_certificates(certificates: Mapping[str, Sequence[bytes]]) -> tuple[CertificateFacts, ...]:
+    return tuple(CertificateFacts(name, expiry.timestamp()) for name, expiry in list_expiry_dates(certificates))
 
 
 def _is_blocked(volume: ServedVolume) -> bool:

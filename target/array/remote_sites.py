@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from datetime import datetime
 from typing import TYPE_CHECKING
 
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
 from target.replication.link.rpc import RpcHandler
-from target.replication.link.tls import LinkTls, list_expiry_dates
+from target.replication.link.tls import LinkTls
 from target.replication.witness.registers import NoWitness, ReplaceableWitness, WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.state.metadata_store import MetadataStore
@@ -76,10 +75,6 @@ class RemoteSites:
         self.witness.replace(client, endpoints)
         if endpoints != before:
             self.peer.set_witness_endpoints(endpoints)
-
-    def list_certificates(self) -> list[tuple[str, datetime]]:
-        """Return the label and the expiry date (UTC) of each certificate that the link or the witness depends on."""
-        return list_expiry_dates({**(self.peer.certificates if self.peer else {}), **self.witness.certificates})
 
     async def crash(self) -> None:
         """Vanish for the peer and the witness in one step, for tests."""

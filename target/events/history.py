@@ -269,7 +269,8 @@ class EventHistory:
         if state_dir is not None:
             self.local = EventLog(state_dir / "events.jsonl")
             self.peer_copy = EventLog(state_dir / "peer-events.jsonl")
-        if all(last.text.startswith((_STOPPED, _START_FAILED)) for last in self.local.list_latest(1)):
+        clean_ends = _make_kind("array", _STOPPED), _make_kind("array", _START_FAILED)
+        if all(last.kind in clean_ends for last in self.local.list_latest(1)):
             self._record_lifecycle(logging.INFO, "array starting", f"version {__version__}")
         else:
             cause = f"the previous run ended in a crash, a kill or a power loss; version {__version__}"
@@ -304,7 +305,7 @@ class EventHistory:
 
     def record(self, level: int, category: str, template: str, text: str) -> None:
         """Add an event. ``template`` is the part of ``text`` that is the same for all events of its kind."""
-        kind = f"{zlib.crc32(f'{category} {template}'.encode(errors='replace')):08x}"
+        kind = _make_kind(category, template)
         level_name = logging.getLevelName(min(level, logging.ERROR)).lower()
         self.local.add(
             Event(os.urandom(8).hex(), time.time(), self.site, level_name, category, kind, make_printable(text))
@@ -312,6 +313,10 @@ class EventHistory:
 
     def _record_lifecycle(self, level: int, what: str, detail: str) -> None:
         self.record(level, "array", what, f"{what}: {detail}")
+
+
+def _make_kind(category: str, template: str) -> str:
+    return f"{zlib.crc32(f'{category} {template}'.encode(errors='replace')):08x}"
 
 
 class _HistoryHandler(logging.Handler):

@@ -1,7 +1,6 @@
 """The commands ``snapshot create``, ``list``, ``delete``, ``restore``, ``export`` and ``unexport``. [IO]"""
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import groupby
@@ -15,7 +14,7 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
-from storage_model.snapshot import SnapshotExport, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import SnapshotExport, SnapshotExported, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.snapshots.exports import make_export_identity
@@ -38,7 +37,6 @@ PROGRESS_SECONDS = 2.0
 MAX_LISTED_VOLUMES = 2048
 """The limit for the volumes of all snapshots in one site's list, because a reply of the peer must be small."""
 _STATE_PRECEDENCE = (SnapshotState.INVALID, SnapshotState.RESTORING, SnapshotState.CREATING, SnapshotState.VALID)
-_SUGGESTED_COMMAND = re.compile(r"pairctl snapshot (delete|unexport) \S+ \S+$")
 
 T = TypeVar("T")
 
@@ -70,8 +68,8 @@ async def _export(context: Context, arguments: Arguments) -> JsonObject:
         except VolumeError as error:
             raise UserError(f"snapshot {first.name} was not exported: {error}") from None
     elif (old.host, old.is_writable) != (host, is_writable) or not all(map(array.volumes.exports.is_served, records)):
-        access, fix = "writable" if old.is_writable else "read-only", f"unexport {first.scope} {first.name}"
-        raise UserError(f"snapshot {first.name} has a {access} export to {old.host}; first run pairctl snapshot {fix}")
+        access = "writable" if old.is_writable else "read-only"
+        raise SnapshotExported(f"snapshot {first.name} has a {access} export to {old.host}", first.scope, first.name)
     result = _describe(context, array.snapshots.list_records(number=first.number))
     return result | {"host": host, "writable": is_writable, "warning": _describe_risk(context, host, rule, records)}
 
@@ -192,26 +190,34 @@ def _name_for_peer(array: Array, name: str) -> str:
     return pair.name if pair is not None and volumes == [name] else name
 
 
-def _at_site(step: str, activity: str, **option_types: type) -> Handler:
-    """Return the handler of a command that runs ``step`` at the site of its argument ``site``, by default here."""
+def _at_site(step: str, handler: Handler, activity: str, **option_types: type) -> Handler:
+    """Return the handler of a command that runs ``handler`` here or, if its ``site`` is the peer, ``step`` there."""
 
     async def run(context: Context, arguments: Arguments) -> JsonObject:
         (name, snapshot), site = take_names(arguments), arguments.take("site", str)
         options = {key: arguments.take(key, kind) for key, kind in option_types.items()}
         line = f"{activity} snapshot {snapshot} of {name}"
         if site is None or is_this_site(context.array.config, site):
-            work = STEPS[step].handler(context, Arguments(step, {"name": name, "snapshot": snapshot, **options}))
+            work = handler(context, Arguments(step, {"name": name, "snapshot": snapshot, **options}))
             return await report_while(context, work, lambda: line)
         async with context.both_sites() as peer:
             call = peer.call(step, name=_name_for_peer(context.array, name), snapshot=snapshot, **options)
-            try:
-                return await report_while(context, call, lambda: line)
-            except UserError as error:
-                if _SUGGESTED_COMMAND.search(str(error)):  # without --site, it would select a snapshot of this site
-                    raise UserError(f"{error} --site {site}") from None
-                raise
+            return await report_while(context, call, lambda: line)
 
     return run
+
+
+def _for_peer(handler: Handler) -> Command:
+    """Return the step that runs ``handler`` for an operator at the peer, whose next command needs ``--site`` too."""
+
+    async def run(context: Context, arguments: Arguments) -> JsonObject:
+        try:
+            return await handler(context, arguments)
+        except SnapshotExported as error:
+            config = context.array.config
+            raise UserError(error.problem, fix=f"{error.fix} --site {config.site or config.serial}") from None
+
+    return Command(run)
 
 
 async def _create(context: Context, arguments: Arguments) -> JsonObject:
@@ -392,8 +398,8 @@ async def _swap_for_peer(context: Context, arguments: Arguments) -> JsonObject:
 
 STEPS = {
     "snapshot.create": Command(_create),
-    "snapshot.delete": Command(_delete),
-    "snapshot.export": Command(export_snapshot),
+    "snapshot.delete": _for_peer(_delete),
+    "snapshot.export": _for_peer(export_snapshot),
     "snapshot.unexport": Command(unexport_snapshot),
     "snapshot.list": Command(_list_here, is_read_only=True),
     "snapshot.hosts": Command(_list_hosts_for_peer, is_read_only=True),
@@ -401,10 +407,10 @@ STEPS = {
 }
 
 COMMANDS = {
-    "snapshot create": Command(_at_site("snapshot.create", "flushing the volumes for")),
-    "snapshot delete": Command(_at_site("snapshot.delete", "freeing the space of")),
-    "snapshot export": Command(_at_site("snapshot.export", "exporting", host=str, writable=bool)),
-    "snapshot unexport": Command(_at_site("snapshot.unexport", "ending the export of")),
+    "snapshot create": Command(_at_site("snapshot.create", _create, "flushing the volumes for")),
+    "snapshot delete": Command(_at_site("snapshot.delete", _delete, "freeing the space of")),
+    "snapshot export": Command(_at_site("snapshot.export", export_snapshot, "exporting", host=str, writable=bool)),
+    "snapshot unexport": Command(_at_site("snapshot.unexport", unexport_snapshot, "ending the export of")),
     "snapshot list": Command(list_snapshots, is_read_only=True),
     "snapshot restore": Command(restore_snapshot),
 }

@@ -13,7 +13,14 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
-from storage_model.snapshot import MAX_SNAPSHOTS, SnapshotExport, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import (
+    MAX_SNAPSHOTS,
+    SnapshotExport,
+    SnapshotExported,
+    SnapshotKind,
+    SnapshotRecord,
+    SnapshotState,
+)
 from storage_model.volume import Volume, VolumeError
 from target.runtime.background_tasks import gather_all
 from target.snapshots.chain import SnapshotChain
@@ -313,9 +320,8 @@ class ArraySnapshots:
             if SnapshotState.RESTORING in states and SnapshotState.INVALID not in states:
                 raise UserError(f"snapshot {records[0].name} is being restored", fix="complete that first")
             if host := next((each.export.host for each in records if each.export is not None), ""):
-                raise UserError(
-                    f"snapshot {records[0].name} is exported to {host}",
-                    fix=f"first run pairctl snapshot unexport {records[0].scope} {records[0].name}",
+                raise SnapshotExported(
+                    f"snapshot {records[0].name} is exported to {host}", records[0].scope, records[0].name
                 )
             await self._save_locked([_as_deleted(each) for each in records])
         attached = [each for each in records if each.volume in self.volumes]

@@ -21,10 +21,10 @@ def health_of(status: PairStatus) -> Health:
     if status.role is PairRole.S_VOL and not status.is_stretched and service is not Service.READ_WRITE:
         service = Service.STANDBY
     site = SiteFacts(
-        f"array {status.serial}",
+        "",
         status.serial,
         (VolumeFacts(status.volume_name, 0, status.size_bytes, status.pair_name, service),),
-        LinkFacts(f"array {status.peer_serial}", status.peer_serial, StatusFlag.LINK_UP in status.flags),
+        LinkFacts("", status.peer_serial, StatusFlag.LINK_UP in status.flags),
         isolation="a write to the state directory failed" if status.is_isolated else "",
     )
     return evaluate_health(site, None, {status.pair_name: status}, 0.0)

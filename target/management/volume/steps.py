@@ -15,7 +15,6 @@ from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
-from storage_model.health.report import site_argument
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.states import PairRole
 from storage_model.protocol.management import JsonObject
@@ -121,12 +120,13 @@ def take_name(arguments: Arguments) -> str:
 
 def is_this_site(config: ArrayConfig, site: str) -> bool:
     """Return True if the value of ``--site`` names this array, and False if it names the peer. Raises UserError."""
-    here, there = site_argument(config.site_name), site_argument(config.peer_site_name)
+    sites = config.site_names
+    here, there = sites.site or sites.serial, sites.peer_site or sites.peer_serial
     if site in (here, config.serial):
         return True
     if config.remote_copy is not None and site in (there, config.remote_copy.peer_serial):
         return False
-    raise UserError(f"--site {site[:40]}: no such site; use {here}" + (f" or {there}" if config.remote_copy else ""))
+    raise UserError(f"--site {site[:40]}: no such site", fix=f"use {here} or {there}" if there else f"use {here}")
 
 
 def find_volume(config: ArrayConfig, name: str) -> VolumeConfig | None:
@@ -299,11 +299,11 @@ async def set_pending(context: Context, arguments: Arguments) -> JsonObject:
 def _check_has_no_snapshots(context: Context, name: str) -> None:
     for each in context.array.snapshots.list_records(volume=name):
         if each.kind is SnapshotKind.USER and each.state in (SnapshotState.VALID, SnapshotState.RESTORING):
-            site = context.array.config.site_name
+            config = context.array.config
             raise UserError(
-                f"volume {name} has snapshots at {site}",
+                f"volume {name} has snapshots at {config.site_name}",
                 fix=f"delete them first, starting with: pairctl snapshot delete {each.scope} {each.name} --site"
-                f" {site_argument(site)}",
+                f" {config.site or config.serial}",
             )
 
 

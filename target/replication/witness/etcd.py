@@ -56,6 +56,11 @@ class Etcd:
         await self._cluster.close()
 
     @property
+    def refusing_endpoints(self) -> tuple[str, ...]:
+        """The URLs of the endpoints that have refused the connection for the last request."""
+        return tuple(member.endpoint.url for member in self._cluster.members if member.is_refusing)
+
+    @property
     def endpoint_errors(self) -> dict[str, str | None]:
         """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
         return {member.endpoint.url: member.error for member in self._cluster.members}

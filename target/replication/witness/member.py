@@ -5,6 +5,7 @@ array's polls keep the connection open and the token valid.
 """
 
 import asyncio
+import errno
 import os
 import socket
 import ssl
@@ -134,6 +135,7 @@ class EtcdMember:
 
     def __init__(self, endpoint: Endpoint, credentials: Credentials) -> None:
         self.endpoint = endpoint
+        self._was_refused = False
         self.error: str | None = None
         """The reason why the last request failed; "" if it succeeded, and None before the first request."""
         self._credentials = credentials
@@ -174,8 +176,14 @@ class EtcdMember:
             await self._session.close()
             self._session = None
 
+    @property
+    def is_refusing(self) -> bool:
+        """True if the latest request failed because the endpoint refused the connection."""
+        return bool(self.error) and self._was_refused
+
     def _record_failure(self, error: Exception) -> None:
         self.error = _describe(error, self.endpoint)
+        self._was_refused = isinstance(error, aiohttp.ClientConnectorError) and error.errno == errno.ECONNREFUSED
         self._timeouts += isinstance(error, TimeoutError)
         self._unanswered += isinstance(error, aiohttp.SocketTimeoutError)
         if self._unanswered >= _MAX_TIMEOUTS_PER_TOKEN:

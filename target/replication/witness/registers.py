@@ -151,6 +151,11 @@ class WitnessClient(KeyValueStore, Protocol):
     """A ``KeyValueStore`` together with the state of its connections."""
 
     @property
+    def refusing_endpoints(self) -> tuple[str, ...]:
+        """The URLs of the endpoints that have refused the connection for the last request."""
+        ...
+
+    @property
     def endpoint_errors(self) -> dict[str, str | None]:
         """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
         ...
@@ -174,6 +179,7 @@ class NoWitness:
 
     def __init__(self, reason: str = "the configuration has no [witness]") -> None:
         self._reason = reason
+        self.refusing_endpoints: tuple[str, ...] = ()
         self.endpoint_errors: dict[str, str | None] = {}
         self.certificates: Mapping[str, Sequence[bytes]] = {}
 
@@ -505,6 +511,11 @@ class ReplaceableWitness:
         """Send all further requests to ``client``. The old client is closed once its requests have ended."""
         old, self._client, self.endpoints = self._client, client, endpoints
         self._close_if_unused(old)
+
+    @property
+    def refusing_endpoints(self) -> tuple[str, ...]:
+        """The URLs of the endpoints that have refused the connection for the last request."""
+        return self._client.refusing_endpoints
 
     @property
     def endpoint_errors(self) -> dict[str, str | None]:

@@ -86,6 +86,7 @@ def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() ->
         with_volume(PARIS, replace(DB, service=Service.REFUSED, service_since=at(3, 12, 9), is_current=False)),
         link=replace(LINK, is_up=False, since=at(3, 12, 7)),
         witness=WitnessFacts(is_needed=True, reason="Connection refused", endpoints=(refused,)),
+        refusing_endpoints=(URL,),
     )
     health = evaluate(paris, None, replace(SUSPENDED, role=PairRole.S_VOL, host_service=HostService.NONE))
     assert health.level.number == 2
@@ -261,7 +262,7 @@ def test_space_is_low_if_the_file_system_is_nearly_full_and_the_array_can_fill_i
 @pytest.mark.parametrize(("days", "texts"), [(31, []), (12, ["expires in 12 days"]), (-1, ["has expired"])])
 def test_certificate_that_both_sites_use_is_reported_once(days: int, texts: list[str]) -> None:
     certificates = (CertificateFacts("link certificate of berlin", days * DAY),)
-    health = evaluate(replace(PARIS, certificates=certificates), replace(BERLIN, certificates=certificates))
+    health = evaluate(replace(PARIS, link_certificates=certificates), replace(BERLIN, link_certificates=certificates))
     assert [finding.text for finding in health.findings] == [f"the link certificate of berlin {each}" for each in texts]
     assert commands(health)[:1] == ["pairctl link rekey"] * len(texts)
 
