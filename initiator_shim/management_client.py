@@ -46,7 +46,7 @@ async def run_command(
         for line in reply.progress:
             on_progress(line)
         if reply.error is not None:
-            raise UserError(reply.error)
+            raise reply.error.to_error()
         if reply.result is not None:
             return reply.result
 

@@ -35,6 +35,10 @@ class UserError(PairvolError):
         """Return this error with ``context``, such as a file or a site, before its problem."""
         return UserError(f"{context}: {self.problem}", fix=self.fix)
 
+    def followed_by(self, *remarks: str) -> "UserError":
+        """Return this error with ``remarks``, such as further steps, after its fix."""
+        return UserError(self.problem, fix="; ".join(filter(None, (self.fix, *remarks))))
+
 
 class LocalProtocolError(PairvolError):
     """A bug: local code used a protocol state machine in a way that its current state does not allow."""

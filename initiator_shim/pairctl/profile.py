@@ -42,7 +42,9 @@ def load_profile(path: Path) -> list[Endpoint]:
         with path.open("rb") as file:
             document = tomllib.loads(file.read(_MAX_PROFILE_BYTES).decode())
     except OSError as error:
-        raise UserError(f"profile {path}: {error.strerror}; pairctl profile prints one on an array's machine") from None
+        raise UserError(
+            f"profile {path}: {error.strerror}", fix="pairctl profile prints one on an array's machine"
+        ) from None
     except (ValueError, RecursionError) as error:
         raise UserError(f"profile {path}: not TOML: {error}") from None
     entries = document.pop("arrays", None)

@@ -53,7 +53,7 @@ def parse_fault(text: str, where: str, lun: int | None = None) -> Fault:
         fault = replace(fault, match=_parse_match(fault, options, lun), schedule=_parse_schedule(fault, options))
         return _parse_error(fault, options)
     except UserError as error:
-        raise UserError(f"{where}: {error}") from None
+        raise error.within(where) from None
 
 
 def parse_faults(text: str, where: str, lun: int | None = None) -> tuple[Fault, ...]:

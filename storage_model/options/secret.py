@@ -87,7 +87,7 @@ def check_secret_file(
     if not regular:
         raise UserError(f"{where}: {path} is not a regular file")
     if permissions & 0o007 or (permissions >> 3) & _group_class_permissions(acl, trusted_uids):
-        raise UserError(f"{where}: {path} is accessible to other users: chmod 600 {shlex.quote(path)}")
+        raise UserError(f"{where}: {path} is accessible to other users", fix=f"chmod 600 {shlex.quote(path)}")
 
 
 def _group_class_permissions(acl: bytes, trusted_uids: Collection[int]) -> int:

@@ -12,6 +12,7 @@ A job continues if its session ends.
 
 from typing import Any, TypeAlias
 
+from storage_model.errors import UserError
 from storage_model.formats import Message, required
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIR_CONTROL_OUT
 from storage_model.standards.iscsi_codes import lun_from_bytes
@@ -48,9 +49,23 @@ class ManagementRequest(Message, frozen=True):
     arguments: JsonObject = required({})
 
 
+class Failure(Message, frozen=True):
+    """A UserError in a reply."""
+
+    problem: str
+    fix: str
+
+    @classmethod
+    def of(cls, error: UserError) -> "Failure":
+        return cls(error.problem, error.fix)
+
+    def to_error(self) -> UserError:
+        return UserError(self.problem, fix=self.fix)
+
+
 class ManagementReply(Message, frozen=True):
     """The progress lines of a job since the previous reply and, if it has ended, its ``result`` or its ``error``."""
 
     progress: tuple[str, ...] = required(())
     result: JsonObject | None = required(None)
-    error: str | None = required(None)
+    error: Failure | None = required(None)

@@ -137,8 +137,8 @@ class Reloader:
             try:
                 await self._apply(changes, prepare)
             except (UserError, VolumeError, OSError) as error:
-                prefix = "" if changes else "configuration not reloaded (the old one remains in effect): "
-                raise UserError(f"{prefix}{error}") from None
+                cause, context = UserError.of(error), "configuration not reloaded (the old one remains in effect)"
+                raise cause if changes else cause.within(context) from None
             except Exception as error:  # a bug in the reload must not stop the array
                 log.debug("reload", exc_info=error)
                 failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"

@@ -439,7 +439,7 @@ async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIter
         from target.management.web.server import WebServer
     except ImportError as error:
         raise UserError(
-            f"the web UI ([http], --http) needs {error.name}: run pip install '.[web]' in the checkout"
+            f"the web UI ([http], --http) needs {error.name}", fix="run pip install '.[web]' in the checkout"
         ) from None
     server = WebServer(context.array, config.peer_url, partial(context.query_peer, "array.read"))
     try:

@@ -51,7 +51,9 @@ async def check_start(config: ArrayConfig) -> None:
         await ServedVolumes(identified, storage, DeviceServer({}), {}, lambda replica: None).check()
     _check_listeners(config, is_running)
     if config.web is not None and find_spec("prometheus_client") is None:
-        raise UserError("the web UI ([http], --http) needs prometheus_client: run pip install '.[web]' in the checkout")
+        raise UserError(
+            "the web UI ([http], --http) needs prometheus_client", fix="run pip install '.[web]' in the checkout"
+        )
     if config.broker is not None:
         from target.events.mqtt import EventBus  # imported lazily, as in a start
 
@@ -74,11 +76,9 @@ def _copy_metadata(state_dir: Path | None, serial: str) -> Iterator[MetadataStor
                     source.backup(destination)
             elif original is not None and original.exists():
                 shutil.copyfile(original, copy)
-            store = MetadataStore(copy, serial or "00000", given=bool(serial))
+            store = MetadataStore(copy, serial or "00000", given=bool(serial), copy_of=original)
         except sqlite3.Error as error:
             raise UserError(f"{original}: cannot be used as the array's metadata: {error}") from None
-        except UserError as error:
-            raise UserError(str(error).replace(str(copy), str(original))) from None
         with closing(store):
             yield store
 

@@ -1,7 +1,8 @@
 """The argument parser of ``pairvol`` and ``pairvol-array``. [IO]"""
 
 import argparse
-from typing import NoReturn
+from collections.abc import Iterable
+from typing import Any, NoReturn
 
 from storage_model.errors import UserError, did_you_mean
 
@@ -9,7 +10,12 @@ from storage_model.errors import UserError, did_you_mean
 class OneLineParser(argparse.ArgumentParser):
     """An argument parser that raises a one-line UserError instead of printing the usage text."""
 
+    def parse_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
+        options, unknown = self.parse_known_args(args, namespace)
+        if unknown:
+            guess = did_you_mean(unknown[0], self._option_string_actions)
+            self.error(f"unrecognized arguments: {' '.join(unknown)}{guess}")
+        return options
+
     def error(self, message: str) -> NoReturn:
-        _, unknown, unrecognized = message.partition("unrecognized arguments: ")
-        guess = did_you_mean(unrecognized.split()[0], self._option_string_actions) if unknown else ""
-        raise UserError(f"{message}{guess} (see {self.prog} --help)")
+        raise UserError(f"{message} (see {self.prog} --help)")

@@ -225,7 +225,7 @@ def _find_bystanders(sites: Sequence[_Site], name: str, *, force: bool) -> list[
             names.append(check_iqn(other, "the first access rule would lock out a host that is logged in"))
         except UserError as error:
             if not force:
-                raise UserError(f"{error}", fix="write an [[access]] rule for it, or add --force") from None
+                raise error.followed_by("write an [[access]] rule for it, or add --force") from None
     return [other for other in names if other != name]
 
 
@@ -315,14 +315,14 @@ async def remove_host(context: Context, arguments: Arguments) -> JsonObject:
 def _check_not_hand_written(context: Context, name: str) -> None:
     config = context.reloader.config
     if any(normalise_name(rule.initiator) == name for rule in config.access):
-        raise UserError(f"the rule for {name} is hand-written; edit {config.source}, then run pairctl reload")
+        raise UserError(f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairctl reload")
 
 
 def _check_unused(site: _Site, name: str, volumes: Collection[str]) -> None:
     for volume in set(site.state["reserved"]).intersection(volumes):
         raise UserError(
-            f"{name} has a reservation or registration on volume {volume}; release it at the host, or add --force,"
-            " which leaves persistent reservations in place"
+            f"{name} has a reservation or registration on volume {volume}",
+            fix="release it at the host, or add --force, which leaves persistent reservations in place",
         )
     if name in site.state["logged_in"]:
         raise UserError(

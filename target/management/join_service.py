@@ -130,7 +130,7 @@ class JoinService:
             bundle, certificate = await redeem(token, site, own, self._record)
         except UserError as error:
             self._retry_at = time.monotonic() + REFUSED_RETRY_SECONDS
-            raise UserError(f"{error}; then repeat pairvol join here") from None
+            raise error.followed_by("then repeat pairvol join here") from None
         async with context.this_site():
             await asyncio.to_thread(self._directory.store_secrets, bundle.list_secrets())
             await context.apply(bundle.drop_ins)
@@ -181,7 +181,7 @@ class JoinService:
             problem = "the join token has expired"
         else:
             return record, token
-        raise UserError(f"{problem}; {renewal_hint(config.site, peer)}")
+        raise UserError(problem, fix=renewal_hint(config.site, peer))
 
     async def _admit(self, request: JoinRequest) -> JsonObject:
         context = self._new_context(f"pairvol join at {request.listen}")
@@ -223,7 +223,7 @@ class JoinService:
         if not is_certificate_for(request.certificate, peer_serial_of(config.serial)) or request.site == config.site:
             raise UserError(f"the join request is not for the peer of {config.site}", fix="repeat pairvol join")
         if link is not None and not (token.is_replacement or is_trusted):
-            raise UserError(f"the join token has already been used; {renewal_hint(config.site, link.peer_site)}")
+            raise UserError("the join token has already been used", fix=renewal_hint(config.site, link.peer_site))
         if link is not None and request.site != link.peer_site:
             raise UserError(f"this token is for site {link.peer_site}", fix=f"run pairvol join {link.peer_site}")
         if request.has_joined and not is_trusted:

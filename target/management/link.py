@@ -175,7 +175,7 @@ async def _move_at_both_sites(context: Context, session: PeerSession, address: A
     except UserError as error:
         for step in reversed(undo):
             await step()
-        raise UserError(f"{error}; the address was not changed") from None
+        raise error.followed_by("the address was not changed") from None
     await at_other("link.set_peer", address=str(address))
 
 
@@ -250,7 +250,7 @@ async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
                     fix=f"run pairctl split {name}",
                 )
         if error := (await probe_link(context, session))["error"]:
-            raise UserError(f"a test connection failed, so the link was left as it is: {error}")
+            raise error.within("a test connection failed, so the link was left as it is")
         old = peer.rpc
         peer.link.reconnect(f"pairctl link reconnect, by {context.origin}")
     if not await wait_until(lambda: peer.rpc not in (None, old), RESYNC_WAIT_SECONDS):
@@ -295,8 +295,8 @@ async def rekey(context: Context, arguments: Arguments) -> JsonObject:
         await switch(context, Arguments("link.switch", {"tag": tag}))
         if error := (await probe_link(context, peer))["error"]:
             raise UserError(
-                f"a test connection failed: {error}; the old credentials are still accepted. Fix the cause, and repeat"
-                " pairctl link rekey"
+                f"a test connection failed: {error}; the old credentials are still accepted",
+                fix="fix the cause, and repeat pairctl link rekey",
             )
         context.progress("revoking the old credentials")
         await peer.call("link.finish", tag=tag)

@@ -16,6 +16,7 @@ from storage_model.protocol.management import (
     MAX_REQUEST_BYTES,
     POLL_SECONDS,
     SERVICE_ACTION,
+    Failure,
     JsonObject,
     ManagementReply,
     ManagementRequest,
@@ -53,7 +54,7 @@ class _Job:
 
     progress: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_UNSENT_PROGRESS_LINES))
     result: JsonObject | None = None
-    error: str | None = None
+    error: UserError | None = None
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
     last_line: str | None = None
 
@@ -135,7 +136,9 @@ class ManagementService:
         with suppress(TimeoutError):
             async with asyncio.timeout(POLL_SECONDS):
                 await job.has_news.wait()
-        data = ManagementReply(tuple(job.progress), job.result, job.error).encode()
+        data = ManagementReply(
+            tuple(job.progress), job.result, None if job.error is None else Failure.of(job.error)
+        ).encode()
         job.progress.clear()
         job.has_news.clear()
         if job.result is not None or job.error is not None:
@@ -154,9 +157,9 @@ class ManagementService:
                 log.info("%s by %s: started", describe_command(request.command, request.arguments), context.origin)
             job.result = await self._run(request.command, command, context, request.arguments)
         except UserError as error:
-            job.error = str(error)
+            job.error = error
         except asyncio.CancelledError:
-            job.error = "the array is stopping; repeat the command when it has restarted"
+            job.error = UserError("the array is stopping", fix="repeat the command when it has restarted")
             raise
         finally:
             job.has_news.set()
@@ -189,7 +192,7 @@ class ManagementService:
         self._array.command_log.log_refusal(
             describe_command(name, request.arguments), connection.origin, f"it {reason}"
         )
-        raise UserError(f"{name} {reason}; {fix}")
+        raise UserError(f"{name} {reason}", fix=fix)
 
     async def _run(self, name: str, command: Command, context: Context, arguments: JsonObject) -> JsonObject:
         """Run a command or a step, and log its outcome unless it is read-only. Raises only UserError."""
@@ -242,7 +245,7 @@ class ManagementService:
         try:
             return await task
         except UserError as error:
-            raise UserError(f"at {site}: {error}") from None
+            raise error.within(f"at {site}") from None
 
     async def _hold_lock(self, connection: RpcConnection, lock_id: str, lock: _PeerLock) -> None:
         """Hold the command lock for the peer until it releases it or disconnects, and its steps have ended."""

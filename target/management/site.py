@@ -58,7 +58,7 @@ async def replace_site(context: Context, arguments: Arguments) -> JsonObject:
 def _check_names_peer(config: ArrayConfig, name: str) -> None:
     link = config.remote_copy
     if link is None:
-        raise UserError(f"{config.site_name} has no second site to replace; to add one, run pairvol token")
+        raise UserError(f"{config.site_name} has no second site to replace", fix="to add one, run pairvol token")
     known = link.peer_site or link.peer_serial
     if name in (config.site, config.serial):
         raise UserError(
@@ -121,8 +121,9 @@ def _list_missing_data(config: ArrayConfig, peer: Peer) -> Iterator[str]:
 def _connected_error(config: ArrayConfig) -> UserError:
     site = config.peer_site_name
     return UserError(
-        f"{site} is connected, so it cannot be replaced; for a failed disk, run pairctl volume replace VOLUME --site"
-        f" {site}, and to replace the whole machine, stop its array first"
+        f"{site} is connected, so it cannot be replaced",
+        fix=f"for a failed disk, run pairctl volume replace VOLUME --site {site}, and to replace the whole machine,"
+        " stop its array first",
     )
 
 

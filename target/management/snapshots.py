@@ -115,7 +115,7 @@ def _find_rule(context: Context, host: str) -> AccessRule:
     for rule in context.array.portal.access.rules or [ALLOW_ALL]:
         if rule.matches_name(host):
             return rule
-    raise UserError(f"no access rule lets {host} log in; first run pairctl host add {host}")
+    raise UserError(f"no access rule lets {host} log in", fix=f"first run pairctl host add {host}")
 
 
 def _describe_risk(context: Context, host: str, rule: AccessRule, records: Sequence[SnapshotRecord]) -> str | None:
@@ -285,7 +285,7 @@ async def restore_snapshot(context: Context, arguments: Arguments) -> JsonObject
     except UserError as error:
         has_moved = any(each.replica.role is PairRole.P_VOL for each in s_vols)
         if has_moved and not array.snapshots.find_unfinished_restore(volumes[0]):
-            raise UserError("; ".join((str(error), *await _settle_pairs(context, controls, s_vols, armed)))) from None
+            raise error.followed_by(*await _settle_pairs(context, controls, s_vols, armed)) from None
         raise
     notes = await _settle_pairs(context, controls, s_vols, armed)
     if added := [each for each in find_volumes(array, name) if each not in volumes]:

@@ -38,8 +38,8 @@ async def set_witness(context: Context, arguments: Arguments) -> JsonObject:
     async with context.both_sites() as session, _storing_files(context, settings) as table:
         if (settings.get("private_key") or settings.get("password")) and not peer.link.is_encrypted:
             raise UserError(
-                f"the credentials cannot be sent to {session.site}, because the replication link is not encrypted;"
-                " edit [witness] at both sites and run pairctl reload, or set up TLS for the link first"
+                f"the credentials cannot be sent to {session.site}, because the replication link is not encrypted",
+                fix="edit [witness] at both sites and run pairctl reload, or set up TLS for the link first",
             )
         nonce = secrets.token_hex(16)
         try:
@@ -48,7 +48,7 @@ async def set_witness(context: Context, arguments: Arguments) -> JsonObject:
         except PeerUnavailable:
             raise
         except UserError as error:
-            raise UserError(f"{error}; nothing was changed") from None
+            raise error.followed_by("nothing was changed") from None
         for line in failed:
             context.progress(f"warning: {line}")
         context.progress("both sites reach the same witness")

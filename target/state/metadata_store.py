@@ -172,14 +172,15 @@ class MetadataStore:
     and reload.
     """
 
-    def __init__(self, path: Path | None, serial: str, *, given: bool = True) -> None:
+    def __init__(self, path: Path | None, serial: str, *, given: bool = True, copy_of: Path | None = None) -> None:
         self.watchdog = StateWatchdog()
         """The watchdog of the state directory. Writers of other files in that directory share it."""
         self._thread = WorkerThreads(1, "metadata")
         self._group_commit = GroupCommit(self._commit)
         self._transaction_lock = Lock()
         """Held for each transaction, because a reload uses the connection concurrently with the worker thread."""
-        self._path = path
+        self._path = copy_of or path
+        """The path for messages. For a temporary copy of a database, it is that of the original."""
         self._pair_parameters: dict[str, PairParameters] = {}
         self._wwids: dict[str, str] = {}
         self._has_recorded_startup = False
@@ -208,12 +209,12 @@ class MetadataStore:
     def _unusable_error(self, error: Exception) -> UserError:
         """Build the error for an unusable database, with recovery advice only if the database is corrupt."""
         damaged = isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError)
-        hint = f"; {_RECOVERY_HINT}" if damaged else ""
-        return UserError(f"{self._path}: cannot be used as the array's metadata: {error}{hint}")
+        fix = _RECOVERY_HINT if damaged else ""
+        return UserError(f"{self._path}: cannot be used as the array's metadata: {error}", fix=fix)
 
     def _unreadable_error(self, what: str, error: Exception) -> UserError:
         where = "" if self._path is None else f"{self._path}: "
-        return UserError(f"{where}{what} cannot be read: {error}; {_RECOVERY_HINT}")
+        return UserError(f"{where}{what} cannot be read: {error}", fix=_RECOVERY_HINT)
 
     def _fetch_all(self, query: str, *values: object) -> list[Any]:
         """Run a query and return all rows. Blocks, so use only at startup or reload. Raises UserError."""
@@ -255,7 +256,7 @@ class MetadataStore:
                 known = (serial, uuid.uuid4().hex)
                 database.execute("INSERT INTO array (serial, identity) VALUES (?, ?)", known)
             elif known[0] != serial and given:
-                raise UserError(f"{path}: belongs to array {known[0]}, not to array {serial}")
+                raise UserError(f"{self._path}: belongs to array {known[0]}, not to array {serial}")
         if path is not None:
             self._reserve_space()
         self.serial: str = known[0]

@@ -52,7 +52,8 @@ class ServedFiles:
                 raise UserError(
                     f"volume file {path}: it has {size} bytes, not the {volume.size_bytes} of the volume. The file"
                     f" {other} has the volume's size. If volumes were reordered or removed, they may now have each"
-                    " other's files; assign their files with file=FILE"
+                    " other's files",
+                    fix="assign their files with file=FILE",
                 )
 
     def size_before_growth(self, volume: VolumeConfig) -> int | None:

@@ -88,5 +88,5 @@ def _format_value(key: str, value: Option) -> str:
         case "sense", [*numbers]:
             return "/".join(f"{each:02X}" if isinstance(each, int) else str(each) for each in numbers)
         case "lba", [*_]:
-            raise UserError(f"lba={value} must be one number; for a range, give lba=FIRST and blocks=COUNT")
+            raise UserError(f"lba={value} must be one number", fix="for a range, give lba=FIRST and blocks=COUNT")
     return str(value)

@@ -127,7 +127,7 @@ class Site(IscsiArray):
     def peer(self) -> Peer:
         """The array's connection to the other site. Use it only in :attr:`thread`."""
         if not self.is_running:
-            raise UserError(f"site {self.name} has been killed; call restart() first")
+            raise UserError(f"site {self.name} has been killed", fix="call restart() first")
         assert self.array.peer is not None
         return self.array.peer
 

@@ -98,8 +98,8 @@ def replay_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: 
         if found is not None and found[0] + len(found[1]) <= size_bytes:
             if read_only:
                 raise UserError(
-                    f"volume file {path}: {log.name} holds an interrupted atomic write; serve it writable once so"
-                    " that the write is replayed"
+                    f"volume file {path}: {log.name} holds an interrupted atomic write",
+                    fix="serve it writable once so that the write is replayed",
                 )
             _write_durably(volume, *found)
         if not read_only:

@@ -55,9 +55,9 @@ class BitmapFile:
             if paired or len(bitmap):
                 os.fdatasync(self._file)
         except OSError as error:
-            raise UserError(f"{self._path}: {error.strerror}; {_RECOVERY_HINT}") from None
+            raise UserError(f"{self._path}: {error.strerror}", fix=_RECOVERY_HINT) from None
         except ValueError as error:
-            raise UserError(f"{self._path}: damaged, {error}; {_RECOVERY_HINT}") from None
+            raise UserError(f"{self._path}: damaged, {error}", fix=_RECOVERY_HINT) from None
         return bool(saved)
 
     def _create(self, bitmap: DirtyBitmap) -> None:

@@ -60,7 +60,7 @@ def lock_and_size(
     if not stat.S_ISREG(status.st_mode):
         raise UserError(f"volume file {path}: not a regular file")
     if not read_only and not status.st_mode & 0o222:  # honour the mode bits even when running as root
-        raise UserError(f"volume file {path}: it is read-only; to serve it, make the volume write-protected")
+        raise UserError(f"volume file {path}: it is read-only", fix="to serve it, make the volume write-protected")
     try:
         if should_lock:
             fcntl.flock(descriptor, (fcntl.LOCK_SH if read_only else fcntl.LOCK_EX) | fcntl.LOCK_NB)

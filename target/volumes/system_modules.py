@@ -29,6 +29,8 @@ def import_system_module(name: str, where: str, packages: str) -> Any:
     try:
         return importlib.import_module(name)
     except ImportError as error:
-        raise UserError(f"{where}: {error}: install {packages}, and run pairvol with the system's Python") from None
+        raise UserError(
+            f"{where}: {error}", fix=f"install {packages}, and run pairvol with the system's Python"
+        ) from None
     finally:
         sys.path[:] = before

@@ -74,8 +74,8 @@ def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
             if is_block_device(path) or path.samefile(other):
                 raise UserError(f"volume files {other} and {path} are the same disk", fix="configure it only once")
             raise UserError(
-                f"volume files {other} and {path} have the same volume ID because one is a copy;"
-                f" if {path} is the copy: {_reset_id_command(path)}"
+                f"volume files {other} and {path} have the same volume ID because one is a copy",
+                fix=f"if {path} is the copy: {_reset_id_command(path)}",
             )
 
 
@@ -110,7 +110,7 @@ def _read_sidecar(sidecar: Path, path: Path) -> str | None:
 def _parse_volume_id(volume_id: bytes, path: Path) -> str:
     if not _VOLUME_ID_PATTERN.fullmatch(volume_id):
         raise UserError(
-            f"volume file {path}: its volume ID is corrupt; to generate a new one: {_reset_id_command(path)}"
+            f"volume file {path}: its volume ID is corrupt", fix=f"to generate a new one: {_reset_id_command(path)}"
         )
     return volume_id.decode()
 

@@ -68,7 +68,7 @@ COMMANDS = pytest.mark.parametrize("command", [ARRAY, SHIM, PAIRCTL], ids=["pair
 async def test_a_file_that_others_can_read_is_refused(command: Sequence[str], tmp_path: Path) -> None:
     file = secret_file(tmp_path / "the secret", SECRET, 0o644)
     line = await fails(with_chap(command, f"secret-file={file}"))
-    assert line.endswith(f"{file} is accessible to other users: chmod 600 '{file}'")
+    assert line.endswith(f"{file} is accessible to other users; chmod 600 '{file}'")
 
 
 @COMMANDS

@@ -78,7 +78,7 @@ async def _list_faults(session: IscsiSession, args: argparse.Namespace) -> int:
     lun = min(await report_luns(session, args.timeout_seconds), default=0)
     units = {unit.lun: unit for unit in (await report_array(session, lun, args.timeout_seconds)).units}
     if args.lun not in units:
-        raise UserError(f"fault {args.lun}: no such LUN; pairctl array lists the LUNs")
+        raise UserError(f"fault {args.lun}: no such LUN", fix="pairctl array lists the LUNs")
     faults = units[args.lun].faults
     if args.json:
         listed = {"faults": [each.fault for each in faults], "hits": [each.hits for each in faults]}

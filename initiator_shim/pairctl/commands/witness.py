@@ -59,7 +59,9 @@ def _read(option: str, path: str | None, *, is_secret: bool = False) -> str | No
     except OSError as error:
         raise UserError(f"{option}: {path}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise UserError(f"{option}: {path} is not UTF-8 text; certificates and keys must be in PEM format") from None
+        raise UserError(
+            f"{option}: {path} is not UTF-8 text", fix="certificates and keys must be in PEM format"
+        ) from None
 
 
 def _format(result: JsonObject) -> str:

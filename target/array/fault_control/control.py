@@ -82,7 +82,7 @@ class Testbed:
             try:
                 self._check_can_fire(fault)
             except UserError as error:
-                raise UserError(f"fault {fault}: {error}") from None
+                raise error.within(f"fault {fault}") from None
         if any(fault.effect is Effect.POWER_CUT for fault in faults):
             self._add_write_caches()
 

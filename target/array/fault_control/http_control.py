@@ -75,7 +75,7 @@ def _check_query(request: web.Request) -> None:
             advice = (
                 "use ?hits=N, and limit the wait in the client" if takes_hits else "put options in the request body"
             )
-            raise UserError(f"{request.method} {request.path} has no query parameter {name!r}; {advice}")
+            raise UserError(f"{request.method} {request.path} has no query parameter {name!r}", fix=advice)
 
 
 def _describe_routes(application: web.Application) -> list[str]:

@@ -65,7 +65,9 @@ async def create_snapshot(array: Array, name: str, snapshot: str) -> list[Snapsh
         array.volumes.check_no_operation(volumes)
         for volume in volumes:
             if array.volumes[volume].unit.is_restoring:
-                raise UserError(f"volume {volume} is being restored; complete that first (see pairctl snapshot list)")
+                raise UserError(
+                    f"volume {volume} is being restored", fix="complete that first (see pairctl snapshot list)"
+                )
         if controls := array.volumes.list_controls(volumes):
             from target.array.snapshots.pairs import check_snapshot_point  # see import_deferred_modules
 
@@ -84,7 +86,8 @@ async def delete_snapshot(array: Array, name: str, snapshot: str) -> list[Snapsh
     if records[0].kind is SnapshotKind.RESYNC:
         raise UserError(
             f"{snapshot} is this site's only consistent copy of {name}; the array deletes it when the resync reaches"
-            f" PAIR or space runs out. To free it now, delete the pair"
+            f" PAIR or space runs out",
+            fix="to free it now, delete the pair",
         )
     if any(each.is_restore_failed and each.is_restore_unfinished for each in records):
         await array.restores.abandon(records)

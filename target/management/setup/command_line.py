@@ -30,7 +30,7 @@ def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
         )
     http = None if args.http is None else parse_address(args.http, "--http")
     if http is not None and importlib.util.find_spec("prometheus_client") is None:
-        raise UserError("--http needs the package prometheus_client: run pip install '.[web]' in the checkout")
+        raise UserError("--http needs the package prometheus_client", fix="run pip install '.[web]' in the checkout")
     return commands.SiteOptions(check_name(args.site, "SITE"), host, args.iscsi_port, args.link_port, http)
 
 

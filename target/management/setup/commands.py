@@ -69,7 +69,7 @@ class _Site:
                 raise UserError(f"{options.name} serves hosts at {portal_of(old)}", fix="see pairctl portal set")
             self.document = old | {key: value for key, value in self.document.items() if key == "http"}
         if self.link and str(self.listen) != old_listen:
-            raise UserError(f"{options.name} has its link at {old_listen}; to change that, run pairctl link move")
+            raise UserError(f"{options.name} has its link at {old_listen}", fix="to change that, run pairctl link move")
         if not is_stopped and (self.document != old or str(self.listen) != old_listen):
             raise UserError(
                 f"an array is running on {directory.state_dir}", fix="stop it to change its name or addresses"
@@ -86,17 +86,17 @@ class _Site:
         path, fix = self.directory.state_dir, "choose an empty directory with --state-dir"
         if old is None:
             if (path / "metadata.sqlite").exists() or not self.is_stopped:
-                raise UserError(f"{path} belongs to an array that pairvol init or join did not set up; {fix}")
+                raise UserError(f"{path} belongs to an array that pairvol init or join did not set up", fix=fix)
             return
         site, is_joiner = old["array"]["site"], bool(self.record.pending_token or self.record.joined_with)
         if site != name and not (serial and self.record.pending_token and not self.link):
             if not self.link:
                 fix += f", or, if {site} was a typing error and has no volumes, delete this one"
-            raise UserError(f"{path} belongs to site {site}; {fix}")
+            raise UserError(f"{path} belongs to site {site}", fix=fix)
         if serial is None and is_joiner and not self.link:
-            raise UserError(f"{path} belongs to site {site}, which is joining another site; {fix}")
+            raise UserError(f"{path} belongs to site {site}, which is joining another site", fix=fix)
         if serial not in (None, old["array"]["serial"]):
-            raise UserError(f"{path} belongs to a site {site} that this token is not for; {fix}")
+            raise UserError(f"{path} belongs to a site {site} that this token is not for", fix=fix)
 
     def save(self) -> None:
         """Write the site's own settings. An array can start afterwards, and lets only the administrator log in."""
@@ -147,7 +147,7 @@ def issue_token(state_dir: Path) -> JsonObject:
     site = drop_ins.get("site")
     if site is not None and "link" in drop_ins:
         peer = drop_ins["link"]["remote_copy"]["peer_site"]
-        raise UserError(f"{peer} has already joined; if that site is lost, run pairctl site replace {peer}")
+        raise UserError(f"{peer} has already joined", fix=f"if that site is lost, run pairctl site replace {peer}")
     own = site and directory.load_certificate(site["array"]["serial"])
     if not site or not own or record.pending_token:
         raise UserError(f"{state_dir} has no first site", fix="run pairvol token where you ran pairvol init")
@@ -214,7 +214,7 @@ async def _confirm_membership(site: _Site, token: JoinToken) -> None:
         try:
             await redeem(token, site.document["array"]["site"], own, record)
         except IssuerUnavailable as error:
-            raise UserError(f"{error}; then repeat the command") from None
+            raise UserError(str(error), fix="then repeat the command") from None
     if site.is_stopped:
         site.save()
 
@@ -254,7 +254,7 @@ def _check_witness_unchanged(site: _Site, witness: Bundle) -> None:
     has_same_files = all(site.directory.read_secret(name) == data for name, data in witness.list_secrets())
     if witness.drop_ins["witness"] != site.drop_ins.get("witness") or not has_same_files:
         fix = f"run pairctl witness set {' '.join(endpoints)}" if site.link else "stop the array first"
-        raise UserError(f"{site.document['array']['site']} has other witness settings; to change them, {fix}")
+        raise UserError(f"{site.document['array']['site']} has other witness settings", fix=f"to change them, {fix}")
 
 
 def _port_of(address: object, default: int) -> int:

@@ -277,7 +277,7 @@ async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: Setu
         if time.time() < token.expires_at:
             raise
         lost = site if token.is_replacement else ""
-        raise UserError(f"the join token has expired; {renewal_hint(token.issuer, lost)}") from None
+        raise UserError("the join token has expired", fix=renewal_hint(token.issuer, lost)) from None
     Bundle(reply.drop_ins, reply.secrets).check_received(token.issuer)
     link = link_document(record.listen, str(token.address), token.issuer, peer_serial_of(token.serial))
     bundle = Bundle({"link": link, **reply.drop_ins}, reply.secrets)

@@ -136,7 +136,7 @@ def _check_existing(request: _Request, facts: _Facts) -> None:
         if volume.is_offline:
             raise UserError(f"{where}, but is offline", fix="see pairctl health")
         if volume.pending == Pending.REMOVE.value and not is_intact:
-            raise UserError(f"{where}, but its removal was interrupted; first run pairctl volume remove {name}")
+            raise UserError(f"{where}, but its removal was interrupted", fix=f"first run pairctl volume remove {name}")
         found = volume.settings | {"LUN": volume.lun, "file": volume.location}
         wanted = request.settings | {"LUN": request.lun, "file": request.file_at(site)}
         if not volume.has_pair:
@@ -145,7 +145,7 @@ def _check_existing(request: _Request, facts: _Facts) -> None:
             if wanted.get(key) not in (None, value):
                 is_larger = key == "size" and parse_size(str(wanted[key]), key) > parse_size(str(value), key)
                 fix = f"run pairctl volume grow {name} {wanted[key]}" if is_larger else "repeat the original options"
-                raise UserError(f"{where} with {key} {value}, not {wanted[key]}; {fix}, or choose another name")
+                raise UserError(f"{where} with {key} {value}, not {wanted[key]}", fix=f"{fix}, or choose another name")
     if any(volume.is_paired for volume in volumes.values()) and sum(each.has_pair for each in volumes.values()) < 2:
         raise UserError(f"pair {name} exists, but only one site has it in its configuration", fix="see pairctl health")
 

@@ -83,7 +83,9 @@ def _check_removable(name: str, site: CommandSite, volume: VolumeFacts, source: 
     where = f"volume {name} at {site.name}"
     if not (volume.is_pair_managed if volume.has_pair else volume.is_managed) or (erase and not volume.is_managed):
         first = f"run pairctl delete {name}, " if volume.is_paired else ""
-        raise UserError(f"{where} is defined in {source}; {first}delete its sections there, and run pairctl reload")
+        raise UserError(
+            f"{where} is defined in {source}", fix=f"{first}delete its sections there, and run pairctl reload"
+        )
     if volume.is_managed and volume.is_named_by_lun:
         raise UserError(
             f"{where}: an access rule in {source} lists LUN {volume.lun}", fix="delete it from the rule first"

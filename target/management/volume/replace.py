@@ -249,9 +249,11 @@ async def check_source(context: Context, arguments: Arguments) -> JsonObject:
     """Raise UserError unless this site's replica of ``pair`` can be the source of a rebuild of the other."""
     control = _require_control(context, arguments.take("pair", str, required=True))
     if context.array.volumes.require(control.replica.identity.volume_name).unit.is_restoring:
-        raise UserError("the only other replica is being restored; nothing was changed. See pairctl snapshot list")
+        raise UserError(
+            "the only other replica is being restored; nothing was changed", fix="see pairctl snapshot list"
+        )
     if problem := find_source_problem(control.replica, accepts_stale=arguments.take("force", bool, False)):
-        raise UserError(f"the only other replica {problem}; nothing was changed. See pairctl health")
+        raise UserError(f"the only other replica {problem}; nothing was changed", fix="see pairctl health")
     return {}
 
 
@@ -375,7 +377,7 @@ async def _switch(context: Context, volume: VolumeConfig, pair: PairConfig, path
     async def before_reload(config: ArrayConfig) -> None:
         new = next(each for each in config.volumes if each.name == volume.name)
         if new.file != file:
-            raise UserError(f"volume {volume.name} is defined by a command-line option; define it in [[volumes]]")
+            raise UserError(f"volume {volume.name} is defined by a command-line option", fix="define it in [[volumes]]")
         if _find_control(context, pair.name) is not control:
             raise UserError(f"a reload has changed pair {pair.name}", fix="repeat the command")
         if control is None:

@@ -276,8 +276,9 @@ def _choose_file(context: Context, name: str, requested: str | None) -> str:
     is_harmless = path.parent in directories and path.suffix == ".img" and not os.path.lexists(path)
     if not (context.is_local or is_harmless):
         raise UserError(
-            f"--peer-file {requested} must be a new *.img file in a directory that already holds volumes; for any other"
-            f" path, first run pairctl volume add {name} SIZE --file PATH there, and then omit --peer-file"
+            f"--peer-file {requested} must be a new *.img file in a directory that already holds volumes",
+            fix=f"for any other path, first run pairctl volume add {name} SIZE --file PATH there, and then omit"
+            " --peer-file",
         )
     return requested
 

@@ -54,8 +54,8 @@ def check_dispensable(record: PairRecord, serial: str, replica: Replica | None) 
         is_copy_target(record, record.committed.role_at(serial)) or serial in record.rolled_back
     ):
         raise UserError(
-            "this is the only current replica: it has writes that the other lacks; nothing was changed. Resync the pair"
-            " first (see pairctl health), or add --force to lose those writes"
+            "this is the only current replica: it has writes that the other lacks; nothing was changed",
+            fix="resync the pair first (see pairctl health), or add --force to lose those writes",
         )
 
 

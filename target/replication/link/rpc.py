@@ -14,7 +14,7 @@ from msgspec import field
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.protocol.link_frames import Frame, FrameType
-from storage_model.protocol.management import JsonObject
+from storage_model.protocol.management import Failure, JsonObject
 from target.replication.link.interface import LinkDown
 from target.runtime.background_tasks import RunningTasks
 
@@ -40,7 +40,7 @@ class RpcMessage(Message, frozen=True, omit_defaults=True):
     method: str | None = None
     arguments: JsonObject = field(default_factory=dict)
     result: JsonObject | None = None
-    error: str = ""
+    error: Failure = Failure("", "")
 
 
 class RpcConnection:
@@ -67,7 +67,7 @@ class RpcConnection:
         if reply is None:
             raise LinkDown
         if reply.result is None:
-            raise UserError(reply.error)
+            raise reply.error.to_error()
         return reply.result
 
     def notify(self, method: str, arguments: JsonObject) -> None:
@@ -85,8 +85,8 @@ class RpcConnection:
             if (reply := self._replies.get(message.id)) is not None and not reply.done():
                 reply.set_result(message)
         elif not self._can_run(message.id):
-            problem = "too many commands are running at the peer; try again later"
-            self._send_message(RpcMessage(message.id, error=problem))
+            failure = Failure("too many commands are running at the peer", "try again later")
+            self._send_message(RpcMessage(message.id, error=failure))
         else:
             self._running.add(asyncio.create_task(self._execute(message.id, message.method, message.arguments)))
 
@@ -104,7 +104,7 @@ class RpcConnection:
         try:
             self._send_message(RpcMessage(call_id, result=await self._handler(self, method, arguments)))
         except UserError as error:
-            self._send_message(RpcMessage(call_id, error=str(error)))
+            self._send_message(RpcMessage(call_id, error=Failure.of(error)))
 
     def _send_message(self, message: RpcMessage) -> None:
         if not self.closed.is_set():

@@ -48,6 +48,17 @@ def test_link_is_trusted_if_authenticated_or_on_loopback(host: str, is_encrypted
     assert vars(LinkTransport)["is_trusted"].fget(link) is expected
 
 
+async def test_error_of_a_step_arrives_with_its_site_problem_and_fix(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench.array.config.site_name = "paris"
+    handler = Mock(side_effect=UserError("db is busy; very busy", fix="wait"))
+    monkeypatch.setitem(PEER_STEPS, "read", Command(handler, is_read_only=True))
+    with pytest.raises(UserError) as raised:
+        await bench.peer.call(STEP, {"step": "read", "arguments": {}})
+    assert (raised.value.problem, raised.value.fix) == ("at paris: db is busy; very busy", "wait")
+
+
 async def test_untrusted_link_carries_only_read_only_steps(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     bench.array.peer.link.is_trusted = False
     monkeypatch.setitem(PEER_STEPS, "read", Command(lambda *_: asyncio.sleep(0, {"read": 1}), is_read_only=True))

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess
 from storage_model.options.secret import Secret
@@ -158,6 +159,14 @@ async def test_failed_endpoint_is_replaced_and_reported(
 
     for proxy in proxies:  # one of them is the active member
         await fail_and_restore(proxy)
+
+
+async def test_endpoint_without_a_listener_is_reported_as_refusing() -> None:
+    endpoint = Endpoint("127.0.0.1", free_port())
+    async with Etcd([endpoint]) as store:
+        before = store.refusing_endpoints
+        assert await error_of(store)
+        assert (before, store.refusing_endpoints) == ((), (endpoint.url,))
 
 
 async def test_invalid_responses_raise_store_unreachable(unused_tcp_port: int) -> None:

@@ -231,7 +231,7 @@ def test_secret_file_accessible_to_other_users_is_rejected(secret_file: Path, mo
     secret_file.chmod(mode)
     with pytest.raises(UserError) as raised:
         read_secret(source(secret_file))
-    assert str(raised.value) == (f"a.toml: key: {secret_file} is accessible to other users: chmod 600 {secret_file}")
+    assert str(raised.value) == (f"a.toml: key: {secret_file} is accessible to other users; chmod 600 {secret_file}")
     secret_file.chmod(0o600)  # the suggested fix works
     read_secret(source(secret_file))
 

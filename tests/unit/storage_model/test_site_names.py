@@ -25,6 +25,7 @@ EXEMPT_FILES = {
     "initiator_shim/pairctl/arguments.py": "help texts",
     "initiator_shim/pairctl/commands/volumes.py": "help texts",
     "storage_model/pair/timeouts.py": "the rules between the timeouts",
+    "target/replication/control/messages.py": "protocol errors, which the link logs with the name",
     "target/replication/link/rpc.py": "replies, which the caller reads as being about its peer",
 }
 EXEMPT_MESSAGES = (
@@ -32,9 +33,9 @@ EXEMPT_MESSAGES = (
     "the peer cannot connect to",  # the other site from the address, which may be either
     "the join request is not for the peer of",
     "the peer may lack acknowledged writes",  # the pure rules have no names
-    "the peer could not save the reservation update",  # becomes sense data
     "fenced P-VOL of a stretched pair",  # a row of the access table
     "cannot decompress the peer's",  # a protocol error, which the link logs with the name
+    "the peer's reservation",  # likewise
 )
 
 

@@ -134,7 +134,7 @@ def test_existing_volume_without_its_key_is_rejected(tmp_path: Path) -> None:
 def test_key_readable_by_other_users_is_rejected(tmp_path: Path) -> None:
     KeyFile.open(tmp_path / "data.img")
     (tmp_path / "data.img.key").chmod(0o640)
-    with pytest.raises(UserError, match="is accessible to other users: chmod 600"):
+    with pytest.raises(UserError, match="is accessible to other users; chmod 600"):
         KeyFile.open(tmp_path / "data.img")
 
 

@@ -54,7 +54,7 @@ def test_network_volume_gets_no_file_in_the_state_directory() -> None:
 
 
 def test_a_missing_binding_names_its_package() -> None:
-    with pytest.raises(UserError, match="disk: No module named 'no_binding': install python3-binding"):
+    with pytest.raises(UserError, match="disk: No module named 'no_binding'; install python3-binding"):
         import_system_module("no_binding", "disk", "python3-binding")
 
 

@@ -68,7 +68,7 @@ def test_secret_of_12_to_255_bytes_is_accepted(length: int) -> None:
 
 @pytest.mark.parametrize("permissions", [0o604, 0o640, 0o620, 0o602, 0o610, 0o601, 0o777])
 def test_file_accessible_to_other_users_is_rejected(permissions: int) -> None:
-    with pytest.raises(UserError, match=r"^key: a file is accessible to other users: chmod 600 'a file'$"):
+    with pytest.raises(UserError, match=r"^key: a file is accessible to other users; chmod 600 'a file'$"):
         check_secret_file(regular=True, permissions=permissions, path="a file", where="key")
 
 
