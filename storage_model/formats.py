@@ -20,15 +20,15 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Self, TypeAlias, TypeVar, get_args
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct  # noqa: TID251
 
 K = TypeVar("K")
 T = TypeVar("T")
 
 if TYPE_CHECKING:
-    Table: TypeAlias = Mapping[K, T]
+    RecordMap: TypeAlias = Mapping[K, T]
 else:
-    Table = MappingProxyType
+    RecordMap = MappingProxyType
     """A mapping whose keys are records. Its JSON form is a list of [key, value]. The owner must wrap a dict in it."""
 
 JsonText: TypeAlias = str | bytes | bytearray | memoryview
@@ -43,7 +43,9 @@ _MAX_EXCERPT_LENGTH = 80
 
 def encode_json(value: object, order: Literal["deterministic"] | None = None) -> bytes:
     """Return ``value`` as one line of JSON in ASCII. With ``order``, sets and the keys of dicts are sorted."""
-    return json.dumps(msgspec.to_builtins(value, enc_hook=_encode_table, order=order), separators=(",", ":")).encode()
+    return json.dumps(
+        msgspec.to_builtins(value, enc_hook=_encode_record_map, order=order), separators=(",", ":")
+    ).encode()
 
 
 def decode_json(kind: type[T], text: JsonText) -> T:
@@ -57,20 +59,20 @@ def decode_json(kind: type[T], text: JsonText) -> T:
 
 def _convert(kind: type[T], document: object) -> T:
     try:
-        value = msgspec.convert(document, kind, dec_hook=_decode_table, str_keys=True)
+        value = msgspec.convert(document, kind, dec_hook=_decode_record_map, str_keys=True)
         _validate(value, document)
     except (ValueError, RecursionError) as error:  # the message may quote the input
         raise ValueError(str(error)[:_MAX_ERROR_LENGTH].encode("unicode_escape").decode()) from None
     return value
 
 
-def _encode_table(value: object) -> object:
+def _encode_record_map(value: object) -> object:
     if not isinstance(value, MappingProxyType):
         raise TypeError(f"{type(value).__name__} has no JSON form")
     return list(value.items())
 
 
-def _decode_table(kind: Any, document: object) -> object:
+def _decode_record_map(kind: Any, document: object) -> object:
     key, value = get_args(kind)
     return MappingProxyType(dict(msgspec.convert(document, list[tuple[key, value]])))  # type: ignore[valid-type]
 
@@ -128,13 +130,16 @@ def _make_dataclass(kind: type[Struct]) -> type:
     return make_dataclass(kind.__name__, kind.__struct_fields__, init=False, repr=False, frozen=True)
 
 
-class _Format(Struct, frozen=True):
+class FrozenStruct(Struct, frozen=True):
+    """The base class of all Structs. Like a dataclass, an instance is copied with :func:`dataclasses.replace`."""
+
     if not TYPE_CHECKING:
-        # For dataclasses.replace. mypy accepts a Struct there in any case, and unlike with msgspec's own function, it
-        # checks the keywords.
+        # mypy accepts any Struct in dataclasses.replace, and checks the keywords, unlike with msgspec's own function.
         __dataclass_fields__ = _DataclassAttribute()
         __dataclass_params__ = _DataclassAttribute()
 
+
+class _Format(FrozenStruct, frozen=True):
     def validate(self) -> None:
         """Raise ValueError if a decoded value breaks a rule that its annotations cannot express."""
 

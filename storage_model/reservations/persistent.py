@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from msgspec.structs import force_setattr
 
 from storage_model.errors import CheckCondition
-from storage_model.formats import Stored, Table, Uint32, required
+from storage_model.formats import RecordMap, Stored, Uint32, required
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 
@@ -127,7 +127,7 @@ class PersistentReservation(Stored, frozen=True):
     ``generation`` is PRGENERATION. ``aptpl`` is True if the state must survive a power loss.
     """
 
-    registrations: Table[ITNexus, Registration] = required({})
+    registrations: RecordMap[ITNexus, Registration] = required({})
     reservation_type: ReservationType | None = required(None)
     holder: ITNexus | None = required(None)
     generation: Uint32 = required(0)

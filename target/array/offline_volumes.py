@@ -5,10 +5,8 @@ its pair has no replica, so the peer continues as if this array were down. A rel
 """
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NoReturn
-
-from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.health.facts import CauseKind

@@ -11,12 +11,11 @@ import socket
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import cast
-
-from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address

@@ -7,11 +7,12 @@ value.
 import re
 import tomllib
 from collections.abc import Mapping
+from dataclasses import replace
 from hashlib import sha256
 from typing import Annotated, Any
 
 from msgspec import NODEFAULT, Meta, field
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address, split_address

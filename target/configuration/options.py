@@ -6,9 +6,8 @@ Each table has an ``Origin`` that makes the parser's errors name the option.
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
-
-from msgspec.structs import replace
 
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.broker import broker_flag

@@ -1,10 +1,10 @@
 """The ``[[portal_groups]]`` sections, which define the iSCSI portal groups."""
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Annotated
 
 from msgspec import Meta, field
-from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address, format_address, is_wildcard_address

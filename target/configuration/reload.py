@@ -2,9 +2,7 @@
 
 import json
 from collections.abc import Iterator
-from dataclasses import dataclass
-
-from msgspec.structs import replace
+from dataclasses import dataclass, replace
 
 from storage_model.errors import UserError
 from storage_model.standards.scsi_target_port_groups import AccessState

@@ -19,9 +19,10 @@ from pathlib import PurePath
 from types import UnionType
 from typing import Annotated, Any, TypeAlias, TypeVar, get_args, get_origin
 
-from msgspec import NODEFAULT, Meta, Struct, ValidationError, convert, structs
+from msgspec import NODEFAULT, Meta, ValidationError, convert, structs
 
 from storage_model.errors import UserError, did_you_mean
+from storage_model.formats import FrozenStruct
 from storage_model.options.address import Address, split_address
 from storage_model.options.secret import SecretSource, is_env_var_name
 from storage_model.options.sizes import format_exact_size, parse_copy_rate, parse_size
@@ -87,7 +88,7 @@ class Trait(Enum):
 RELOADABLE, RELATIVE_PATH, ALWAYS_SHOWN, FILE_ONLY, NOT_A_KEY = Trait
 
 
-class Converted(Struct, frozen=True):
+class Converted(FrozenStruct, frozen=True):
     """The annotation of a field whose value differs from the TOML value, of type ``kind``, or needs its own check.
 
     ``parse`` receives the TOML value and the key's label, and raises UserError. ``format`` is its inverse.
@@ -98,19 +99,19 @@ class Converted(Struct, frozen=True):
     kind: type = str
 
 
-class Metavar(Struct, frozen=True):
+class Metavar(FrozenStruct, frozen=True):
     """The annotation that gives the placeholder for a setting's value on the command line."""
 
     text: str
 
 
-class RecordedAs(Struct, frozen=True):
+class RecordedAs(FrozenStruct, frozen=True):
     """The annotation of a key that cannot change while a pair exists, with its field of ``PairParameters``."""
 
     parameter: str
 
 
-class Table(Struct, frozen=True, kw_only=True):
+class Table(FrozenStruct, frozen=True, kw_only=True):
     """The base class of the sections."""
 
     origin: Annotated[Origin, NOT_A_KEY] = Origin("command line")
@@ -131,7 +132,7 @@ class Table(Struct, frozen=True, kw_only=True):
         return SecretSource(file, variable, self.origin.label(f"{name}_env" if file is None else f"{name}_file"))
 
 
-class Key(Struct, frozen=True):
+class Key(FrozenStruct, frozen=True):
     """The declaration of one key. ``value_type`` is the field's type without None; ``markers`` are its annotations."""
 
     name: str

@@ -3,9 +3,8 @@
 import os
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
-
-from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from target.configuration.config import ArrayConfig

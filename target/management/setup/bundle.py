@@ -2,10 +2,8 @@
 
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-
-from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from target.configuration.config import ArrayConfig, config_document

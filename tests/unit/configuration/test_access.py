@@ -2,12 +2,12 @@
 
 import os
 import re
+from dataclasses import replace
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from scripts.harness.processes import ROOT
 from storage_model.errors import UserError

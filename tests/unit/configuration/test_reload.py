@@ -1,7 +1,9 @@
 """The configuration changes that a reload may apply to a running array."""
 
+from dataclasses import replace
+from typing import Any
+
 import pytest
-from msgspec.structs import replace
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -104,7 +106,7 @@ def test_lun_can_be_reassigned_to_another_volume() -> None:
         ({"volumes": (B, replace(C, file=A.file))}, "volume c has the file of a, which is still served"),
     ],
 )
-def test_change_of_a_fixed_setting_is_rejected(changed: dict[str, object], what: str) -> None:
+def test_change_of_a_fixed_setting_is_rejected(changed: dict[str, Any], what: str) -> None:
     with pytest.raises(UserError) as caught:
         volume_changes(OLD, replace(OLD, **changed))
     assert str(caught.value).startswith("f.toml: ") and what in str(caught.value)

@@ -1,5 +1,6 @@
 """One field is enough for a key to be parsed, checked, printed and compared at a reload."""
 
+from dataclasses import replace
 from typing import Annotated
 
 import pytest
@@ -32,3 +33,8 @@ def test_constraint_is_named_in_the_error() -> None:
 
 def test_key_needs_a_restart_unless_it_is_reloadable() -> None:
     assert [key.name for key in list_fixed_changes(read(), read(size="1M", read_ahead=3))] == ["read_ahead"]
+
+
+def test_section_is_copied_like_a_dataclass() -> None:
+    changed = replace(read(read_ahead=3), size_bytes=512)
+    assert changed == CacheConfig(read_ahead=3, size_bytes=512) and changed.origin.source == "f.toml"
