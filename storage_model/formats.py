@@ -92,7 +92,8 @@ def required(default: T) -> T:
 
 @cache
 def _list_required(kind: type[Struct]) -> list[str]:
-    return [each.name for each in msgspec.structs.fields(kind) if isinstance(each.default_factory, _Required)]
+    fields = msgspec.structs.fields(kind)
+    return [each.encode_name for each in fields if isinstance(each.default_factory, _Required)]
 
 
 def _validate(value: object, document: Any) -> None:
@@ -101,7 +102,8 @@ def _validate(value: object, document: Any) -> None:
     if isinstance(value, _Format):
         if missing := [name for name in _list_required(type(value)) if name not in document]:
             raise ValueError(f"Object missing required field `{missing[0]}`")
-        parts = ((getattr(value, name), document[name]) for name in value.__struct_fields__ if name in document)
+        names = zip(value.__struct_fields__, value.__struct_encode_fields__, strict=True)
+        parts = ((getattr(value, attribute), document[key]) for attribute, key in names if key in document)
     elif isinstance(value, dict):
         parts = zip(value.values(), document.values(), strict=False)
     elif isinstance(value, MappingProxyType):
@@ -141,7 +143,10 @@ class FrozenStruct(Struct, frozen=True):
 
 class _Format(FrozenStruct, frozen=True):
     def validate(self) -> None:
-        """Raise ValueError if a decoded value breaks a rule that its annotations cannot express."""
+        """Raise ValueError if a decoded value breaks a rule that its annotations cannot express.
+
+        An override may also normalise fields in place, with ``force_setattr``. Nested records are validated first.
+        """
 
 
 class Stored(_Format, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -51,3 +51,14 @@ def test_invalid_nested_record_is_rejected_in_one_short_line(part: bytes, proble
     with pytest.raises(ValueError, match=f"^malformed part list: .*{problem}") as raised:
         PartList.decode(b'{"parts": {"a": [%s]}}' % part)
     assert str(raised.value).isprintable() and len(str(raised.value)) < 300
+
+
+def test_field_with_another_name_in_json_is_checked() -> None:
+    class Renamed(Stored, frozen=True, rename="camel"):
+        first_part: Part = required(Part())
+
+    assert Renamed.decode(Renamed().encode()) == Renamed()
+    with pytest.raises(ValueError, match=r"missing required field `firstPart`"):
+        Renamed.decode("{}")
+    with pytest.raises(ValueError, match="a name is empty"):
+        Renamed.decode('{"firstPart": {"number": 1, "names": [""]}}')
