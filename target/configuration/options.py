@@ -83,14 +83,15 @@ def _override(table: _Table, values: Document, origin: Origin) -> _Table:
 
 
 def _override_login(login: LoginConfig, texts: Sequence[str]) -> LoginConfig:
-    """Apply each ``--login KEY=VALUE``."""
-    keys, values = list_keys(LoginConfig), Document()
+    """Apply each ``--login KEY=VALUE``. The last value of a key applies, but all must be valid."""
+    keys, values, origin = list_keys(LoginConfig), Document(), Origin("--login", option_names={})
     for text in texts:
         name, _, value = text.partition("=")
         if name not in keys:
             raise UserError(f"--login {text}: {name!r} is not one of {', '.join(keys)}{did_you_mean(name, keys)}")
         values[name] = int(value) if keys[name].kind is int and re.fullmatch("[0-9]{1,19}", value) else value
-    return _override(login, values, Origin("--login", option_names={}))
+        read_keys(keys, {name: values[name]}, origin)
+    return _override(login, values, origin)
 
 
 def list_settings(table: type[Table]) -> dict[str, Key]:

@@ -76,3 +76,8 @@ def test_reload_cannot_change_the_settings() -> None:
         volume_changes(config, parse_config(CONFIG.replace("4096", "8192"), "f"))
     with pytest.raises(UserError, match="vendor of volume v cannot change while the array runs"):
         volume_changes(config, parse_config(CONFIG.replace("ACME", "OTHER"), "f"))
+
+
+def test_invalid_login_option_is_rejected_although_a_later_one_replaces_it() -> None:
+    with pytest.raises(UserError, match="MaxBurstLength = 1 must be 512 to"):
+        load_configuration(["--volume=1MiB", "--login=MaxBurstLength=1", "--login=MaxBurstLength=512"])
