@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from storage_model.errors import UserError
@@ -19,12 +20,12 @@ _WITNESS_FILES = {
 }
 _LOCAL_VOLUME_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user")
 _SECTIONS = {
-    "admin": ("access",),
-    "host": ("access",),
-    "volume": ("volumes", "pairs"),
-    "witness": ("witness",),
+    "admin": {"access"},
+    "host-*": {"access"},
+    "volume-*": {"volumes", "pairs"},
+    "witness": {"witness"},
 }
-"""The sections that a received drop-in may have, by the first word of its name."""
+"""The sections that a received drop-in may have, by the pattern of its name. Other names are refused."""
 _OWN_SECRETS = (CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD)
 _BYTES_AS_TEXT = "latin-1"
 
@@ -53,9 +54,9 @@ class Bundle:
         sent = [f"{SECRETS_DIRECTORY}/{name}" for name in self.secrets]
         refused = [name for name in self.secrets if name in _OWN_SECRETS]
         for name, document in self.drop_ins.items():
-            for section, value in document.items():
-                if section not in _SECTIONS.get(name.partition("-")[0], ()):
-                    refused.append(f"{name}.toml")
+            if not any(fnmatchcase(name, pattern) and set(document) <= each for pattern, each in _SECTIONS.items()):
+                refused.append(f"{name}.toml")
+            for value in document.values():
                 for table in value if isinstance(value, list) else [value]:
                     refused += [key for key in table if key in _LOCAL_VOLUME_KEYS]
                     refused += [key for key in table if key.endswith("_file") and table[key] not in sent]

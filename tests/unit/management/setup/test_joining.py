@@ -18,6 +18,8 @@ from target.replication.link.tls import SiteCertificate
         ({"volume-db": {"volumes": [{"name": "db", "file": "/srv/other.img"}]}}, {}),
         ({"witness": {"witness": {"password_file": "secrets/admin.chap"}}}, {}),
         ({"link": {"remote_copy": {"peer": "192.0.2.9:3262"}}}, {}),
+        ({"link": {}}, {}),
+        ({"witness-2": {"witness": {}}}, {}),
         ({"site": {"array": {"site": "rome"}}}, {}),
         ({"host-a": {"http": {"listen": "192.0.2.2:80"}}}, {}),
         ({}, {"link.key": ""}),
