@@ -17,7 +17,7 @@ from enum import Enum, auto
 from functools import cache
 from pathlib import PurePath
 from types import UnionType
-from typing import Annotated, Any, TypeAlias, TypeVar, get_args, get_origin
+from typing import Annotated, Any, ClassVar, TypeAlias, TypeVar, get_args, get_origin
 
 from msgspec import NODEFAULT, Meta, ValidationError, convert, structs
 
@@ -115,6 +115,8 @@ class Table(FrozenStruct, frozen=True, kw_only=True):
     """The base class of the sections."""
 
     origin: Annotated[Origin, NOT_A_KEY] = Origin("command line")
+    removed_keys: ClassVar[Mapping[str, str]] = {}
+    """The fix for each former key that the user must replace, and not just delete."""
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:
@@ -178,6 +180,9 @@ def read_table(table: type[_Table], values: Any, origin: Origin, position: int =
     """Validate the TOML table ``values`` and return it as a ``table``. Raises UserError."""
     if not isinstance(values, dict):
         raise UserError(f"{origin.source}: [{origin.table}] must be a table")
+    for name, fix in table.removed_keys.items():
+        if name in values:
+            raise UserError(f"{origin.label(name)} is not a known key", fix=fix)
     values = table.implicit_values(values, position) | values
     result = table(origin=origin, **read_keys(list_keys(table), values, origin))
     result.check()
