@@ -77,19 +77,29 @@ class PairVerb(Enum):
     CREATE = "create"
     SPLIT = "split"
     RESYNC = "resync"
-    SWAP_RESYNC = "swap resync"
-    RECOVER = "resync with a named source"
-    SWAP_RECOVER = "swap resync with a named source"
+    SWAP_RESYNC = "swap_resync"
+    RECOVER = "recover"
+    SWAP_RECOVER = "swap_recover"
     DELETE = "delete"
-    RELEASE = "release by the owner"
-    TAKEOVER = "forced takeover"
-    SELECT_ARBITER = "arbiter selection"
-    HAND_OVER = "handover to {peer}"
-    GROW = "growth"
+    RELEASE = "release"
+    TAKEOVER = "takeover"
+    SELECT_ARBITER = "select_arbiter"
+    HAND_OVER = "hand_over"
+    GROW = "grow"
 
     def describe(self, sites: SiteNames) -> str:
         """Return the name of the operation for the log."""
-        return self.value.format(peer=sites.peer)
+        descriptions = {
+            PairVerb.SWAP_RESYNC: "swap resync",
+            PairVerb.RECOVER: "resync with a named source",
+            PairVerb.SWAP_RECOVER: "swap resync with a named source",
+            PairVerb.RELEASE: "release by the owner",
+            PairVerb.TAKEOVER: "forced takeover",
+            PairVerb.SELECT_ARBITER: "arbiter selection",
+            PairVerb.HAND_OVER: f"handover to {sites.peer}",
+            PairVerb.GROW: "growth",
+        }
+        return descriptions.get(self, self.value)
 
 
 class Refusal(Enum):

@@ -69,7 +69,7 @@ class SanitizeStore:
             log.error(
                 "volume %s: cannot resume the unfinished %s: %s; it is marked as failed, and host access is blocked",
                 volume_name,
-                operation.method.value,
+                operation.method.label,
                 reason,
             )
             operation = operation.as_failed()

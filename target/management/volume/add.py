@@ -281,8 +281,8 @@ async def change_pair(context: Context, name: str, request: PairRequest) -> None
             # The peer may not have completed the handshake yet.
             is_transient = refused.refusal.sense_key == SenseKey.NOT_READY or refused.refusal is Refusal.NOT_CONFIGURED
             if not is_transient or time.monotonic() > deadline:
-                reason = refused.describe(context.array.sites)
-                raise UserError(f"cannot {request.verb.value} the pair of volume {name}: {reason}") from None
+                verb, reason = request.verb.describe(context.array.sites), refused.describe(context.array.sites)
+                raise UserError(f"cannot {verb} the pair of volume {name}: {reason}") from None
             await asyncio.sleep(POLL_SECONDS)
 
 

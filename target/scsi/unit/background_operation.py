@@ -155,9 +155,9 @@ class BackgroundOperation:
         """Continue from the recorded progress. A failed operation is not restarted and keeps blocking the LU."""
         self._lu.operation = self
         if self.has_failed:
-            log.error("LUN %d: %s failed earlier; %s", self._lu.lun, self.operation.method.value, self._recovery_hint)
+            log.error("LUN %d: %s failed earlier; %s", self._lu.lun, self.operation.method.label, self._recovery_hint)
             return
-        log.info("LUN %d: %s started%s", self._lu.lun, self.operation.method.value, self._format_progress())
+        log.info("LUN %d: %s started%s", self._lu.lun, self.operation.method.label, self._format_progress())
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
@@ -172,7 +172,7 @@ class BackgroundOperation:
             await self._process_with_retry()
             await lu.operation_store.save(None)
             lu.operation = None
-            log.info("LUN %d: %s completed", lu.lun, self.operation.method.value)
+            log.info("LUN %d: %s completed", lu.lun, self.operation.method.label)
         except Exception as error:  # a volume error, a pair error or a bug: each leaves the operation incomplete
             await self._fail(error)
         finally:
@@ -192,7 +192,7 @@ class BackgroundOperation:
         log.error(
             "LUN %d: %s failed%s: %r; %s",
             self._lu.lun,
-            self.operation.method.value,
+            self.operation.method.label,
             self._format_progress(),
             error,
             self._recovery_hint,
@@ -204,7 +204,7 @@ class BackgroundOperation:
             log.error(
                 "LUN %d: cannot record the failure of %s: %s; the operation resumes after a restart",
                 self._lu.lun,
-                self.operation.method.value,
+                self.operation.method.label,
                 save_error,
             )
 
@@ -228,7 +228,7 @@ class BackgroundOperation:
                 await lu.operation_store.save(self.operation)
             if (self._done_bytes - logged_bytes) * 10 >= operation.total_bytes:
                 logged_bytes = self._done_bytes
-                log.info("LUN %d: %s in progress%s", lu.lun, operation.method.value, self._format_progress())
+                log.info("LUN %d: %s in progress%s", lu.lun, operation.method.label, self._format_progress())
             self.wake_waiters()
 
     async def _process_chunk(self, pass_index: int, position: int) -> int:

@@ -14,10 +14,20 @@ PROGRESS_DENOMINATOR = 0x10000
 
 
 class EraseMethod(Enum):
-    OVERWRITE = "sanitize by overwriting"
-    BLOCK_ERASE = "sanitize by block erase"
-    CRYPTOGRAPHIC_ERASE = "sanitize by cryptographic erase"
+    OVERWRITE = "overwrite"
+    BLOCK_ERASE = "block_erase"
+    CRYPTOGRAPHIC_ERASE = "cryptographic_erase"
     FORMAT = "format"
+
+    @property
+    def label(self) -> str:
+        """The name of the operation in the log."""
+        return {
+            EraseMethod.OVERWRITE: "sanitize by overwriting",
+            EraseMethod.BLOCK_ERASE: "sanitize by block erase",
+            EraseMethod.CRYPTOGRAPHIC_ERASE: "sanitize by cryptographic erase",
+            EraseMethod.FORMAT: "format",
+        }[self]
 
 
 class MediumOperation(Stored, frozen=True):

@@ -2,10 +2,13 @@
 
 import json
 from dataclasses import replace
+from enum import Enum
 
 import pytest
 
 from storage_model.formats import Message, Stored, Uint8, required
+from storage_model.pair.states import PairVerb
+from target.scsi.unit.sanitize_state import EraseMethod
 
 
 class Part(Stored, frozen=True):
@@ -62,3 +65,8 @@ def test_field_with_another_name_in_json_is_checked() -> None:
         Renamed.decode("{}")
     with pytest.raises(ValueError, match="a name is empty"):
         Renamed.decode('{"firstPart": {"number": 1, "names": [""]}}')
+
+
+@pytest.mark.parametrize("kind", [PairVerb, EraseMethod])
+def test_encoded_value_of_an_enum_is_independent_of_its_log_text(kind: type[Enum]) -> None:
+    assert [each.value for each in kind] == [each.name.lower() for each in kind]
