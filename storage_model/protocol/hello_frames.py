@@ -1,7 +1,7 @@
 """The JSON payloads of HELLO, the first frame in each direction, and of PAIRS, which announces changed pairs.
 
 The link uses the highest protocol version that both arrays support. The receiver ignores unknown fields. Features that
-it must support are listed in ``required``.
+it must support are listed in ``required_features``.
 """
 
 from typing import Self
@@ -64,7 +64,7 @@ class Hello(Payload, frozen=True):
     versions: tuple[int, ...] = required(VERSIONS)
     identity: str = required("")
     generation: Generation = required(Generation())
-    required: tuple[str, ...] = required(())
+    required_features: tuple[str, ...] = required(())
     peer_identity: str | None = None
     """The identity that the receiver must have, or None if the sender accepts any."""
     created_pairs: tuple[str, ...] = ()

@@ -77,7 +77,7 @@ class LinkProtocol:
     ) -> None:
         self.version = 0
         self._sites = sites or SiteNames()
-        self.has_stretched_pairs = STRETCHED_FEATURE in hello.required
+        self.has_stretched_pairs = STRETCHED_FEATURE in hello.required_features
         """Selects the shorter timeouts. A reload can change it."""
         self._hello = hello = replace(hello, peer_identity=peer_identity)
         self._peer: Hello | None = None
@@ -172,7 +172,7 @@ class LinkProtocol:
 
     def _check_features(self, peer: Hello) -> None:
         self.version = negotiate_version(self._hello.versions, peer.versions)
-        unknown = sorted(set(peer.required) - FEATURES)
+        unknown = sorted(set(peer.required_features) - FEATURES)
         if unknown:
             raise RemoteProtocolError(
                 f"{self._sites.of(peer.serial)} requires features that this array does not support: {unknown}", 0

@@ -508,9 +508,9 @@ class LinkTransport:
         hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
         hello = self.add_history(hello)
         if any(pair.stretched for pair in hello.pairs):
-            hello = replace(hello, required=(STRETCHED_FEATURE,))
+            hello = replace(hello, required_features=(STRETCHED_FEATURE,))
         if is_probe:
-            hello = replace(hello, required=(PROBE_FEATURE, *hello.required))
+            hello = replace(hello, required_features=(PROBE_FEATURE, *hello.required_features))
         return hello
 
     def next_request_id(self) -> int:
@@ -523,7 +523,7 @@ class LinkTransport:
     def on_established(self, connection: LinkConnection, hello: Hello) -> None:
         """Make a connection the active one after its handshake, replacing any previous connection."""
         self.peer_certificate, self.reached_address = connection.peer_certificate, connection.dialed_address
-        if PROBE_FEATURE in (*hello.required, *connection.hello.required):
+        if PROBE_FEATURE in (*hello.required_features, *connection.hello.required_features):
             connection.disconnect("the probe has succeeded")
             return
         if connection in self._outdated:

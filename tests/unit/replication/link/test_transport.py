@@ -110,7 +110,7 @@ NO_VERSION = (
         (Hello("30096", "30095", (), (2, 4)), NO_VERSION.format([2, 4])),
         (Hello("30096", "30095", (), ()), NO_VERSION.format([])),
         (
-            Hello("30096", "30095", (), required=("key",)),
+            Hello("30096", "30095", (), required_features=("key",)),
             "array 30096 requires features that this array does not support: ['key']",
         ),
     ],

@@ -255,7 +255,7 @@ _GOOD = _GOOD_HELLO.as_json()
 
 
 def test_hello_with_unknown_fields_is_accepted() -> None:
-    """A later version may add fields. It lists the features that its peer must support in ``required``."""
+    """A later version may add fields. It lists those that its peer must support in ``required_features``."""
     later = _GOOD | {"hue": "red", "pairs": [_GOOD["pairs"][0] | {"hue": "red"}]}
     assert Hello.decode(json.dumps(later).encode()) == _GOOD_HELLO
 
