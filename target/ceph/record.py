@@ -132,14 +132,25 @@ class GatewayRecord(Stored, frozen=True):
     def decode(cls, text: JsonText) -> Self:
         """Parse the output of :meth:`encode`. Raises ValueError if it is malformed or has another format version."""
         try:
-            if decode_json(_AnyRecord, text).format == FORMAT_VERSION:
-                return decode_json(cls, text)
+            return decode_json(cls, text)
         except ValueError as error:
+            if _has_other_format(text):
+                raise ValueError("it was written by a later version of pairvol") from None
             raise ValueError(f"it is damaged: {error}") from None
-        raise ValueError("it was written by a later version of pairvol")
+
+    def validate(self) -> None:
+        if self.format != FORMAT_VERSION:
+            raise ValueError(f"unknown format {self.format}")
 
 
 class _AnyRecord(Message, frozen=True):
     """The part of the gateway record that all format versions have."""
 
     format: int
+
+
+def _has_other_format(text: JsonText) -> bool:
+    try:
+        return decode_json(_AnyRecord, text).format != FORMAT_VERSION
+    except ValueError:
+        return False
