@@ -12,7 +12,7 @@ from storage_model.pair.generation import Generation
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import Frame, FrameType, Payload
 
-VERSIONS = (3,)
+VERSIONS = (4,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
 MAX_HELLO_LENGTH = 3 << 19
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""

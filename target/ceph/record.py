@@ -17,7 +17,7 @@ from storage_model.reservations.replicated import ReservationEffects, Reservatio
 from storage_model.standards.scsi_sense import AscAscq
 from target.scsi.unit.sanitize_state import MediumOperation
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 MAX_GATEWAYS = 8
 _NO_EFFECTS = ReservationEffects(ITNexus("", bytes(6)), 0)
 
@@ -135,7 +135,7 @@ class GatewayRecord(Stored, frozen=True):
             return decode_json(cls, text)
         except ValueError as error:
             if _has_other_format(text):
-                raise ValueError("it was written by a later version of pairvol") from None
+                raise ValueError("it was written by another version of pairvol") from None
             raise ValueError(f"it is damaged: {error}") from None
 
     def validate(self) -> None:

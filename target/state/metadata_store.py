@@ -41,8 +41,8 @@ log = logging.getLogger("pairvol.array")
 
 _APPLICATION_ID = 0x70766F6C
 """The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
-_OLDEST_SCHEMA = 2
-"""The oldest schema version that can be opened. Version 1 was never released."""
+_OLDEST_SCHEMA = 3
+"""The oldest schema version that can be opened. Versions 1 and 2 were never released."""
 _MIGRATIONS: tuple[str, ...] = ()
 """SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need none.
 

@@ -20,8 +20,9 @@ def test_record_round_trips() -> None:
     assert GatewayRecord.decode(record.encode().encode()) == record
 
 
-def test_damaged_record_is_distinguished_from_one_of_a_later_version() -> None:
+def test_damaged_record_is_distinguished_from_one_of_another_version() -> None:
     with pytest.raises(ValueError, match="it is damaged"):
-        GatewayRecord.decode('{"format": 1}')
-    with pytest.raises(ValueError, match="later version"):
-        GatewayRecord.decode(replace(GatewayRecord(), format=2).encode())
+        GatewayRecord.decode('{"format": 2}')
+    for text in ('{"format": 1, "table": ""}', replace(GatewayRecord(), format=3).encode()):
+        with pytest.raises(ValueError, match="another version"):
+            GatewayRecord.decode(text)

@@ -268,15 +268,15 @@ async def test_schema_upgrade_is_atomic_and_one_way(path: Path, monkeypatch: pyt
                 assert store.load_pair("quorum0") == RECORDS[1]
                 await store.save_peer_identity("30096", "beef")
                 assert store._fetch_one("SELECT hue FROM peer") == ("red",)
-    with pytest.raises(UserError, match=r"by a later version of pairvol \(schema 3, not 2\).* empty state directory"):
+    with pytest.raises(UserError, match=r"by a later version of pairvol \(schema 4, not 3\).* empty state directory"):
         MetadataStore(path, "30095")
 
 
 def test_state_of_an_earlier_format_is_rejected_and_left_unchanged(path: Path) -> None:
     with MetadataStore(path, "30095") as store:
-        store._database.execute("PRAGMA user_version = 1")
+        store._database.execute("PRAGMA user_version = 2")
     content = path.read_bytes()
-    with pytest.raises(UserError, match=r"an earlier version of pairvol \(schema 1, not 2\).* Run that version, or"):
+    with pytest.raises(UserError, match=r"an earlier version of pairvol \(schema 2, not 3\).* Run that version, or"):
         MetadataStore(path, "30095")
     assert path.read_bytes() == content
 
