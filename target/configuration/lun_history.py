@@ -5,25 +5,26 @@ removed volume are not given to another until ``MAX_REMOVED_VOLUMES`` more have 
 """
 
 from collections.abc import Collection, Iterable
-from dataclasses import replace
 from itertools import chain, count
-from typing import Any
+from typing import Any, NamedTuple
 
-from storage_model.formats import Stored, required
 from target.configuration.volumes import VolumeConfig
 
 MAX_REMOVED_VOLUMES = 128
 """The number of removed volumes that are remembered. It leaves room below LUN 256, the limit of many initiators."""
 
 
-class LunRecord(Stored, frozen=True):
-    """The numbers of one volume. ``file`` is its configured file, which identifies a renamed volume."""
+class LunRecord(NamedTuple):
+    """The numbers of one volume. ``file`` is its configured file, which identifies a renamed volume.
+
+    The JSON form, a list, must stay readable. It is read before the metadata, which has the state directory's version.
+    """
 
     name: str
     lun: int
     ldev: int
     file: str | None
-    is_removed: bool = required(False)
+    is_removed: bool = False
 
 
 LunHistory = tuple[LunRecord, ...]
@@ -66,5 +67,5 @@ def update_history(history: LunHistory, volumes: Iterable[VolumeConfig]) -> LunH
     """Return the history after a configuration with ``volumes`` has taken effect."""
     current = [LunRecord(volume.name, volume.lun, volume.ldev, volume.file) for volume in volumes]
     luns = {record.lun for record in current}
-    removed = [replace(record, is_removed=True) for record in history if record.lun not in luns]
+    removed = [record._replace(is_removed=True) for record in history if record.lun not in luns]
     return (*removed[-MAX_REMOVED_VOLUMES:], *current)

@@ -1,9 +1,11 @@
 """Stable LUN and LDEV numbers for volumes that do not configure them."""
 
+from pathlib import Path
 from typing import Any
 
 from target.configuration.config import parse_document
-from target.configuration.lun_history import MAX_REMOVED_VOLUMES, LunHistory, assign_numbers, update_history
+from target.configuration.lun_history import MAX_REMOVED_VOLUMES, LunHistory, LunRecord, assign_numbers, update_history
+from target.state.drop_in_store import DropInStore
 
 
 class Site:
@@ -38,3 +40,8 @@ def test_freed_lun_is_reused_only_after_many_removals() -> None:
     site = Site()
     luns = [site.load(f"v{number}")[f"v{number}"] for number in range(MAX_REMOVED_VOLUMES + 3)]
     assert luns == [*range(MAX_REMOVED_VOLUMES + 2), 0] and len(site.history) == MAX_REMOVED_VOLUMES + 1
+
+
+def test_history_of_an_earlier_version_is_not_reported_as_damaged(tmp_path: Path) -> None:
+    (tmp_path / "luns.json").write_text('[["db", 3, 4, null, true]]')
+    assert DropInStore(tmp_path).read_lun_history() == (LunRecord("db", 3, 4, None, is_removed=True),)
