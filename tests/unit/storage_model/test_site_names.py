@@ -22,14 +22,14 @@ PACKAGES_WITH_NAMES = (
     "target/replication",
 )
 EXEMPT_FILES = {
-    "initiator_shim/pairctl/arguments.py": "help texts",
+    "initiator_shim/pairctl/commands/pairs.py": "help texts",
+    "initiator_shim/pairctl/commands/takeover.py": "help texts, and a prompt before the connection to an array",
     "initiator_shim/pairctl/commands/volumes.py": "help texts",
     "storage_model/pair/timeouts.py": "the rules between the timeouts",
     "target/replication/control/messages.py": "protocol errors, which the link logs with the name",
     "target/replication/link/rpc.py": "replies, which the caller reads as being about its peer",
 }
 EXEMPT_MESSAGES = (
-    "Forced takeover of",  # the prompt precedes the connection to an array
     "the peer cannot connect to",  # the other site from the address, which may be either
     "the join request is not for the peer of",
     "the peer may lack acknowledged writes",  # the pure rules have no names
