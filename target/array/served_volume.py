@@ -12,7 +12,7 @@ A volume comes into service in steps, so that a start or a reload can check all 
 1. :func:`open_store` opens the backing store, and checks it against the metadata. ``--check`` ends here.
 2. :meth:`ServedVolume.create` builds the filter and the LU.
 3. :meth:`ServedVolume.attach_pair` routes the LU's I/O through a replica.
-4. :meth:`ServedVolume.prepare_for_hosts` restores the remaining state of the LU.
+4. :meth:`ServedVolume.prepare_for_hosts` restores an unfinished SANITIZE, and connects a Ceph gateway.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class VolumeContext:
     copy_throttle: Throttle
     """The limit for the pairs that have no copy rate of their own."""
     tasks: BackgroundTasks
-    """The work on stores that may be dead, for which not even a shutdown waits."""
+    """Background tasks that may hang on a failed disk. A shutdown does not wait for them."""
     free_space: Callable[[int], None]
     """Frees space on the full file system with this device ID. Blocks, in the thread of the failed write."""
     on_pair_changed: Callable[[Replica], None]
@@ -213,7 +213,10 @@ class ServedVolume:
         self._emulate_write_cache()
 
     def apply_hold(self) -> None:
-        """Keep the LU of a pair without a record offline until the first contact with the peer, or release it."""
+        """If this array has no saved state for the pair, keep the LU offline until the peer first answers.
+
+        Call this again when that has happened, to bring the LU online.
+        """
         if self.pair is not None:
             self.unit.set_offline(self.pair.find_hold(was_served=self.predates_peer))
 
@@ -251,7 +254,7 @@ class ServedVolume:
 
     @property
     def has_inherited_writes(self) -> bool:
-        """True if :meth:`flush_inherited_writes` has work to do."""
+        """True if the page cache may have unflushed or lost writes from before the file was opened."""
         return isinstance(self.store, FileVolume) and (self.store.needs_first_flush or self.store.has_lost_writes)
 
     async def try_drain(self) -> bool:
@@ -317,7 +320,7 @@ class ServedVolume:
         if has_crashed:
             return
         has_snapshots = bool(context.snapshots.list_records(volume=self.name))
-        # A failed start or reload leaves a replica without its pair. After a deletion, the record is unused.
+        # A start or reload that fails can close a replica before it has attached the pair.
         is_replica = self._was_replica if self.control is None else self.control.replica.role is not PairRole.SMPL
         if not backend.is_persistent:
             await context.snapshots.forget(self.name)

@@ -1,4 +1,9 @@
-"""The volumes of an array, and the logical units that hosts see for them. [IO]"""
+"""The volumes of an array, and the logical units that hosts see for them. [IO]
+
+``ServedVolume`` manages one volume. This module has the rules that span volumes: a consistency group is served or
+offline as a whole, WWIDs are unique, and a start or a reload adds all of its volumes or none. It also keeps the table
+of LUNs, which has the exported snapshots and a placeholder for each offline volume too.
+"""
 
 from __future__ import annotations
 
@@ -131,12 +136,12 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     async def start(self, peer: Peer | None) -> None:
         """Open all volumes that can be served, and start their pairs. Raises UserError, VolumeError or OSError."""
-        async with self._opening(self.config, self.config.volumes) as (offline, backends):
+        async with self._opening_stores(self.config, self.config.volumes) as (offline, backends):
             if offline.volumes and not (backends or offline.pairs):  # nothing to serve, and no pair to report
                 raise next(iter(offline.volumes.values())).error
             self.config = config = offline.remove_from(self.config)
-            self._check_together(config, backends, {})
-            await self._create(config, backends)
+            self._check_wwids_and_sizes(config, backends, {})
+            await self._create_volumes(config, backends)
         for pair in config.pairs:
             if self[pair.volume].unit.reservation.persistent.registrations:
                 log.warning(
@@ -155,9 +160,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     async def check(self) -> None:
         """Open and close the stores, and raise UserError unless :meth:`start` would serve all volumes and pairs."""
-        async with self._opening(self.config, self.config.volumes) as (offline, backends):
+        async with self._opening_stores(self.config, self.config.volumes) as (offline, backends):
             check_none_added(OfflineSet(), offline)
-            self._check_together(self.config, backends, {})
+            self._check_wwids_and_sizes(self.config, backends, {})
 
     async def probe_offline(self, config: ArrayConfig) -> OfflineSet:
         """Try the offline volumes again for a reload, and return the part of ``config`` that stays offline.
@@ -165,7 +170,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         Raises UserError if ``config`` contradicts a pair that is online.
         """
         names = self.offline.volume_names
-        async with self._opening(config, [volume for volume in config.volumes if volume.name in names]) as (offline, _):
+        async with self._opening_stores(config, [volume for volume in config.volumes if volume.name in names]) as (
+            offline,
+            _,
+        ):
             check_none_added(self.offline, offline)
         return offline
 
@@ -183,12 +191,12 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             async with context.storage.closed_volumes.opening(_list_files(config, added)):
                 for volume in added:
                     backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
-            sizes = self._check_together(config, backends, retained_sizes)
+            sizes = self._check_wwids_and_sizes(config, backends, retained_sizes)
             attached = {volume.pair.config.name for volume in self.values() if volume.pair is not None}
             for pair in config.pairs:
                 if pair.name not in attached and pair.name not in stored:
                     await context.storage.create_bitmap(pair.name, sizes[pair.volume])
-            await self._create(config, backends)
+            await self._create_volumes(config, backends)
             yield
         except Exception:  # after a cancellation, the array's shutdown closes the volumes
             for volume in added:
@@ -199,7 +207,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             await self._close_unused(backends)
 
     @asynccontextmanager
-    async def _opening(
+    async def _opening_stores(
         self, config: ArrayConfig, volumes: Sequence[VolumeConfig]
     ) -> AsyncIterator[tuple[OfflineSet, dict[VolumeConfig, Backend]]]:
         """Yield the offline part of ``config``, and the stores of those ``volumes`` that can be served.
@@ -233,7 +241,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         for backend in backends.values():
             await close_unused_store(self._context.storage, backend)
 
-    def _check_together(
+    def _check_wwids_and_sizes(
         self, config: ArrayConfig, backends: Mapping[VolumeConfig, Backend], retained_sizes: Mapping[str, int]
     ) -> dict[str, int]:
         """Raise UserError if two files would show the same WWID, or a group is too large. Return all sizes by name."""
@@ -246,8 +254,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         check_sizes(config, sizes)
         return sizes
 
-    async def _create(self, config: ArrayConfig, backends: dict[VolumeConfig, Backend]) -> None:
-        """Move each of ``backends`` into a new volume, and allow writes to it."""
+    async def _create_volumes(self, config: ArrayConfig, backends: dict[VolumeConfig, Backend]) -> None:
+        """Build a volume on each store, and remove the store from ``backends``. Then clear the recorded mtimes."""
         storage = self._context.storage
         stored, volume_ids = storage.metadata.load_known_pairs(), {}
         for volume, backend in list(backends.items()):
