@@ -103,12 +103,15 @@ class _AnyHello(Payload, frozen=True):
 
 
 def negotiate_version(local: tuple[int, ...], peer: tuple[int, ...]) -> int:
-    """Return the highest protocol version that both arrays support. Raises RemoteProtocolError if there is none."""
+    """Return the highest protocol version that both arrays support. Raises RemoteProtocolError if there is none.
+
+    Both arrays log the message, so it says neither "this array" nor "the peer".
+    """
     common = set(local) & set(peer)
     if not common:
         raise RemoteProtocolError(
-            f"no common version of the link protocol: the peer supports {list(peer[:8])}, this array {list(local)};"
-            " install the same release of pairvol at both sites",
+            f"no common version of the link protocol: the refused array supports {list(peer[:8])}, the refusing one"
+            f" {list(local)}; install the same release of pairvol at both sites",
             0,
         )
     return max(common)

@@ -204,7 +204,7 @@ async def set_listen(context: Context, arguments: Arguments) -> JsonObject:
         address = Address(previous.host, address.port)
     if require_link(context)[0].link.is_dialer and address.port != previous.port:
         await _check_port_is_free(address)
-    await _change_address(context, "listen", address)
+    await change_link(context, listen=str(address))
     return {"previous": str(previous)}
 
 
@@ -223,18 +223,8 @@ async def set_peer(context: Context, arguments: Arguments) -> JsonObject:
     address = split_address(arguments.take("address", str, required=True))
     previous = Address(*peer.link.reached_address) if peer.link.is_dialer and peer.link.is_up else config.peer
     is_kept = arguments.take("keep_previous", bool, False) and previous != address
-    await _change_address(context, "peer", address, second_peer=str(previous) if is_kept else None)
+    await change_link(context, peer=str(address), second_peer=str(previous) if is_kept else None)
     return {"previous": str(previous)}
-
-
-async def _change_address(context: Context, key: str, address: Address, **other_keys: str | None) -> None:
-    before = context.drop_ins.read("link")
-    await change_link(context, **{key: str(address)}, **other_keys)
-    if getattr(require_link(context)[1], key) != address:
-        await context.apply({"link": before})
-        raise UserError(
-            f"the array runs with --copy-{key}, which overrides the address", fix="restart it without that option"
-        )
 
 
 async def reconnect(context: Context, arguments: Arguments) -> JsonObject:

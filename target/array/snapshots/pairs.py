@@ -120,8 +120,9 @@ class RestoredPairs:
                     continue
             except (PairRefused, VolumeError) as error:
                 if not (isinstance(error, PairRefused) and error.refusal in _TRANSIENT_REFUSALS):
-                    name = due[0].replica.identity.name
-                    log.warning("pair %s: resync after the restore refused: %s; see pairctl health", name, error)
+                    name, sites = due[0].replica.identity.name, due[0].replica.sites
+                    reason = error.describe(sites) if isinstance(error, PairRefused) else error
+                    log.warning("pair %s: resync after the restore refused: %s; see pairctl health", name, reason)
                     return
             await sleep(_RETRY_SECONDS)
 

@@ -37,7 +37,7 @@ class Pair:
         self.forwarding = CommandForwarder(replica, self.p_vol, self.s_vol, unit)
         self.lu_sync = LuSync(replica, unit, self.tasks, wait_for)
         self.resync = Resync(replica, self.p_vol, self.tasks, lambda value: self.on_copy_done(value))
-        self.reserve_holder = ReserveHolder(replica.identity.name, reservations, self.tasks, wait_for)
+        self.reserve_holder = ReserveHolder(replica, reservations, self.tasks, wait_for)
         self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
         self.last_s_vol_epoch = -1
         """The latest epoch since the array's start that made or kept this replica the S-VOL."""

@@ -120,7 +120,7 @@ class QuorumOwner:
             log.warning(
                 "pair %s: split after the owner's RELEASE failed: %s; the pair is not armed for the next RESERVE",
                 self._replica.identity.name,
-                error,
+                error.describe(self._replica.sites),
             )
 
     async def _request(self, request: PairRequest) -> int:

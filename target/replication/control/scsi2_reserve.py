@@ -22,6 +22,7 @@ from storage_model.reservations.replicated import ReservationUpdate
 from storage_model.reservations.request import PrOutRequest, Scsi2Action
 from storage_model.volume import VolumeError
 from target.replication.control.reservations import PairReservations
+from target.replication.replica.replica import Replica
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
@@ -33,9 +34,9 @@ class ReserveHolder:
     """Releases one pair's replicated SCSI-2 reservation on behalf of its holder."""
 
     def __init__(
-        self, name: str, reservations: PairReservations, tasks: BackgroundTasks, wait_for: WaitWithTimeout[Any]
+        self, replica: Replica, reservations: PairReservations, tasks: BackgroundTasks, wait_for: WaitWithTimeout[Any]
     ) -> None:
-        self._name = name
+        self._name, self._sites = replica.identity.name, replica.sites
         self._reservations = reservations
         self._tasks = tasks
         self._wait_for = wait_for
@@ -106,6 +107,6 @@ class ReserveHolder:
             log.info(
                 "pair %s: cannot release the SCSI-2 reservation: %s; the reservation state remains: %s",
                 self._name,
-                error,
+                error.describe(self._sites) if isinstance(error, PairRefused) else error,
                 update.state,
             )
