@@ -324,7 +324,7 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._close_reason = describe_network_error(error, self._owner.sites)
         elif self._owner.tls is not None and not self._has_received:
             # TLS 1.3 verifies the client certificate last, and some Python versions do not send the resulting alert.
-            self._close_reason = f"TLS: {peer} closed the connection; check its log for a certificate error"
+            self._close_reason = _describe_tls_close(self._owner.sites)
         if self._owner.is_dialer and self._owner.tls is None and not self._has_received:
             hint = f"no data received: check that remote_copy.peer is {peer}'s remote_copy.listen"
             self._close_reason = f"{self.close_reason}; {hint}"
@@ -618,4 +618,10 @@ def _describe_tls_error(error: Exception, sites: SiteNames) -> str:
         return f"TLS: {sites.peer}'s certificate was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason:
         return f"TLS: {error.reason.replace('_', ' ').lower()}"
-    return f"TLS: {error or type(error).__name__}"
+    if isinstance(error, ConnectionError):  # asyncio's has no text
+        return _describe_tls_close(sites)
+    return f"TLS: {str(error) or type(error).__name__}"
+
+
+def _describe_tls_close(sites: SiteNames) -> str:
+    return f"TLS: {sites.peer} closed the connection; check its log for a certificate error"

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import re
 import ssl
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -131,6 +132,7 @@ async def test_wrong_credentials_are_refused_with_the_reason_in_both_logs(
         await wait_until(lambda: is_logged(ENDS[1], reason_at_a), what="the reason in the dialer's log")
         await wait_until(lambda: is_logged(ENDS[0], reason_at_b), what="the reason in the listener's log")
         assert not a.transport.is_up and not b.transport.is_up and a.losses == b.losses == 0
+    assert not re.search(r"TLS: \W*$", caplog.text, re.MULTILINE), "a reason is empty"
 
 
 async def test_old_versions_of_tls_are_refused(authority: Authority) -> None:
