@@ -110,6 +110,16 @@ class TwoSites(Generic[SiteT]):
         self.b = array_type("b", directory, pairs, f"127.0.0.1:{port_b}", "127.0.0.1:1", witnesses[1])  # never dials
         self.a.root = self.b.root = root
 
+    async def __aenter__(self) -> Self:
+        try:
+            return await self.start()
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
     async def start(self) -> Self:
         """Start both arrays and wait for the link. Call :meth:`stop` even if this raises."""
         if self._cable_port is not None:

@@ -1,5 +1,7 @@
-"""Reloads of a single array: by SIGHUP after a rewrite of its configuration file, or in the test's process."""
+"""A single array in a child process or in the test's process, and reloads of its configuration."""
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +15,17 @@ ARRAY = '[array]\nportals = ["127.0.0.1:0"]\n'
 VOLUME = '[[volumes]]\nname = "v{0}"\nlun = {0}\nfile = "v{0}.img"\nsize = "{1}MiB"\n'
 
 
+@asynccontextmanager
+async def started_array(config: ArrayConfig) -> AsyncIterator[Array]:
+    """Run an array in this process for the duration of a ``with`` block."""
+    array = Array.open(config)
+    await array.start()
+    try:
+        yield array
+    finally:
+        await array.stop()
+
+
 async def reload_array(array: Array, config: ArrayConfig) -> None:
     """Reload an array of this process as if its configuration file now held ``config``. Raises UserError."""
     await Reloader(array, lambda drop_ins: config).apply({})
@@ -23,7 +36,6 @@ class Served:
     array: ArrayProcess
     config: Path
     session: IscsiSession
-    _reloads: int = 0
 
     async def reload(self, *sections: str) -> str:
         """Rewrite the configuration file, send SIGHUP, and return the log line with the result."""

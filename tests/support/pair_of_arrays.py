@@ -155,8 +155,5 @@ class PairOfArrays(TwoSites[ArrayUnderTest]):
 @asynccontextmanager
 async def pair_of_arrays(directory: Path, *pairs: PairSpec, root: Path = ROOT) -> AsyncIterator[PairOfArrays]:
     """Run two arrays from the source checkout ``root`` for the duration of a ``with`` block."""
-    arrays = PairOfArrays(directory, pairs, root)
-    try:
-        yield await arrays.start()
-    finally:
-        await arrays.stop()
+    async with PairOfArrays(directory, pairs, root) as arrays:
+        yield arrays

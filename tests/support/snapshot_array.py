@@ -7,6 +7,7 @@ from pathlib import Path
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
+from tests.support.array_reload import started_array
 
 SIZE_BYTES = 16 * REGION_BYTES
 OLD, NEW = b"old!" * 1024, b"new!" * 1024
@@ -25,12 +26,8 @@ def make_config(directory: Path, sections: str = FILE, *, state: str | None = "s
 
 @asynccontextmanager
 async def running(directory: Path, sections: str = FILE, *, state: str | None = "state") -> AsyncIterator[Array]:
-    array = Array.open(make_config(directory, sections, state=state))
-    await array.start()
-    try:
+    async with started_array(make_config(directory, sections, state=state)) as array:
         yield array
-    finally:
-        await array.stop()
 
 
 async def snapshot_and_overwrite(array: Array) -> int:

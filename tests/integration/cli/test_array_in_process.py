@@ -26,7 +26,7 @@ from target.scsi.unit.task import ScsiTask
 from target.state.metadata_store import MetadataStore
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
-from tests.support.array_reload import reload_array
+from tests.support.array_reload import reload_array, started_array
 
 ARRAY = """
 [array]
@@ -56,9 +56,8 @@ def config(directory: Path, *sections: str) -> ArrayConfig:
 async def test_without_a_state_directory_files_are_beside_the_configuration(tmp_path: Path) -> None:
     """The working directory may differ at the next start, and the array would then serve new, empty volumes."""
     text = '[array]\nportals = ["127.0.0.1:0"]\n' + VOLUME.format(0)
-    array = Array.open(parse_config(text, str(tmp_path / "array.toml")))
-    await array.start()
-    await array.stop()
+    async with started_array(parse_config(text, str(tmp_path / "array.toml"))):
+        pass
     assert (tmp_path / "v0.img").exists()
 
 
@@ -66,31 +65,23 @@ async def test_unnamed_arrays_derive_their_iqn_from_the_portals_of_any_group(tmp
     names = set()
     for _ in range(2):
         text = f'[array]\nportals = []\n[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:{free_port()}"]\n'
-        array = Array.open(parse_config(text + VOLUME.format(0), str(tmp_path / "array.toml")))
-        await array.start()
-        names.add(array.config.iqn)
-        await array.stop()
+        async with started_array(parse_config(text + VOLUME.format(0), str(tmp_path / "array.toml"))) as array:
+            names.add(array.config.iqn)
     assert len(names) == 2
 
 
 async def test_encrypted_volume_is_rejected_without_the_encrypted_option(tmp_path: Path) -> None:
     """Hosts would read ciphertext, treat the disk as blank and overwrite it."""
     encrypted = config(tmp_path, VOLUME.format(0), "encrypted = true\n")
-    array = Array.open(encrypted)
-    await array.start()
-    await array.stop()
+    async with started_array(encrypted):
+        pass
     with pytest.raises(UserError, match=r"v0\.img: its key .*v0\.img\.key exists, .* the option encrypted"):
         await Array.open(config(tmp_path, VOLUME.format(0))).start()
-    array = Array.open(config(tmp_path, VOLUME.format(1)))
-    await array.start()
-    try:
+    async with started_array(config(tmp_path, VOLUME.format(1))) as array:
         with pytest.raises(UserError, match=r"v0\.img\.key exists"):
             await reload_array(array, config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
-    finally:
-        await array.stop()
-    array = Array.open(encrypted)
-    await array.start()
-    await array.stop()
+    async with started_array(encrypted):
+        pass
 
 
 async def test_lost_writes_are_remembered_when_a_reload_removes_and_adds_a_volume(
@@ -98,9 +89,7 @@ async def test_lost_writes_are_remembered_when_a_reload_removes_and_adds_a_volum
 ) -> None:
     monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     both = config(tmp_path, VOLUME.format(0), VOLUME.format(1))
-    array = Array.open(both)
-    await array.start()
-    try:
+    async with started_array(both) as array:
         await array.volumes["v1"].store.write(4096, bytes(4096))
         with monkeypatch.context() as patch:
             patch.setattr(os, "fdatasync", _raise_eio)
@@ -112,19 +101,15 @@ async def test_lost_writes_are_remembered_when_a_reload_removes_and_adds_a_volum
             await array.volumes["v1"].store.flush()
         await array.volumes["v1"].store.write(4096, bytes(4096))
         await array.volumes["v1"].store.flush()
-    finally:
-        await array.stop()
 
 
 async def after_a_crash_in_pair(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Array:
     """Return an array, not yet started, whose P-VOL is in PAIR and has dirty pages in the page cache."""
     monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     pair = config(directory, VOLUME.format(0), PAIR)
-    array = Array.open(pair)
-    await array.start()
-    epoch = PairEpoch(1, "30095", PairState.PAIR)
-    await array.metadata.save_pairs({"p": PairRecord(epoch, PairState.PAIR, was_in_sync=True)})
-    await array.stop()
+    async with started_array(pair) as array:
+        epoch = PairEpoch(1, "30095", PairState.PAIR)
+        await array.metadata.save_pairs({"p": PairRecord(epoch, PairState.PAIR, was_in_sync=True)})
     monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: False)
     return Array.open(pair)
 
@@ -202,29 +187,27 @@ async def test_stop_during_volume_removal_closes_every_file(
         return opened[-1]
 
     monkeypatch.setattr(FileVolume, "open", remember)
-    array = Array.open(config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
-    await array.start()
-    await sanitize(array, 0)
-    operation = array.units[0].operation
-    assert operation is not None
-    reached = asyncio.Event()
+    async with started_array(config(tmp_path, VOLUME.format(0), VOLUME.format(1))) as array:
+        await sanitize(array, 0)
+        operation = array.units[0].operation
+        assert operation is not None
+        reached = asyncio.Event()
 
-    async def hang(_: object) -> None:
-        reached.set()
-        await asyncio.get_running_loop().create_future()
+        async def hang(_: object) -> None:
+            reached.set()
+            await asyncio.get_running_loop().create_future()
 
-    with monkeypatch.context() as patch:
-        if stopped_in == "abort_all":
-            patch.setattr(served_volume, "DRAIN_TIMEOUT_SECONDS", 0.0)
-            patch.setattr(array.server, "drain", hang)
-        patch.setattr(array.storage.sanitize if stopped_in == "detach" else array.server, stopped_in, hang)
-        reloading = asyncio.create_task(reload_array(array, config(tmp_path, VOLUME.format(1), VOLUME.format(2))))
-        waiting = asyncio.create_task(reached.wait())
-        await asyncio.wait({reloading, waiting}, timeout=10, return_when=asyncio.FIRST_COMPLETED)
-        waiting.cancel()
-        reloading.cancel()
-        ends = await asyncio.gather(reloading, return_exceptions=True)
-    await array.stop()
+        with monkeypatch.context() as patch:
+            if stopped_in == "abort_all":
+                patch.setattr(served_volume, "DRAIN_TIMEOUT_SECONDS", 0.0)
+                patch.setattr(array.server, "drain", hang)
+            patch.setattr(array.storage.sanitize if stopped_in == "detach" else array.server, stopped_in, hang)
+            reloading = asyncio.create_task(reload_array(array, config(tmp_path, VOLUME.format(1), VOLUME.format(2))))
+            waiting = asyncio.create_task(reached.wait())
+            await asyncio.wait({reloading, waiting}, timeout=10, return_when=asyncio.FIRST_COMPLETED)
+            waiting.cancel()
+            reloading.cancel()
+            ends = await asyncio.gather(reloading, return_exceptions=True)
     assert reached.is_set() and isinstance(ends[0], asyncio.CancelledError), ends
     assert not operation.is_running
     assert len(opened) == 3
@@ -234,9 +217,7 @@ async def test_stop_during_volume_removal_closes_every_file(
 
 
 async def test_replica_is_busy_during_a_running_or_failed_sanitize(tmp_path: Path) -> None:
-    array = Array.open(config(tmp_path, VOLUME.format(0), PAIR))
-    await array.start()
-    try:
+    async with started_array(config(tmp_path, VOLUME.format(0), PAIR)) as array:
         (replica,) = [each.replica for each in array.volumes.list_controls(array.volumes)]
         assert not replica.hooks.is_busy()
         await sanitize(array, 0)
@@ -248,8 +229,6 @@ async def test_replica_is_busy_during_a_running_or_failed_sanitize(tmp_path: Pat
         assert replica.hooks.is_busy(), "a failed sanitize is still incomplete"
         array.units[0].operation = None
         assert not replica.hooks.is_busy()
-    finally:
-        await array.stop()
 
 
 async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> None:
@@ -258,15 +237,11 @@ async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> N
     data = bytes(8) + bytes(7) + b"\x0a" + bytes(4) + b"\x01\0\0\0"
 
     async def registrations(volume: str, *, make: bool = False) -> int:
-        array = Array.open(config(tmp_path, volume))
-        await array.start()
-        try:
+        async with started_array(config(tmp_path, volume)) as array:
             if make:
                 outcome = await array.server.execute(ScsiTask(NEXUS, 0, 1, register, data))
                 assert outcome.status is ScsiStatus.GOOD
             return len(array.units[0].reservation.persistent.registrations)
-        finally:
-            await array.stop()
 
     assert await registrations(VOLUME.format(0), make=True) == 1
     assert await registrations(VOLUME.format(0).replace("v0.img", "other.img")) == 0
@@ -292,7 +267,6 @@ async def test_power_loss_is_remembered_after_a_failed_start(
             await Array.open(stretched).start()
     monkeypatch.setattr("target.replication.failover.monitor.fence_unless_clean", fence := AsyncMock())
     for _ in range(2):
-        array = Array.open(stretched)
-        await array.start()
-        await array.stop()
+        async with started_array(stretched):
+            pass
         assert fence.await_count == 1

@@ -47,8 +47,7 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
         arrays = PairOfArrays(tmp_path, [PairSpec("db", stretched=True, group="shop")], witnesses=witness.urls)
         name_sites(arrays)
         berlin, paris = arrays.a, arrays.b
-        try:
-            await arrays.start()
+        async with arrays:
             await arrays.create()
             await until_health(paris.port, 0, "^HEALTHY")
             _, output, _ = await pairctl(paris.port, "status")
@@ -67,17 +66,13 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
 
             status, output, _ = await pairctl(paris.port, "health", "--json")
             assert status == 1 and "only_replica" in [each["kind"] for each in json.loads(output)["findings"]]
-        finally:
-            await arrays.stop()
     assert "stopping the only current replica of db" in paris.log
     assert "link to berlin is up" in paris.log and "link to berlin is down" in paris.log
     assert not re.search("array 3009[56]|the peer", paris.log)
 
 
 async def test_names_that_a_reload_sets_appear_in_the_messages_of_the_running_link_and_pairs(tmp_path: Path) -> None:
-    arrays = PairOfArrays(tmp_path, [PairSpec("db")])
-    try:
-        await arrays.start()
+    async with PairOfArrays(tmp_path, [PairSpec("db")]) as arrays:
         await arrays.create()
         name_sites(arrays)
         await manage(arrays.a.state, "reload")
@@ -85,8 +80,6 @@ async def test_names_that_a_reload_sets_appear_in_the_messages_of_the_running_li
         await arrays.b.kill()
         await until_health(arrays.a.port, 1, "paris +no answer since")
         assert "paris is unreachable" in (await pairctl(arrays.a.port, "delete", "db"))[2]
-    finally:
-        await arrays.stop()
     log = arrays.a.log[named_from:]
     assert "link to paris is down" in log and "refused: paris is unreachable" in log
     assert not re.search("array 3009[56]|the peer", log)
@@ -98,8 +91,7 @@ async def test_either_site_reports_an_offline_volume_and_an_expiring_certificate
     for array, serial, days in ((arrays.a, "30095", 365), (arrays.b, "30096", 10)):
         files = authority.issue(array.site, serial, ends=days).toml()
         array.config.write_text(array.config.read_text().replace("[remote_copy]\n", f"[remote_copy]\n{files}"))
-    try:
-        await arrays.start()
+    async with arrays:
         await arrays.create()
         await arrays.b.stop()
         (arrays.b.state / "db.vol").unlink()
@@ -107,8 +99,6 @@ async def test_either_site_reports_an_offline_volume_and_an_expiring_certificate
         expected = "offline at paris since .*db.vol", "volume replace db --site paris", "of paris expires in 10 days"
         await until_health(arrays.a.port, 1, *expected, "berlin has the only current replica")
         await until_health(arrays.b.port, 2, *expected)
-    finally:
-        await arrays.stop()
 
 
 async def test_full_and_frozen_file_system_is_reported(

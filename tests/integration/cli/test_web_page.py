@@ -70,8 +70,7 @@ async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path
         berlin, paris, address = sites.a, sites.b, f"127.0.0.1:{free_port()}"
         name_sites(sites)
         paris.arguments += ["--http", address]
-        try:
-            await sites.start()
+        async with sites:
             for array, lun in ((berlin, 0), (berlin, 1), (paris, 2)):
                 await create_pair(array, lun)
             hosts = [await array.connect(f"iqn.1993-08.org.debian:node{n}") for n, array in ((1, berlin), (2, paris))]
@@ -101,8 +100,6 @@ async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path
             await check_page(browser, "no-connection", "bad", "NO CONNECTION to paris", "out of date")
             for host in hosts:
                 host.close()
-        finally:
-            await sites.stop()
 
 
 @pytest.mark.slow
@@ -113,16 +110,13 @@ async def test_page_shows_a_copy_among_fifty_volumes(tmp_path: Path, browser: Br
     sites.a.arguments += ["--http", address]
     sites.a.state.mkdir(mode=0o700)
     (sites.a.state / "db.vol").write_bytes(b"x" * (128 << 20))
-    try:
-        await sites.start()
+    async with sites:
         extra = (PairSpec(f"vm-{lun}", is_paired=False).sections("a", lun) for lun in range(1, 50))
         sites.a.config.write_text(sites.a.config.read_text() + "".join(extra))
         await manage(sites.a.state, "reload")
         await create_pair(sites.a, 0, PairOption.NONE)
         await browser.call("Page.navigate", url=f"http://{address}/")
         await check_page(browser, "copy", "warning", "AT RISK", "copying", "active/passive", "vm-49")
-    finally:
-        await sites.stop()
 
 
 @pytest.mark.slow

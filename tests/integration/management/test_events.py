@@ -54,8 +54,7 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
     for array, name in ((berlin, "berlin"), (paris, "paris")):
         array.config.write_text(array.config.read_text().replace("[array]", f'[array]\nsite = "{name}"'))
     paris.arguments += ("--log-level", "error")
-    try:
-        await sites.start()
+    async with sites:
         await run_commands(berlin, paris)
         lines = await list_events(berlin)
         for pattern in (
@@ -79,8 +78,6 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
         await berlin.kill()
         await berlin.start()
         status, output, _ = await local_pairctl(berlin.state, "events", "--since", "1h")
-    finally:
-        await sites.stop()
     shown = output.splitlines()
     assert status == 0 and shown[:-1] == sorted(shown[:-1], key=lambda line: line[:19])
     assert has_line(shown, r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d  paris   info     reload by .*: completed")

@@ -31,13 +31,9 @@ Sites = TwoSites[SiteArray]
 
 @pytest.fixture
 async def sites(tmp_path: Path) -> AsyncIterator[Sites]:
-    sites = TwoSites(SiteArray, tmp_path, [PairSpec("db", group="shop"), PairSpec("log", group="shop")])
-    try:
-        await sites.start()
+    async with TwoSites(SiteArray, tmp_path, [PairSpec("db", group="shop"), PairSpec("log", group="shop")]) as sites:
         await wait_until(lambda: has_no_sessions(sites), what="the end of the harness's sessions")
         yield sites
-    finally:
-        await sites.stop()
 
 
 async def has_no_sessions(sites: Sites) -> bool:

@@ -47,15 +47,12 @@ async def running(directory: Path, security: str, witness: str = "") -> AsyncIte
         elif security == "ca":
             lines += authority.issue(array.site, SERIALS[array.site]).toml()
         array.config.write_text(array.config.read_text().replace("[remote_copy]\n", "[remote_copy]\n" + lines))
-    try:
-        await arrays.start()
+    async with arrays:
         await arrays.create()
         if witness:
             await until_protected(0, arrays.a, arrays.b)
         yield arrays
         assert "Traceback" not in arrays.a.log + arrays.b.log and "internal error" not in arrays.a.log + arrays.b.log
-    finally:
-        await arrays.stop()
 
 
 @pytest.fixture

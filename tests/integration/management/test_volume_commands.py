@@ -31,14 +31,9 @@ DATA = b"d" * BLOCK
 
 @pytest.fixture
 async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
-    async with WitnessProcess(tmp_path) as witness:
-        arrays = PairOfArrays(tmp_path, [], witnesses=witness.urls)
-        try:
-            await arrays.start()
-            await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
-            yield arrays
-        finally:
-            await arrays.stop()
+    async with WitnessProcess(tmp_path) as witness, PairOfArrays(tmp_path, [], witnesses=witness.urls) as arrays:
+        await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
+        yield arrays
 
 
 async def add(array: ArrayUnderTest, name: str, size: str = "4M", **options: Any) -> JsonObject:

@@ -40,14 +40,10 @@ async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
     """The stretched pair db of 4 MiB at LUN 0, and the pair big at LUN 1, which has not been created."""
     async with WitnessProcess(tmp_path) as witness:
         specs = [PairSpec(name, stretched=True) for name in ("db", "big")]
-        arrays = PairOfArrays(tmp_path, specs, witnesses=witness.urls)
-        try:
-            await arrays.start()
+        async with PairOfArrays(tmp_path, specs, witnesses=witness.urls) as arrays:
             await arrays.create()
             await until_protected(0, arrays.a, arrays.b)
             yield arrays
-        finally:
-            await arrays.stop()
 
 
 async def grow(array: ArrayUnderTest, name: str, size: str | None) -> JsonObject:

@@ -18,7 +18,7 @@ from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
 from target.scsi.unit.task import ScsiTask
 from target.volumes.file_volume import FileVolume
-from tests.support.array_reload import reload_array
+from tests.support.array_reload import reload_array, started_array
 
 ARRAY = """
 [array]
@@ -57,11 +57,9 @@ async def register(array: Array, key: int = 5) -> int:
 @pytest.fixture
 async def array(tmp_path: Path) -> AsyncIterator[Array]:
     """An array that serves one unpaired volume."""
-    array = Array.open(config(tmp_path, 2))
-    await array.start()
-    array.server.nexus_established(NEXUS)
-    yield array
-    await array.stop()
+    async with started_array(config(tmp_path, 2)) as array:
+        array.server.nexus_established(NEXUS)
+        yield array
 
 
 async def test_command_gets_task_set_full_while_a_reload_adds_the_pair(

@@ -150,9 +150,7 @@ async def test_witness_reveals_a_rebuilt_array_whose_pairs_are_added_by_reloads(
     sections = VOLUME.format(2), PAIR, "stretched = true\n"
     async with WitnessProcess(tmp_path) as witness:
         await witness.until_serving()
-        arrays = PairOfArrays(tmp_path, (DATA,), witnesses=witness.urls)
-        try:
-            await arrays.start()
+        async with PairOfArrays(tmp_path, (DATA,), witnesses=witness.urls) as arrays:
             a = arrays.a
             for array in (a, arrays.b):
                 await reload(array, *sections)
@@ -168,8 +166,6 @@ async def test_witness_reveals_a_rebuilt_array_whose_pairs_are_added_by_reloads(
             assert sense_of(await a.write(7, 0, RECORD)) == NEEDS_OPERATOR
             assert "not reloaded" not in await reload(a, VOLUME.format(4), *sections[1:])
             assert sense_of(await a.write(7, 0, RECORD)) == NEEDS_OPERATOR
-        finally:
-            await arrays.stop()
 
 
 async def create_refusal(array: ArrayUnderTest, options: PairOption) -> Refusal | None:

@@ -21,15 +21,12 @@ FROM_A, FROM_B, AFTER, FENCED = (text.ljust(BLOCK) for text in (b"from a", b"fro
 async def arrays(witness: WitnessProcess, tmp_path: Path) -> AsyncIterator[PairOfArrays]:
     """A failover-ready pair with the P-VOL at array A. Blocks 0 and 1 were written through arrays A and B."""
     arrays = PairOfArrays(tmp_path, (PairSpec("data0", size="1MiB", stretched=True),), witnesses=witness.urls)
-    try:
-        await arrays.start()
+    async with arrays:
         await arrays.create()
         await until_failover_ready(arrays)
         assert (await arrays.a.write(0, 0, FROM_A)).status == ScsiStatus.GOOD
         assert (await arrays.b.write(0, 1, FROM_B)).status == ScsiStatus.GOOD
         yield arrays
-    finally:
-        await arrays.stop()
 
 
 async def until_failover_ready(arrays: PairOfArrays) -> None:

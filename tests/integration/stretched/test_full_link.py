@@ -77,9 +77,7 @@ async def test_both_sites_and_the_resync_share_a_full_link_and_a_split_completes
     async with WitnessProcess(tmp_path) as witness:
         await witness.until_serving()
         spec = PairSpec("data0", size=f"{VOLUME_MIB}MiB", stretched=True)
-        arrays = PairOfArrays(tmp_path, (spec,), witnesses=witness.urls)
-        try:
-            await arrays.start()
+        async with PairOfArrays(tmp_path, (spec,), witnesses=witness.urls) as arrays:
             await start_resync(arrays)
             hosts = Hosts(arrays)
             try:
@@ -97,5 +95,3 @@ async def test_both_sites_and_the_resync_share_a_full_link_and_a_split_completes
                 for task in hosts.tasks:
                     task.cancel()
                 await asyncio.gather(*hosts.tasks, return_exceptions=True)
-        finally:
-            await arrays.stop()

@@ -127,8 +127,7 @@ async def test_hosts_at_the_healthy_site_write_and_fence(
         async def is_failover_ready() -> bool:
             return all([(await each.status(0)).arbiter is Arbiter.WITNESS for each in (arrays.a, arrays.b)])
 
-        try:
-            await arrays.start()
+        async with arrays:
             await arrays.create()
             await wait_until(is_failover_ready, what="the witness as the arbiter")
             write_as_victim = await register_two_hosts(good)
@@ -148,8 +147,6 @@ async def test_hosts_at_the_healthy_site_write_and_fence(
                 (disk / "filler").unlink(missing_ok=True)
                 await wait_until(is_failover_ready, within=60, what="the resync")
                 assert await asyncio.to_thread(arrays.equal)
-        finally:
-            await arrays.stop()
 
 
 async def test_metadata_is_saved_on_a_full_file_system(disk: Path) -> None:

@@ -36,8 +36,7 @@ async def test_all_volumes_continue_at_the_site_of_the_quorum_owner(witness: Wit
         statuses = [await array.status(lun) for array in (arrays.a, arrays.b) for lun in range(len(PAIRS))]
         return all(status.arbiter is Arbiter.WITNESS for status in statuses)
 
-    try:
-        await arrays.start()
+    async with arrays:
         await arrays.a.control(0, PairOut.CREATE, PairOption.GROUP)
         await arrays.create(2)
         await wait_until(is_ready, within=DEADLINE, what="the witness as the arbiter")
@@ -54,5 +53,3 @@ async def test_all_volumes_continue_at_the_site_of_the_quorum_owner(witness: Wit
             await wait_until(can_write, within=DEADLINE, what="writes to all volumes at the owner's site")
             assert (await owner.execute(0, RESERVE_6)).status == GOOD
             owner.close()
-    finally:
-        await arrays.stop()

@@ -42,9 +42,7 @@ async def test_stalled_volume_disk_fails_over_to_the_other_replica(
     state.mkdir()
     (disk / "data0.vol").write_bytes(bytes(4 << 20))
     (state / "data0.vol").symlink_to(disk / "data0.vol")
-    arrays = PairOfArrays(tmp_path, (PairSpec("data0", stretched=True),))
-    try:
-        await arrays.start()
+    async with PairOfArrays(tmp_path, (PairSpec("data0", stretched=True),)) as arrays:
         await arrays.create()
 
         async def has_arbiter() -> bool:
@@ -65,5 +63,3 @@ async def test_stalled_volume_disk_fails_over_to_the_other_replica(
         await arrays.mirroring()
         assert arrays.equal() and good.file("data0")[len(PAGE) :].startswith(b"new")
         assert (await good.status(0)).state is PairState.PAIR
-    finally:
-        await arrays.stop()

@@ -35,13 +35,10 @@ async def stretched(
     async def agreed() -> bool:
         return (await arrays.a.status(0)).arbiter is arbiter
 
-    try:
-        await arrays.start()
+    async with arrays:
         await arrays.create()
         await wait_until(agreed, within=30, what=arbiter.name)
         yield arrays
-    finally:
-        await arrays.stop()
 
 
 async def until_status_contains(array: ArrayUnderTest, text: str) -> None:

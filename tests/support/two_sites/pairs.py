@@ -7,6 +7,7 @@ the link at a chosen frame, stall or fail a disk, time out pair requests, and cr
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import asynccontextmanager
+from typing import Self
 
 from scripts.harness.waiting import wait_until
 from storage_model.pair.record import PairEpoch, PairRefused
@@ -58,6 +59,18 @@ class TwoSites:
     def replicas(self) -> list[Replica]:
         return [member.replica for member in self.members]
 
+    def enable_fast_path(self) -> None:
+        """Let every disk serve the fast path. Call this before :meth:`start`."""
+        for member in self.members:
+            member.disk.volume.enable_fast_path()
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
     async def start(self) -> None:
         for array in self.arrays:
             await array.start()
@@ -65,6 +78,11 @@ class TwoSites:
 
     async def connect(self) -> None:
         await self.wire.connect()
+        await self.quiet()
+
+    async def disconnect(self) -> None:
+        """Cut the link and let both arrays react."""
+        self.wire.cut()
         await self.quiet()
 
     async def quiet(self) -> None:
@@ -157,11 +175,15 @@ class Pair(TwoSites):
     def p_vol(self) -> Site:
         return self.a if self.a.replica.role is PairRole.P_VOL else self.b
 
+    async def split(self) -> None:
+        """Split the pair at A and wait for PSUS."""
+        await self.a.do(PairVerb.SPLIT)
+        await self.until(PairState.PSUS)
+
     async def arm(self) -> None:
         """Create the pair and split it."""
         await self.mirror()
-        await self.a.do(PairVerb.SPLIT)
-        await self.until(PairState.PSUS)
+        await self.split()
 
     async def recover(self) -> None:
         """Resync out of PSUE as an operator would, with the consistent replica as the source."""
@@ -190,14 +212,10 @@ class Stretched(Pair):
 @asynccontextmanager
 async def stretched_pair(*, mirror: bool = True, quorum: bool = False) -> AsyncIterator[Stretched]:
     """Yield two connected arrays; with ``mirror``, in PAIR and with the witness as the arbiter."""
-    pair = Stretched(quorum=quorum)
-    await pair.start()
-    if mirror:
-        await pair.mirror()
-    try:
+    async with Stretched(quorum=quorum) as pair:
+        if mirror:
+            await pair.mirror()
         yield pair
-    finally:
-        await pair.stop()
 
 
 class Group(TwoSites):

@@ -3,16 +3,12 @@
 from storage_model.health.report import Kind
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
-from target.array.array import Array
 from target.cli.array import load_configuration
+from tests.support.array_reload import started_array
 
 
 async def test_stale_lun_mapping_is_a_finding_for_a_host_but_not_for_a_shim() -> None:
-    array = Array.open(load_configuration(["--portal=127.0.0.1:0", "--volume=1MiB"])[0])
-    await array.start()
-    try:
+    async with started_array(load_configuration(["--portal=127.0.0.1:0", "--volume=1MiB"])[0]) as array:
         for name, kinds in ((SHIM_INITIATOR_NAME.format("a"), []), ("iqn.2026-11.org.a:a", [Kind.STALE_LUN_MAPPING])):
             array.units[0].stale_nexuses[ITNexus(name, bytes(6))] = None
             assert [finding.kind for finding in array.health().findings] == kinds
-    finally:
-        await array.stop()

@@ -24,22 +24,20 @@ def accepted(record: PairRecord, side: Side, *, force: bool) -> bool:
 
 
 async def test_suggested_resync_is_accepted_and_uses_force_only_if_required() -> None:
-    pair = Pair()
-    await pair.start()
-    await pair.mirror()
-    original = pair.a.replica.record
-    for disk_failed, rolled_back, in_sync, source in product(SOME, SOME, (True, False), (Side.P_VOL, Side.S_VOL)):
-        epoch = PairEpoch(original.committed.epoch, P, PairState.PAIR if in_sync else PairState.COPY, source)
-        record = PairRecord(
-            epoch, PairState.PSUE, was_in_sync=in_sync, rolled_back=rolled_back, disk_failed=disk_failed
-        )
-        unforced = {side for side in (Side.P_VOL, Side.S_VOL) if accepted(record, side, force=False)}
+    async with Pair() as pair:
+        await pair.mirror()
+        original = pair.a.replica.record
+        for disk_failed, rolled_back, in_sync, source in product(SOME, SOME, (True, False), (Side.P_VOL, Side.S_VOL)):
+            epoch = PairEpoch(original.committed.epoch, P, PairState.PAIR if in_sync else PairState.COPY, source)
+            record = PairRecord(
+                epoch, PairState.PSUE, was_in_sync=in_sync, rolled_back=rolled_back, disk_failed=disk_failed
+            )
+            unforced = {side for side in (Side.P_VOL, Side.S_VOL) if accepted(record, side, force=False)}
+            for site in (pair.a, pair.b):
+                site.replica.set_record(record)
+                hint = resync_hint(site.control.status())
+                named = {{"p": Side.P_VOL, "s": Side.S_VOL}[side] for side in re.findall("--good ([ps])", hint)}
+                assert ("--force" in hint) is not bool(unforced), (record, hint)
+                assert named == unforced or (not unforced and all(accepted(record, side, force=True) for side in named))
         for site in (pair.a, pair.b):
-            site.replica.set_record(record)
-            hint = resync_hint(site.control.status())
-            named = {{"p": Side.P_VOL, "s": Side.S_VOL}[side] for side in re.findall("--good ([ps])", hint)}
-            assert ("--force" in hint) is not bool(unforced), (record, hint)
-            assert named == unforced or (not unforced and all(accepted(record, side, force=True) for side in named))
-    for site in (pair.a, pair.b):
-        site.replica.set_record(original)
-    await pair.stop()
+            site.replica.set_record(original)

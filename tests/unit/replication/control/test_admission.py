@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from scripts.harness.waiting import wait_until
-from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.states import PairState
 from storage_model.protocol.forward_frames import ForwardedCommand
 from storage_model.standards.scsi_cdb import MaintenanceIn, MaintenanceOut, OperationCode, ServiceActionIn16
 from storage_model.standards.scsi_sense import decode_sense
@@ -78,10 +78,8 @@ async def restarted_s_vol(pair: Stretched) -> Site:
 
 
 async def split_and_disconnected_s_vol(pair: Stretched) -> Site:
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.split()
+    await pair.disconnect()
     return pair.b
 
 
@@ -93,8 +91,7 @@ async def isolated_p_vol(pair: Stretched) -> Site:
 
 
 async def rolled_back_p_vol(pair: Pair) -> Site:
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
+    await pair.split()
     pair.wire.cut()
     await pair.a.replica.save_rolled_back({pair.a.serial})
     await pair.connect()
@@ -134,33 +131,32 @@ async def test_replica_that_is_not_current_reports_a_path_failure(
     is_stretched: bool, condition: Callable[[Pair], Awaitable[Site]], obstacle: str
 ) -> None:
     pair = Stretched() if is_stretched else Pair(quorum=False)
-    await pair.start()
-    await pair.mirror()
-    if obstacle == "persistent reservation":
-        holder = host(pair.a, "holder", 1)
-        assert (await holder.register(), await holder.reserve()) == (GOOD, GOOD)
-    site = await condition(pair)
-    client = host(site, "client", 2)
-    if obstacle == "RESERVE":
-        assert site.lu.reservation.reserve(site.nexus())
-    site.lu.is_write_protected = obstacle == "write protection"
+    async with pair:
+        await pair.mirror()
+        if obstacle == "persistent reservation":
+            holder = host(pair.a, "holder", 1)
+            assert (await holder.register(), await holder.reserve()) == (GOOD, GOOD)
+        site = await condition(pair)
+        client = host(site, "client", 2)
+        if obstacle == "RESERVE":
+            assert site.lu.reservation.reserve(site.nexus())
+        site.lu.is_write_protected = obstacle == "write protection"
 
-    assert await client.answer(TEST_UNIT_READY) == PATH_UNAVAILABLE
-    for row in HOST_ROWS:
-        answer = await client.answer(cdb_of(row))
-        if (row.operation_code, row.service_action) not in WORKS_ON_A_FAILED_PATH:
-            assert answer in PATH_FAILURES, row.name
-        elif row.operation_code != C.MAINTENANCE_OUT or not site.lu.reservation.is_reserved:
-            assert answer is GOOD or answer == (5, 0x2400), row.name  # the all-zero CDB may have an invalid field
-    assert site.server.fast_path_unit(client.nexus, 0) is None
-    for cdb in (READ, WRITE):
-        assert await copy_manager_answer(client, cdb) in PATH_FAILURES
-    for row in HOST_ROWS:
-        if row.touches_medium:
-            outcome = await PeerCommands(site.server, site.lu).execute(ForwardedCommand(cdb_of(row)))
-            sense = decode_sense(outcome.sense)
-            assert (sense.sense_key, sense.asc_ascq) in PATH_FAILURES, f"forwarded {row.name}"
-    await pair.stop()
+        assert await client.answer(TEST_UNIT_READY) == PATH_UNAVAILABLE
+        for row in HOST_ROWS:
+            answer = await client.answer(cdb_of(row))
+            if (row.operation_code, row.service_action) not in WORKS_ON_A_FAILED_PATH:
+                assert answer in PATH_FAILURES, row.name
+            elif row.operation_code != C.MAINTENANCE_OUT or not site.lu.reservation.is_reserved:
+                assert answer is GOOD or answer == (5, 0x2400), row.name  # the all-zero CDB may have an invalid field
+        assert site.server.fast_path_unit(client.nexus, 0) is None
+        for cdb in (READ, WRITE):
+            assert await copy_manager_answer(client, cdb) in PATH_FAILURES
+        for row in HOST_ROWS:
+            if row.touches_medium:
+                outcome = await PeerCommands(site.server, site.lu).execute(ForwardedCommand(cdb_of(row)))
+                sense = decode_sense(outcome.sense)
+                assert (sense.sense_key, sense.asc_ascq) in PATH_FAILURES, f"forwarded {row.name}"
 
 
 async def copy_manager_answer(client: Host, cdb: bytes) -> Answer:

@@ -48,11 +48,9 @@ def give_each_array_a_port_group(pair: Pair) -> None:
 
 
 async def started(*, quorum: bool) -> AsyncIterator[Pair]:
-    pair = Pair(quorum=quorum)
-    await pair.start()
-    give_each_array_a_port_group(pair)
-    yield pair
-    await pair.stop()
+    async with Pair(quorum=quorum) as pair:
+        give_each_array_a_port_group(pair)
+        yield pair
 
 
 @pytest.fixture

@@ -79,41 +79,39 @@ async def test_takeover_at_stale_replica_requires_force_and_changes_wwid(crashed
     a, b = pair.a, pair.b
     for site in (a, b):
         site.identity = replace(site.identity, volume_id=site.serial)
-    await pair.start()
-    await pair.mirror()
-    await cut(pair)
-    assert await a.write(3, "only at A")
-    assert not b.replica.record.ahead, "B has no way to detect the write"
-    await pair.connect()
-    assert b.replica.record.ahead == (a.serial,)
-    assert b.control.status().flags & StatusFlag.STALE and a.control.status().flags & StatusFlag.PEER_STALE
-    await cut(pair)
-    if crashed:
-        site = {"a": a, "b": b}[crashed]
-        await site.crash()
-        await site.start()
-    assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.STALE
-    before = b.replica.wwid
-    await b.do(PairVerb.TAKEOVER, force=True)
-    assert b.replica.role is PairRole.P_VOL
-    assert b.replica.wwid not in ("", before), "hosts that used the old WWID must rescan"
-    await pair.connect()
-    assert a.replica.wwid == b.replica.wwid
-    assert a.control.status().flags & b.control.status().flags & StatusFlag.SPLIT_BRAIN
-    await pair.stop()
+    async with pair:
+        await pair.mirror()
+        await cut(pair)
+        assert await a.write(3, "only at A")
+        assert not b.replica.record.ahead, "B has no way to detect the write"
+        await pair.connect()
+        assert b.replica.record.ahead == (a.serial,)
+        assert b.control.status().flags & StatusFlag.STALE and a.control.status().flags & StatusFlag.PEER_STALE
+        await cut(pair)
+        if crashed:
+            site = {"a": a, "b": b}[crashed]
+            await site.crash()
+            await site.start()
+        assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.STALE
+        before = b.replica.wwid
+        await b.do(PairVerb.TAKEOVER, force=True)
+        assert b.replica.role is PairRole.P_VOL
+        assert b.replica.wwid not in ("", before), "hosts that used the old WWID must rescan"
+        await pair.connect()
+        assert a.replica.wwid == b.replica.wwid
+        assert a.control.status().flags & b.control.status().flags & StatusFlag.SPLIT_BRAIN
 
 
 async def test_takeover_at_in_sync_replica_keeps_wwid() -> None:
     pair = Pair(quorum=False)
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, volume_id=site.serial)
-    await pair.start()
-    await pair.mirror()
-    await cut(pair)
-    before = pair.b.replica.wwid
-    await pair.b.do(PairVerb.TAKEOVER)
-    assert pair.b.replica.wwid == before == pair.a.replica.wwid != ""
-    await pair.stop()
+    async with pair:
+        await pair.mirror()
+        await cut(pair)
+        before = pair.b.replica.wwid
+        await pair.b.do(PairVerb.TAKEOVER)
+        assert pair.b.replica.wwid == before == pair.a.replica.wwid != ""
 
 
 async def test_s_vol_is_marked_stale_before_unmirrored_write_completes() -> None:
@@ -173,8 +171,7 @@ async def test_writes_held_only_by_superseded_replica_are_not_overwritten(split:
     if split:
         await a.do(PairVerb.SPLIT)
         await pair.until(PairState.PSUS)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert await a.write(3, "only at A")
     await b.do(PairVerb.TAKEOVER)
     for _ in range(2):
@@ -189,25 +186,22 @@ async def test_writes_held_only_by_superseded_replica_are_not_overwritten(split:
 
 
 async def test_group_resyncs_in_one_epoch_except_for_split_pairs() -> None:
-    group = Group()
-    await group.start()
-    for site in (group.a, group.b):
-        site.enable_auto_resync(no_delay)
-    await group.mirror()
-    before = group.a.epochs
-    group.wire.cut()
-    await group.until(PairState.PSUE)
-    await group.connect()
-    await group.until(PairState.PAIR)
-    assert group.a.epochs == {name: epoch + 1 for name, epoch in before.items()}
-    await group.a.members["log"].do(PairVerb.SPLIT)
-    group.wire.cut()
-    await group.quiet()
-    await group.connect()
-    await group.quiet()
-    states = {name: member.replica.state for name, member in group.b.members.items()}
-    assert states == {"data": PairState.PAIR, "index": PairState.PAIR, "log": PairState.PSUS}
-    await group.stop()
+    async with Group() as group:
+        for site in (group.a, group.b):
+            site.enable_auto_resync(no_delay)
+        await group.mirror()
+        before = group.a.epochs
+        group.wire.cut()
+        await group.until(PairState.PSUE)
+        await group.connect()
+        await group.until(PairState.PAIR)
+        assert group.a.epochs == {name: epoch + 1 for name, epoch in before.items()}
+        await group.a.members["log"].do(PairVerb.SPLIT)
+        await group.disconnect()
+        await group.connect()
+        await group.quiet()
+        states = {name: member.replica.state for name, member in group.b.members.items()}
+        assert states == {"data": PairState.PAIR, "index": PairState.PAIR, "log": PairState.PSUS}
 
 
 async def test_resync_is_retried_while_volume_is_busy() -> None:
@@ -232,23 +226,22 @@ async def test_claim_withdrawn_while_in_doubt_does_not_block_resync() -> None:
     """B has committed the claim of A's host, A is still in doubt, and the host has withdrawn the claim."""
     pair = Pair()
     a, b = pair.a, pair.b
-    await pair.start()
-    enable_auto_resync(a, b)
-    await pair.arm()
-    pair.wire.cut_at(answers_proposal(pair.wire), delivered=False)
-    assert await refusal(a.claim()) is not None
-    await a.control.withdraw(a.nexus())
-    await pair.quiet()
-    await pair.wire.connect()
-    pair.wire.cut_at(
-        lambda frame: frame.type is FrameType.PAIR_STATUS and frame.pair == a.identity.ldev, delivered=False
-    )
-    await pair.quiet()
-    assert b.owner == a.nexus() and a.owner is None
-    await pair.connect()
-    await pair.until(PairState.PSUS)
-    assert a.owner is None
-    await pair.stop()
+    async with pair:
+        enable_auto_resync(a, b)
+        await pair.arm()
+        pair.wire.cut_at(answers_proposal(pair.wire), delivered=False)
+        assert await refusal(a.claim()) is not None
+        await a.control.withdraw(a.nexus())
+        await pair.quiet()
+        await pair.wire.connect()
+        pair.wire.cut_at(
+            lambda frame: frame.type is FrameType.PAIR_STATUS and frame.pair == a.identity.ldev, delivered=False
+        )
+        await pair.quiet()
+        assert b.owner == a.nexus() and a.owner is None
+        await pair.connect()
+        await pair.until(PairState.PSUS)
+        assert a.owner is None
 
 
 @pytest.mark.parametrize("reconnected", [False, True])
@@ -256,19 +249,18 @@ async def test_release_in_psue_arms_pair_after_resync(reconnected: bool) -> None
     """Otherwise no host could claim the volume until an operator splits the pair."""
     pair = Pair()
     a = pair.a
-    await pair.start()
-    await pair.arm()
-    await a.claim()
-    await pair.until(PairState.PAIR)
-    await cut(pair)
-    if reconnected:
-        await pair.connect()
-    enable_auto_resync(a, pair.b)
-    await a.control.on_release(a.nexus())
-    if reconnected:
-        assert a.replica.state is PairState.PSUE and a.owner is None
+    async with pair:
+        await pair.arm()
+        await a.claim()
+        await pair.until(PairState.PAIR)
         await cut(pair)
-    await pair.connect()
-    await pair.until(PairState.PSUS)
-    assert a.owner is None
-    await pair.stop()
+        if reconnected:
+            await pair.connect()
+        enable_auto_resync(a, pair.b)
+        await a.control.on_release(a.nexus())
+        if reconnected:
+            assert a.replica.state is PairState.PSUE and a.owner is None
+            await cut(pair)
+        await pair.connect()
+        await pair.until(PairState.PSUS)
+        assert a.owner is None

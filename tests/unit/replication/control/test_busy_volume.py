@@ -1,7 +1,6 @@
 """Neither array can create a pair from a volume that is being sanitized or formatted."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from itertools import chain, repeat
 
 import pytest
@@ -10,14 +9,6 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, refusal
-
-
-@pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    pair = Pair()
-    await pair.start()
-    yield pair
-    await pair.stop()
 
 
 @pytest.mark.parametrize("requester", ["a", "b"])

@@ -5,7 +5,6 @@ acknowledged write. Patent Figures 3 to 5 and 12; ¶29 to ¶48.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
@@ -20,14 +19,6 @@ from target.replication.replica.replica import Replica
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Pair, refusal
-
-
-@pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    pair = Pair()
-    await pair.start()
-    yield pair
-    await pair.stop()
 
 
 async def refused_write(site: Site, lba: int = 0) -> bool:
@@ -220,8 +211,7 @@ async def test_release_while_disconnected_is_applied_on_reconnect(pair: Pair) ->
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await pair.a.control.on_release(pair.a.nexus())
     assert pair.a.owner == pair.a.nexus()
     await pair.connect()
@@ -232,8 +222,7 @@ async def test_new_claim_cancels_release_made_while_disconnected(pair: Pair) -> 
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await pair.a.control.on_release(pair.a.nexus())
     assert await refusal(pair.a.claim()) is None
     await pair.connect()
@@ -246,8 +235,7 @@ async def test_only_owner_can_claim_while_disconnected(pair: Pair) -> None:
     await pair.until(PairState.PAIR)
     await pair.b.do(PairVerb.SPLIT)
     await pair.quiet()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert await refusal(pair.b.claim()) is Refusal.PEER_UNREACHABLE
     assert await refusal(pair.a.claim()) is None
     assert await refusal(pair.a.claim()) is None
@@ -266,8 +254,7 @@ async def test_release_after_in_doubt_claim_of_owner_is_applied_on_reconnect(pai
     await pair.until(PairState.PAIR)
     await pair.a.do(PairVerb.SPLIT)
     await pair.quiet()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert await refusal(pair.a.claim()) is None  # in doubt, but A's host is the owner with either outcome
     await pair.a.control.on_release(pair.a.nexus())
     await pair.connect()
@@ -432,8 +419,7 @@ async def test_vote_that_cannot_be_saved_is_not_sent(pair: Pair, failing: str) -
     for site in (pair.a, pair.b):
         assert site.replica.saving.pending_epoch is None
         assert site.owner is None
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await pair.connect()
     assert pair.a.replica.record.committed == pair.b.replica.record.committed
     assert await refusal(pair.a.claim()) is None
@@ -451,8 +437,7 @@ async def test_commit_that_cannot_be_saved_stays_in_doubt(pair: Pair) -> None:
         await asyncio.wait_for(claiming, 5)
     pair.a.state_dir.error = None
     assert pair.a.replica.is_in_doubt
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await pair.connect()
     assert pair.a.owner == pair.b.owner == pair.a.nexus()
 
@@ -468,8 +453,7 @@ async def test_suspension_saved_only_after_reconnect_is_reported_to_peer(pair: P
     b.state_dir.running.clear()
     claim = asyncio.create_task(refusal((pair.a if winner == "a" else b).claim()))
     await pair.quiet()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     b.state_dir.running.set()
     epoch = pair.a.replica.record.committed.epoch
     for _ in range(20):

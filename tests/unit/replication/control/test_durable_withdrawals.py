@@ -4,7 +4,6 @@ Step 116 of patent Figure 5: a host that got RESERVATION CONFLICT is not the own
 """
 
 import asyncio
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -17,14 +16,6 @@ from target.replication.replica.save_state import MAX_WITHDRAWN_CLAIMS
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Pair, refusal
-
-
-@pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    pair = Pair()
-    await pair.start()
-    yield pair
-    await pair.stop()
 
 
 async def restart(site: Site) -> None:
@@ -74,8 +65,7 @@ async def test_successful_claim_after_release_survives_crash(pair: Pair, in_doub
         await pair.connect()
         await pair.recover()
         await split(pair)
-        pair.wire.cut()
-        await pair.quiet()
+        await pair.disconnect()
         assert await refusal(pair.a.claim()) is None  # in doubt, but A's host is the owner with either outcome
     await pair.a.control.on_release(pair.a.nexus())
     assert await refusal(pair.a.claim()) is None

@@ -32,13 +32,11 @@ SITES = pytest.mark.parametrize("name", ["a", "b"])
 async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
     monkeypatch.setattr(DiskWatchdog, "tick", lambda self: None)  # a stall lasts until the test ends it
     pair = Stretched()
-    for site in (pair.a, pair.b):
-        site.disk.volume.enable_fast_path()
-    await pair.start()
-    await pair.mirror()
-    assert await write(pair.b, 0, "old")
-    yield pair
-    await pair.stop()
+    pair.enable_fast_path()
+    async with pair:
+        await pair.mirror()
+        assert await write(pair.b, 0, "old")
+        yield pair
 
 
 async def register(holder_site: Site, rival_site: Site, kind: int = EXCLUSIVE_ACCESS) -> tuple[Host, Host]:

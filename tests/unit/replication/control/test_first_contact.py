@@ -57,15 +57,13 @@ async def test_required_contact_holds_without_a_witness() -> None:
 
 
 async def test_volume_with_a_lost_record_is_a_copy_source_only_by_force() -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.b.replica.save_record_lost("the test says so")
-    assert await refusal(pair.b.do(PairVerb.CREATE)) is Refusal.RECORD_LOST
-    assert await refusal(pair.a.do(PairVerb.CREATE, no_copy=True)) is Refusal.RECORD_LOST
-    await pair.b.do(PairVerb.CREATE, force=True)
-    await pair.quiet()
-    assert await pair.b.write(1, "b")
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.b.replica.save_record_lost("the test says so")
+        assert await refusal(pair.b.do(PairVerb.CREATE)) is Refusal.RECORD_LOST
+        assert await refusal(pair.a.do(PairVerb.CREATE, no_copy=True)) is Refusal.RECORD_LOST
+        await pair.b.do(PairVerb.CREATE, force=True)
+        await pair.quiet()
+        assert await pair.b.write(1, "b")
 
 
 @pytest.mark.parametrize("key", ["provisioning", "physical"])
@@ -73,7 +71,6 @@ async def test_volumes_that_look_different_to_hosts_cannot_be_paired(key: str) -
     pair = Pair(quorum=False)
     identity = pair.a.identity
     pair.a.identity = replace(identity, is_thin=key == "physical", physical_block_length=4096 * (key == "physical"))
-    await pair.start()
-    assert await refusal(pair.a.do(PairVerb.CREATE)) is Refusal.VOLUMES_DIFFER
-    assert f"do not match: {key} = " in pair.a.control.pair.handshake.problem
-    await pair.stop()
+    async with pair:
+        assert await refusal(pair.a.do(PairVerb.CREATE)) is Refusal.VOLUMES_DIFFER
+        assert f"do not match: {key} = " in pair.a.control.pair.handshake.problem

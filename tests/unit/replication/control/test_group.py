@@ -20,18 +20,14 @@ PAIRS = ("data", "index", "log")
 
 @pytest.fixture
 async def group() -> AsyncIterator[Group]:
-    group = Group()
-    await group.start()
-    yield group
-    await group.stop()
+    async with Group() as group:
+        yield group
 
 
 @pytest.fixture
 async def with_quorum() -> AsyncIterator[Group]:
-    group = Group({"data": False, "log": False, "quorum": True})
-    await group.start()
-    yield group
-    await group.stop()
+    async with Group({"data": False, "log": False, "quorum": True}) as group:
+        yield group
 
 
 # Atomic commit
@@ -280,8 +276,7 @@ async def test_request_that_times_out_while_queued_changes_nothing(group: Group)
 @pytest.mark.parametrize("is_reload", [True, False])
 async def test_partial_status_batch_survives_a_reload_but_not_a_reconnection(group: Group, is_reload: bool) -> None:
     await group.suspend()
-    group.wire.cut()
-    await group.quiet()
+    await group.disconnect()
     frames_before = iter(range(len(PAIRS) - 1))
     with group.wire.delay_frames_from(group.a.name, once=lambda: next(frames_before, None) is None):
         await group.connect()
@@ -296,8 +291,7 @@ async def test_partial_status_batch_survives_a_reload_but_not_a_reconnection(gro
 
 async def test_forced_takeover_is_one_transaction_at_each_array(group: Group) -> None:
     await group.mirror()
-    group.wire.cut()
-    await group.quiet()
+    await group.disconnect()
     await group.b.do(PairVerb.TAKEOVER)
     assert group.b.states == {(PairRole.P_VOL, PairState.PSUE)}
     assert set(group.b.state_dir.transactions[-1]) == set(PAIRS)
@@ -392,8 +386,7 @@ async def test_s_vols_hold_a_prefix_of_dependent_writes_after_link_loss(group: G
         await group.quiet()
         arrived = [group.b.members[PAIRS[number % 3]].stored(number) == f"{cut_after}/{number}" for number in range(30)]
         assert arrived == sorted(arrived, reverse=True), "the S-VOLs have a prefix of what was acknowledged"
-        group.wire.cut()
-        await group.quiet()
+        await group.disconnect()
         await group.connect()
         await group.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
         await group.until(PairState.PAIR)
@@ -469,8 +462,7 @@ async def test_withdrawn_claim_in_doubt_owns_nothing(with_quorum: Group, lost: s
 
 async def test_group_with_different_members_at_peer_stays_disconnected(group: Group) -> None:
     await group.mirror()
-    group.wire.cut()
-    await group.quiet()
+    await group.disconnect()
     advertised = group.b.advertised_pairs()
     advertised["log"] = replace(advertised["log"], group="")
     group.wire.up = True

@@ -22,10 +22,8 @@ CHANGES = pytest.mark.parametrize("verb", [PairVerb.CREATE, PairVerb.DELETE])
 @pytest.fixture
 async def group() -> AsyncIterator[Group]:
     """A connected group whose pairs are all in SMPL."""
-    group = Group(PAIRS)
-    await group.start()
-    yield group
-    await group.stop()
+    async with Group(PAIRS) as group:
+        yield group
 
 
 async def before(group: Group, verb: PairVerb) -> None:
@@ -110,8 +108,7 @@ async def test_create_is_rejected_if_one_volume_cannot_be_paired(
         array.members["log"].replica.hooks.is_busy = lambda: True  # as during FORMAT UNIT
         assert await refused() is Refusal.BUSY
         array.members["log"].replica.hooks.is_busy = lambda: False
-    group.wire.cut()
-    await group.quiet()
+    await group.disconnect()
     assert await refused() is Refusal.PEER_UNREACHABLE
     advertised = {each: each.advertised_pairs() for each in (group.a, group.b)}
     for offered in advertised.values():
@@ -238,8 +235,7 @@ async def test_transaction_that_fails_changes_no_pair(group: Group, verb: PairVe
 async def test_forced_delete_while_disconnected_is_atomic_at_both_arrays(group: Group, at: str) -> None:
     await group.mirror()
     site, other = (group.a, group.b) if at == "a" else (group.b, group.a)
-    group.wire.cut()
-    await group.quiet()
+    await group.disconnect()
     assert await refusal(site.do(PairVerb.DELETE)) is Refusal.PEER_UNREACHABLE
     await site.do(PairVerb.DELETE, force=True)
     assert site.states == SMPL and set(site.state_dir.transactions[-1]) == set(PAIRS)
@@ -253,8 +249,7 @@ async def test_split_brain_is_undone_by_deleting_one_side() -> None:
     group = Group(PAIRS, FenceLevel.DATA)
     await group.start()
     await group.mirror()
-    group.wire.cut()
-    await group.quiet()
+    await group.disconnect()
     for site in (group.a, group.b):
         await site.do(PairVerb.TAKEOVER)
     await group.connect()

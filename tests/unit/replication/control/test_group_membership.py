@@ -52,14 +52,12 @@ class GrowingGroup(Group):
 
 @pytest.fixture
 async def group() -> AsyncIterator[GrowingGroup]:
-    group = GrowingGroup(dict.fromkeys(OLD, False), stretched=True)
-    await group.start()
-    await group.a.do(PairVerb.CREATE)
-    await group.until_joined(group.a)
-    for pair in OLD:
-        assert await write(group.a.members[pair], 0, "old")
-    yield group
-    await group.stop()
+    async with GrowingGroup(dict.fromkeys(OLD, False), stretched=True) as group:
+        await group.a.do(PairVerb.CREATE)
+        await group.until_joined(group.a)
+        for pair in OLD:
+            assert await write(group.a.members[pair], 0, "old")
+        yield group
 
 
 @pytest.mark.parametrize("at_p_vols", [True, False])

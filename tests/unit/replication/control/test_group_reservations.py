@@ -53,11 +53,9 @@ class Volume:
 @pytest.fixture
 async def group() -> AsyncIterator[Group]:
     """A group in PSUS with the P-VOLs at A."""
-    group = Group({"data": False, "log": False, "quorum": True}, FenceLevel.DATA)
-    await group.start()
-    await group.suspend()
-    yield group
-    await group.stop()
+    async with Group({"data": False, "log": False, "quorum": True}, FenceLevel.DATA) as group:
+        await group.suspend()
+        yield group
 
 
 @pytest.fixture
@@ -161,8 +159,7 @@ async def test_reservations_of_array_that_forced_takeover_prevail(group: Group, 
 async def test_forced_takeover_with_claim_conflicts_with_registrations(group: Group) -> None:
     quorum = group.b.members["quorum"]
     assert await host(quorum, "x", 0xE).register() is GOOD
-    group.wire.cut()
-    await group.quiet()
+    await group.disconnect()
     assert await refusal(group.b.do(PairVerb.TAKEOVER, "quorum", claim=quorum.nexus())) is Refusal.RESERVED
     assert await refusal(group.b.do(PairVerb.TAKEOVER)) is None
     assert group.b.states == {(PairRole.P_VOL, PairState.PSUE)} and quorum.owner is None
@@ -172,8 +169,7 @@ async def test_forced_takeover_with_claim_conflicts_with_registrations(group: Gr
 async def test_register_at_any_point_of_reconnect_leaves_equal_state(group: Group, data: Volume, turns: int) -> None:
     """An update that the new P-VOL's array commits, standalone or with the peer's vote, must apply at both arrays."""
     await data.holds(data.at_a)
-    group.wire.cut()
-    await group.quiet()
+    await group.disconnect()
     await group.b.do(PairVerb.TAKEOVER)
     assert await data.at_b.out(CLEAR) is GOOD
     await group.wire.connect()

@@ -26,15 +26,6 @@ async def stretched() -> AsyncIterator[Stretched]:
         yield pair
 
 
-@pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    """An active/passive quorum pair that has not been created yet."""
-    pair = Pair()
-    await pair.start()
-    yield pair
-    await pair.stop()
-
-
 def served(site: Site) -> int:
     return site.lu.block_count * BLOCK
 

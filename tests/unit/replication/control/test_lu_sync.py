@@ -22,10 +22,8 @@ START, STOP, RESERVE = bytes.fromhex("1b0000000100"), bytes.fromhex("1b000000000
 
 
 async def started(*, quorum: bool) -> AsyncIterator[Pair]:
-    pair = Pair(quorum=quorum)
-    await pair.start()
-    yield pair
-    await pair.stop()
+    async with Pair(quorum=quorum) as pair:
+        yield pair
 
 
 @pytest.fixture
@@ -84,30 +82,26 @@ async def test_write_protection_holds_at_both_arrays(pair: Pair, where: str) -> 
 
 
 async def test_mode_pages_of_p_vol_are_shared_only_while_pair_exists() -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await protect(host(pair.a, "setter", 0))
-    assert protected(pair) == (True, False), "two units"
-    await pair.mirror()
-    assert protected(pair) == (True, True)
-    await pair.a.do(PairVerb.DELETE)
-    await protect(host(pair.a, "setter", 0), protected=False)
-    assert protected(pair) == (False, True), "two units"
-    await pair.mirror()
-    assert protected(pair) == (False, False)
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await protect(host(pair.a, "setter", 0))
+        assert protected(pair) == (True, False), "two units"
+        await pair.mirror()
+        assert protected(pair) == (True, True)
+        await pair.a.do(PairVerb.DELETE)
+        await protect(host(pair.a, "setter", 0), protected=False)
+        assert protected(pair) == (False, True), "two units"
+        await pair.mirror()
+        assert protected(pair) == (False, False)
 
 
 async def test_mode_pages_of_p_vol_prevail_on_reconnect(pair: Pair) -> None:
     await pair.a.do(PairVerb.SPLIT)  # a disconnected S-VOL in PSUE would reject MODE SELECT
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await protect(host(pair.b, "setter", 0))
     assert protected(pair) == (False, True)
     await pair.connect()
     assert protected(pair) == (False, False)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await protect(host(pair.a, "setter", 0))
     await pair.connect()
     assert protected(pair) == (True, True)
@@ -115,8 +109,7 @@ async def test_mode_pages_of_p_vol_prevail_on_reconnect(pair: Pair) -> None:
 
 async def test_change_during_a_slow_handshake_is_not_undone_by_the_older_state(pair: Pair) -> None:
     await pair.a.do(PairVerb.SPLIT)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     async with pair.b.replica.change_lock:  # as during a slow save
         await pair.connect()
         await protect(host(pair.a, "setter", 0))
@@ -137,8 +130,7 @@ async def test_change_during_a_slow_handshake_keeps_the_state_that_preceded_it(p
 
 
 async def test_mode_pages_of_new_p_vol_prevail_after_forced_takeover(pair: Pair) -> None:
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await pair.b.do(PairVerb.TAKEOVER)
     await protect(host(pair.b, "setter", 0))
     await pair.connect()

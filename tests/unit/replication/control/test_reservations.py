@@ -67,11 +67,9 @@ class Setting:
 
 @pytest.fixture
 async def at() -> AsyncIterator[Setting]:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.mirror()
-    yield Setting(pair, host(pair.a, "a", 0xA), host(pair.b, "b", 0xB))
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        yield Setting(pair, host(pair.a, "a", 0xA), host(pair.b, "b", 0xB))
     check_reservation_updates(pair)
 
 
@@ -556,11 +554,9 @@ async def test_register_during_reconnect_reaches_superseded_replica(at: Setting,
 
 @pytest.fixture
 async def quorum() -> AsyncIterator[Setting]:
-    pair = Pair()
-    await pair.start()
-    await pair.arm()
-    yield Setting(pair, host(pair.a, "host-a", 0xA), host(pair.b, "host-b", 0xB))
-    await pair.stop()
+    async with Pair() as pair:
+        await pair.arm()
+        yield Setting(pair, host(pair.a, "host-a", 0xA), host(pair.b, "host-b", 0xB))
     check_reservation_updates(pair)
 
 

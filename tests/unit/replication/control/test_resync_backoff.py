@@ -31,13 +31,11 @@ def timer() -> Timer:
 
 @pytest.fixture
 async def pair(request: pytest.FixtureRequest, timer: Timer) -> AsyncIterator[Pair]:
-    pair = Pair(getattr(request, "param", FenceLevel.NEVER), quorum=False)
-    await pair.start()
-    pair.a.array.enable_auto_resync(timer.sleep)
-    pair.a.replica.peer.clock = lambda: timer.now
-    await pair.mirror()
-    yield pair
-    await pair.stop()
+    async with Pair(getattr(request, "param", FenceLevel.NEVER), quorum=False) as pair:
+        pair.a.array.enable_auto_resync(timer.sleep)
+        pair.a.replica.peer.clock = lambda: timer.now
+        await pair.mirror()
+        yield pair
 
 
 async def flap(pair: Pair) -> None:

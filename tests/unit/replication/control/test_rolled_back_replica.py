@@ -34,87 +34,75 @@ async def restored(site: Site, pair: Pair, *, detected_by: str) -> None:
 
 @pytest.mark.parametrize("detected_by", ["a", "b"])
 async def test_rolled_back_s_vol_gets_full_copy(detected_by: str) -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.mirror()
-    await restored(pair.b, pair, detected_by=detected_by)
-    assert pair.b.stored(1) == ""
-    assert pair.a.control.status().flags & StatusFlag.PEER_ROLLED_BACK
-    assert pair.b.control.status().flags & StatusFlag.ROLLED_BACK
-    assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.ROLLED_BACK
-    await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
-    await pair.until(PairState.PAIR)
-    assert pair.b.stored(1) == "new"
-    assert not pair.a.replica.record.rolled_back and not pair.b.replica.record.rolled_back
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await restored(pair.b, pair, detected_by=detected_by)
+        assert pair.b.stored(1) == ""
+        assert pair.a.control.status().flags & StatusFlag.PEER_ROLLED_BACK
+        assert pair.b.control.status().flags & StatusFlag.ROLLED_BACK
+        assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.ROLLED_BACK
+        await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
+        await pair.until(PairState.PAIR)
+        assert pair.b.stored(1) == "new"
+        assert not pair.a.replica.record.rolled_back and not pair.b.replica.record.rolled_back
 
 
 @pytest.mark.parametrize("detected_by", ["a", "b"])
 async def test_rolled_back_p_vol_rejects_io_until_resynced_from_s_vol(detected_by: str) -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.mirror()
-    await restored(pair.a, pair, detected_by=detected_by)
-    for access in (pair.a.read(1), pair.a.write(1, "over it")):
-        with pytest.raises(CheckCondition) as refused:
-            await access
-        assert refused.value.asc_ascq == AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED
-    assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.ROLLED_BACK
-    await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
-    await pair.until(PairState.PAIR)
-    assert await pair.a.read(1) == "new" == pair.b.stored(1)
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await restored(pair.a, pair, detected_by=detected_by)
+        for access in (pair.a.read(1), pair.a.write(1, "over it")):
+            with pytest.raises(CheckCondition) as refused:
+                await access
+            assert refused.value.asc_ascq == AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED
+        assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.ROLLED_BACK
+        await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
+        await pair.until(PairState.PAIR)
+        assert await pair.a.read(1) == "new" == pair.b.stored(1)
 
 
 async def test_forced_resync_from_rolled_back_replica_is_accepted() -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.mirror()
-    await restored(pair.a, pair, detected_by="b")
-    await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
-    await pair.until(PairState.PAIR)
-    assert await pair.a.read(1) == "" == pair.b.stored(1)
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await restored(pair.a, pair, detected_by="b")
+        await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
+        await pair.until(PairState.PAIR)
+        assert await pair.a.read(1) == "" == pair.b.stored(1)
 
 
 async def test_resync_needs_named_source_if_both_replicas_are_rolled_back() -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.arm()
-    both = {pair.a.serial, pair.b.serial}
-    for site in (pair.a, pair.b):
-        await site.replica.save_rolled_back(both)
-    assert await refusal(pair.a.do(PairVerb.RESYNC)) is Refusal.ROLLED_BACK
-    await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
-    await pair.until(PairState.PAIR)
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.arm()
+        both = {pair.a.serial, pair.b.serial}
+        for site in (pair.a, pair.b):
+            await site.replica.save_rolled_back(both)
+        assert await refusal(pair.a.do(PairVerb.RESYNC)) is Refusal.ROLLED_BACK
+        await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
+        await pair.until(PairState.PAIR)
 
 
 async def test_rollback_survives_restart_and_takeover_requires_force() -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.mirror()
-    await pair.b.replica.save_rolled_back({pair.b.serial})
-    await pair.b.crash()
-    await pair.b.start()
-    assert pair.b.replica.is_rolled_back
-    assert await refusal(pair.b.do(PairVerb.TAKEOVER)) is Refusal.STALE
-    await pair.b.do(PairVerb.TAKEOVER, force=True)
-    assert not pair.b.replica.is_rolled_back and await pair.b.write(1, "taken")
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await pair.b.replica.save_rolled_back({pair.b.serial})
+        await pair.b.crash()
+        await pair.b.start()
+        assert pair.b.replica.is_rolled_back
+        assert await refusal(pair.b.do(PairVerb.TAKEOVER)) is Refusal.STALE
+        await pair.b.do(PairVerb.TAKEOVER, force=True)
+        assert not pair.b.replica.is_rolled_back and await pair.b.write(1, "taken")
 
 
 async def test_replicas_whose_configurations_diverged_stay_disconnected() -> None:
     """The peer's configuration was edited, and its metadata does not record the pair's original parameters."""
-    pair = Pair()
-    await pair.start()
-    await pair.arm()
-    await pair.b.crash()
-    pair.b.identity = replace(pair.b.identity, is_quorum=False)
-    await pair.b.start()
-    await pair.connect()
-    for site in (pair.a, pair.b):
-        assert not site.replica.is_connected
-        assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.VOLUMES_DIFFER
-    assert await refusal(pair.a.claim()) is Refusal.VOLUMES_DIFFER, "the peer would not enforce the ownership"
-    await pair.stop()
+    async with Pair() as pair:
+        await pair.arm()
+        await pair.b.crash()
+        pair.b.identity = replace(pair.b.identity, is_quorum=False)
+        await pair.b.start()
+        await pair.connect()
+        for site in (pair.a, pair.b):
+            assert not site.replica.is_connected
+            assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.VOLUMES_DIFFER
+        assert await refusal(pair.a.claim()) is Refusal.VOLUMES_DIFFER, "the peer would not enforce the ownership"

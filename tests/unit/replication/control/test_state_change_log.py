@@ -25,17 +25,13 @@ def logged_changes(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 async def test_operations_and_faults_are_logged_with_their_causes(caplog: pytest.LogCaptureFixture) -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    try:
+    async with Pair(quorum=False) as pair:
         await pair.mirror()
         await pair.a.do(PairVerb.SPLIT)
         await pair.b.do(PairVerb.SWAP_RESYNC)
         await pair.until(PairState.PAIR)
         await pair.b.replica.suspend("a test fault")
         await pair.a.do(PairVerb.DELETE, force=True)
-    finally:
-        await pair.stop()
     changes = logged_changes(caplog)
     assert {
         "SMPL -> COPY, role SMPL -> P-VOL, epoch 0 -> 1: the pair was created",

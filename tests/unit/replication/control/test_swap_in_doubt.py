@@ -23,25 +23,21 @@ from tests.support.two_sites.pairs import Group, Pair, refusal
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
     """A pair in PSUS with a writable S-VOL at B."""
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.mirror()
-    await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
-    await pair.until(PairState.PSUS)
-    yield pair
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
+        await pair.until(PairState.PSUS)
+        yield pair
 
 
 @pytest.fixture
 async def group() -> AsyncIterator[Group]:
     """A suspended consistency group, the S-VOLs at B open for writes."""
-    group = Group()
-    await group.start()
-    await group.mirror()
-    await group.a.do(PairVerb.SPLIT, s_vol_writable=True)
-    await group.until(PairState.PSUS)
-    yield group
-    await group.stop()
+    async with Group() as group:
+        await group.mirror()
+        await group.a.do(PairVerb.SPLIT, s_vol_writable=True)
+        await group.until(PairState.PSUS)
+        yield group
 
 
 async def is_open(site: Site) -> bool:
@@ -113,8 +109,7 @@ async def test_doubt_is_durable_before_swap_request_is_sent(pair: Pair, group: G
 async def test_read_only_s_vol_does_not_record_doubt(pair: Pair) -> None:
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
+    await pair.split()
     before = len(pair.b.disk.records)
     pair.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
     assert await refusal(pair.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
@@ -218,27 +213,26 @@ async def test_a_vote_that_could_not_be_saved_leaves_no_doubt() -> None:
     """At the reconnect, A's vote could still become durable. The owner's claim needs no vote from the peer."""
     pair = Pair()
     a, b = pair.a, pair.b
-    await pair.start()
-    await pair.arm()
-    await a.claim()
-    await pair.until(PairState.PAIR)
-    await a.do(PairVerb.SPLIT, s_vol_writable=True)
-    await pair.until(PairState.PSUS)
-    pair.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
-    assert await refusal(b.claim()) is Refusal.NO_VOTE
-    a.state_dir.running.clear()
-    claiming = asyncio.create_task(a.claim())
-    await pair.quiet()  # the claim waits for the disk
-    await pair.connect()
-    assert not b.replica.record.is_s_vol_writable
-    a.state_dir.error = MediumFailure("the metadata cannot be written")
-    a.state_dir.running.set()
-    with pytest.raises(MediumFailure):
-        await claiming
-    a.state_dir.error = None
-    await pair.quiet()
-    assert b.replica.record.is_s_vol_writable and not a.replica.is_in_doubt
-    await pair.stop()
+    async with pair:
+        await pair.arm()
+        await a.claim()
+        await pair.until(PairState.PAIR)
+        await a.do(PairVerb.SPLIT, s_vol_writable=True)
+        await pair.until(PairState.PSUS)
+        pair.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
+        assert await refusal(b.claim()) is Refusal.NO_VOTE
+        a.state_dir.running.clear()
+        claiming = asyncio.create_task(a.claim())
+        await pair.quiet()  # the claim waits for the disk
+        await pair.connect()
+        assert not b.replica.record.is_s_vol_writable
+        a.state_dir.error = MediumFailure("the metadata cannot be written")
+        a.state_dir.running.set()
+        with pytest.raises(MediumFailure):
+            await claiming
+        a.state_dir.error = None
+        await pair.quiet()
+        assert b.replica.record.is_s_vol_writable and not a.replica.is_in_doubt
 
 
 async def test_swap_request_is_rejected_if_epoch_has_changed(pair: Pair) -> None:

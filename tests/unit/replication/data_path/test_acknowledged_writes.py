@@ -4,7 +4,6 @@ The tests cut the link at the worst points of the data path. They cover invarian
 """
 
 import asyncio
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -16,15 +15,6 @@ from storage_model.volume import InTransition, NotReady, ReplicationRefused
 from target.replication.link.interface import LinkDown
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, refusal
-
-
-@pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    pair = Pair()
-    await pair.start()
-    yield pair
-    await pair.stop()
-
 
 # Writes
 
@@ -104,8 +94,7 @@ async def test_p_vol_writes_standalone_after_completed_swap_at_fence_level_never
     await pair.a.write(7, "by A")
     await pair.b.claim()
     await pair.until(PairState.PAIR)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert await pair.b.write(7, "by B, alone")
     await pair.b.crash()
     await pair.b.start()
@@ -266,23 +255,21 @@ async def test_forced_delete_waits_for_write_of_fetched_region(pair: Pair) -> No
 
 async def test_flush_during_split_waits_for_commit() -> None:
     """A FLUSH frame would carry an epoch that has ended at B, and so fail the flush or suspend the pair."""
-    pair = Pair(FenceLevel.DATA)
-    await pair.start()
-    await pair.mirror()
-    pair.b.state_dir.running.clear()
-    splitting = asyncio.create_task(refusal(pair.a.do(PairVerb.SPLIT)))
-    await pair.quiet()
-    pair.a.state_dir.running.clear()
-    pair.b.state_dir.running.set()
-    await pair.quiet()
-    assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PAIR, PairState.PSUS)  # B has the later epoch
-    flushing = asyncio.create_task(pair.a.volume.flush())
-    await pair.quiet()
-    pair.a.state_dir.running.set()
-    assert await splitting is None
-    await flushing
-    assert pair.a.replica.state is PairState.PSUS
-    await pair.stop()
+    async with Pair(FenceLevel.DATA) as pair:
+        await pair.mirror()
+        pair.b.state_dir.running.clear()
+        splitting = asyncio.create_task(refusal(pair.a.do(PairVerb.SPLIT)))
+        await pair.quiet()
+        pair.a.state_dir.running.clear()
+        pair.b.state_dir.running.set()
+        await pair.quiet()
+        assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PAIR, PairState.PSUS)  # B has the later epoch
+        flushing = asyncio.create_task(pair.a.volume.flush())
+        await pair.quiet()
+        pair.a.state_dir.running.set()
+        assert await splitting is None
+        await flushing
+        assert pair.a.replica.state is PairState.PSUS
 
 
 async def test_write_rejected_by_s_vol_suspends_pair_and_is_resynced(pair: Pair) -> None:
@@ -310,23 +297,21 @@ async def test_copy_does_not_overwrite_concurrent_write_with_old_data(pair: Pair
 
 @pytest.mark.parametrize("fence", FenceLevel)
 async def test_write_after_link_loss_follows_fence_level(fence: FenceLevel) -> None:
-    pair = Pair(fence)
-    await pair.start()
-    await pair.mirror()
-    pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
-    if fence is FenceLevel.NEVER:
-        assert await pair.a.write(0, "alone")
-    else:
-        with pytest.raises(ReplicationRefused):
-            await pair.a.write(0, "alone")
-    await pair.until(PairState.PSUE)
-    await pair.connect()
-    if fence is FenceLevel.DATA:
-        with pytest.raises(ReplicationRefused):
-            await pair.a.write(0, "later")
-    else:
-        assert await pair.a.write(0, "later")
-    await pair.stop()
+    async with Pair(fence) as pair:
+        await pair.mirror()
+        pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
+        if fence is FenceLevel.NEVER:
+            assert await pair.a.write(0, "alone")
+        else:
+            with pytest.raises(ReplicationRefused):
+                await pair.a.write(0, "alone")
+        await pair.until(PairState.PSUE)
+        await pair.connect()
+        if fence is FenceLevel.DATA:
+            with pytest.raises(ReplicationRefused):
+                await pair.a.write(0, "later")
+        else:
+            assert await pair.a.write(0, "later")
 
 
 @pytest.mark.parametrize("fence", [FenceLevel.DATA, FenceLevel.STATUS])
@@ -335,18 +320,17 @@ async def test_write_blocked_by_fence_level_is_retryable_during_grace_period(
 ) -> None:
     """A link flap must not cause an I/O error; a lasting link loss must."""
     pair, now = Pair(fence), [100.0]
-    await pair.start()
-    await pair.mirror()
-    pair.a.replica.peer.clock, pair.a.replica.peer.grace_seconds = lambda: now[0], 20.0
-    pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
-    for now[0] in (100.0, 119.9):
-        with pytest.raises(InTransition):
+    async with pair:
+        await pair.mirror()
+        pair.a.replica.peer.clock, pair.a.replica.peer.grace_seconds = lambda: now[0], 20.0
+        pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
+        for now[0] in (100.0, 119.9):
+            with pytest.raises(InTransition):
+                await pair.a.write(0, "alone")
+        assert pair.a.stored(1) == "" and await pair.a.read(1) == "", "reads must still succeed"
+        now[0] = 120.0
+        with pytest.raises(ReplicationRefused):
             await pair.a.write(0, "alone")
-    assert pair.a.stored(1) == "" and await pair.a.read(1) == "", "reads must still succeed"
-    now[0] = 120.0
-    with pytest.raises(ReplicationRefused):
-        await pair.a.write(0, "alone")
-    await pair.stop()
 
 
 async def test_s_vol_rejects_write_frame_with_wrong_payload_length(pair: Pair) -> None:
@@ -375,8 +359,7 @@ async def test_request_with_wrong_array_serial_drops_link(pair: Pair) -> None:
 
 async def test_forced_delete_while_disconnected_reaches_peer_on_reconnect(pair: Pair) -> None:
     await pair.arm()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert await refusal(pair.b.do(PairVerb.DELETE)) is Refusal.PEER_UNREACHABLE
     assert await refusal(pair.b.do(PairVerb.DELETE, force=True)) is None
     assert pair.b.replica.role is PairRole.SMPL
@@ -430,8 +413,7 @@ async def test_commit_during_link_loss_ends_in_psue(pair: Pair) -> None:
     pair.b.state_dir.running.clear()
     claiming = asyncio.create_task(refusal(pair.b.claim()))
     await pair.quiet()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     pair.b.state_dir.running.set()
     assert await claiming is Refusal.NO_VOTE
     await pair.quiet()
@@ -445,8 +427,7 @@ async def test_commit_during_link_loss_ends_in_psue(pair: Pair) -> None:
 async def test_forced_delete_that_times_out_still_completes(pair: Pair, at: str) -> None:
     """The deletion may already be durable. The in-memory record must follow, because the next save is built on it."""
     await pair.mirror()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     site = {"a": pair.a, "b": pair.b}[at]
     site.state_dir.running.clear()
     deleting = asyncio.create_task(refusal(site.do(PairVerb.DELETE, force=True)))

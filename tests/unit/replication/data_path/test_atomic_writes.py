@@ -22,10 +22,9 @@ async def pair() -> AsyncIterator[Stretched]:
     pair = Stretched()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, has_atomic_writes=True)
-    await pair.start()
-    await pair.mirror()
-    yield pair
-    await pair.stop()
+    async with pair:
+        await pair.mirror()
+        yield pair
 
 
 def pause_in_atomic_write(site: Site) -> tuple[asyncio.Event, asyncio.Event]:

@@ -16,12 +16,10 @@ from tests.support.two_sites.pairs import Pair
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.arm()
-    await pair.a.volume.write(0, b"n" * (REGIONS // 2 * REGION_BYTES))
-    yield pair
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.arm()
+        await pair.a.volume.write(0, b"n" * (REGIONS // 2 * REGION_BYTES))
+        yield pair
 
 
 def progress(site: Site) -> tuple[object, object]:

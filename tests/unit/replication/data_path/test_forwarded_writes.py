@@ -24,13 +24,11 @@ from tests.support.two_sites.pairs import Stretched
 @pytest.fixture
 async def pair() -> AsyncIterator[Stretched]:
     pair = Stretched()
-    for site in (pair.a, pair.b):
-        site.disk.volume.enable_fast_path()
-    await pair.start()
-    await pair.mirror()
-    assert (await execute(pair.b, "2a000000000000000100", block("marked"))).status == 0
-    yield pair
-    await pair.stop()
+    pair.enable_fast_path()
+    async with pair:
+        await pair.mirror()
+        assert (await execute(pair.b, "2a000000000000000100", block("marked"))).status == 0
+        yield pair
 
 
 @pytest.fixture

@@ -30,12 +30,11 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Stretched]:
     for site in (pair.a, pair.b):
         if request.param:
             site.disk.volume.enable_fast_path()
-    await pair.start()
-    window = SendWindow()
-    window.piece_bytes, window.free_bytes = MIN_WINDOW_BYTES, 1 << 30
-    pair.b.array.link.scheduler.set_window(window)
-    yield pair
-    await pair.stop()
+    async with pair:
+        window = SendWindow()
+        window.piece_bytes, window.free_bytes = MIN_WINDOW_BYTES, 1 << 30
+        pair.b.array.link.scheduler.set_window(window)
+        yield pair
 
 
 async def execute_in_one_round_trip(pair: Stretched, cdb: str, data: bytes = b"") -> list[Frame]:

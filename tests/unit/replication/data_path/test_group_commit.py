@@ -16,13 +16,11 @@ from tests.support.two_sites.pairs import Pair
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
     pair = Pair(quorum=False)
-    for site in (pair.a, pair.b):
-        site.disk.volume.enable_fast_path()
-    await pair.start()
-    await pair.mirror()
-    assert await pair.a.write(0, "sets the write intent")
-    yield pair
-    await pair.stop()
+    pair.enable_fast_path()
+    async with pair:
+        await pair.mirror()
+        assert await pair.a.write(0, "sets the write intent")
+        yield pair
 
 
 def submit_flush(pair: Pair) -> "asyncio.Future[Exception | None]":

@@ -63,8 +63,7 @@ async def cut(pair: Pair) -> None:
 
 async def split_and_cut(pair: Pair) -> None:
     await pair.arm()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
 
 
 async def reconnected(pair: Pair) -> None:

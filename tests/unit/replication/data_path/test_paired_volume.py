@@ -23,11 +23,9 @@ from tests.support.two_sites.pairs import Pair
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
     pair = Pair(quorum=False)
-    for site in (pair.a, pair.b):
-        site.disk.volume.enable_fast_path()
-    await pair.start()
-    yield pair
-    await pair.stop()
+    pair.enable_fast_path()
+    async with pair:
+        yield pair
 
 
 def written_now(pair: Pair, text: str) -> bool:
@@ -52,8 +50,7 @@ async def test_mirrored_write_never_completes_synchronously(pair: Pair) -> None:
 
 async def test_write_to_suspended_pair_does_not_complete_before_bitmap_save(pair: Pair) -> None:
     await pair.mirror()
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
+    await pair.split()
     assert not written_now(pair, "unmarked")
 
 
@@ -66,8 +63,7 @@ async def test_closed_gate_blocks_synchronous_write(pair: Pair) -> None:
 
 async def test_unfetched_region_is_not_read_locally(pair: Pair) -> None:
     await pair.mirror()
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
+    await pair.split()
     assert await pair.a.write(1, "newer")
     pair.a.disk.volume.hold("read")  # stall the fetch by the new P-VOL
     await pair.b.do(PairVerb.SWAP_RESYNC)
@@ -83,8 +79,7 @@ async def test_unfetched_region_is_not_read_locally(pair: Pair) -> None:
 async def test_in_doubt_swap_disables_synchronous_reads(pair: Pair) -> None:
     """Until the outcome is known, the peer may be the P-VOL and have newer data."""
     await pair.mirror()
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
+    await pair.split()
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=True)
     claim = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
     await pair.quiet()
@@ -154,8 +149,7 @@ async def test_fast_path_write_is_not_started_without_its_preconditions(pair: Pa
     if without not in ("pair", "mark"):
         assert await pair.a.write(0, "first")
     if without == "link":
-        pair.wire.cut()
-        await pair.quiet()
+        await pair.disconnect()
     before = pair.a.volume.read_now(0, BLOCK)
     assert submit_text(pair, "second") is None
     assert pair.a.volume.read_now(0, BLOCK) == before
@@ -210,8 +204,7 @@ async def test_link_loss_suspends_pair_even_if_write_waiter_was_cancelled(with_i
     waiter = asyncio.ensure_future(completion)
     await asyncio.sleep(0)
     waiter.cancel()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert waiter.cancelled() and pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
@@ -300,8 +293,7 @@ async def test_s_vol_fast_path_declines_write_of_another_epoch(pair: Pair, ahead
 
 async def test_suspended_s_vol_declines_replicated_write(pair: Pair) -> None:
     await pair.mirror()
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
+    await pair.split()
     assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
 
 

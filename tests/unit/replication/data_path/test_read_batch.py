@@ -43,12 +43,11 @@ async def pair() -> AsyncIterator[Stretched]:
     pair = Stretched()
     for site in (pair.a, pair.b):
         site.disk.volume = ColdDisk(site.disk.volume.size_bytes)
-    await pair.start()
-    await pair.mirror()
-    for lba, text in enumerate(("zero", "one", "two", "three")):
-        assert await write(pair.a, lba, text)
-    yield pair
-    await pair.stop()
+    async with pair:
+        await pair.mirror()
+        for lba, text in enumerate(("zero", "one", "two", "three")):
+            assert await write(pair.a, lba, text)
+        yield pair
 
 
 def submit(site: Site, *lbas: int) -> "asyncio.Future[Any]":

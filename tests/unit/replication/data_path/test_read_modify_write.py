@@ -28,11 +28,9 @@ WRITE_SAME_UNMAP = bytes((0x93, 0x08)) + bytes(11) + b"\x01"
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.mirror()
-    yield pair
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        yield pair
 
 
 def swap(text_before: str, text_after: str) -> bytes:
@@ -127,27 +125,24 @@ async def test_read_modify_write_is_aborted_if_p_vol_swaps_away_and_back(pair: P
 )
 async def test_queued_command_of_former_owner_is_aborted(cdb: bytes, data: bytes) -> None:
     """The command has passed the access check and waits for the range lock while the owner changes."""
-    pair = Pair(quorum=True)
-    await pair.start()
-    await pair.mirror()
-    former, latter = host(pair.a, "former", 1), host(pair.a, "latter", 2)
-    for owner in (former, latter):
-        await pair.a.do(PairVerb.SPLIT)
-        await pair.until(PairState.PSUS)
-        await pair.a.do(PairVerb.RESYNC, claim=owner.nexus)
-        await pair.until(PairState.PAIR)
-        if owner is former:
-            assert await former.answer(WRITE, block("0")) is GOOD
-            pair.a.disk.volume.hold("read")
-            first = asyncio.create_task(former.answer(COMPARE_AND_WRITE, swap("0", "1")))
-            await pair.quiet()
-            late = asyncio.create_task(former.answer(cdb, data))
-            await pair.quiet()
-    pair.a.disk.volume.release("read")
-    assert (await first, await late) == (ABORTED, ABORTED)
-    assert pair.a.stored(0) == pair.b.stored(0) == "0"
-    assert await latter.answer(WRITE, block("mine")) is GOOD
-    await pair.stop()
+    async with Pair(quorum=True) as pair:
+        await pair.mirror()
+        former, latter = host(pair.a, "former", 1), host(pair.a, "latter", 2)
+        for owner in (former, latter):
+            await pair.split()
+            await pair.a.do(PairVerb.RESYNC, claim=owner.nexus)
+            await pair.until(PairState.PAIR)
+            if owner is former:
+                assert await former.answer(WRITE, block("0")) is GOOD
+                pair.a.disk.volume.hold("read")
+                first = asyncio.create_task(former.answer(COMPARE_AND_WRITE, swap("0", "1")))
+                await pair.quiet()
+                late = asyncio.create_task(former.answer(cdb, data))
+                await pair.quiet()
+        pair.a.disk.volume.release("read")
+        assert (await first, await late) == (ABORTED, ABORTED)
+        assert pair.a.stored(0) == pair.b.stored(0) == "0"
+        assert await latter.answer(WRITE, block("mine")) is GOOD
 
 
 async def test_swap_between_compare_and_write_fails_the_command(pair: Pair) -> None:
@@ -155,8 +150,7 @@ async def test_swap_between_compare_and_write_fails_the_command(pair: Pair) -> N
     pair.a.disk.volume.hold("read")
     slow = asyncio.create_task(first.answer(COMPARE_AND_WRITE, swap("0", "1")))
     await pair.quiet()
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
+    await pair.split()
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.until(PairState.PAIR)
     pair.a.disk.volume.release("read")

@@ -23,19 +23,17 @@ from tests.support.two_sites.pairs import Pair
 async def pair() -> AsyncIterator[Pair]:
     """A pair in PAIR with three durable dirty bits and one write in flight, so that further writes are batched."""
     pair = Pair(quorum=False)
-    for site in (pair.a, pair.b):
-        site.disk.volume.enable_fast_path()
-    await pair.start()
-    await pair.mirror()
-    for region in range(3):
-        assert await pair.a.write(region * REGION_BYTES // BLOCK, "first")
-    pair.b.disk.volume.hold("write")
-    first = asyncio.ensure_future(write(pair, 2 * REGION_BYTES, b"x" * BLOCK))
-    await pair.quiet()
-    yield pair
-    pair.b.disk.volume.release("write")
-    await first
-    await pair.stop()
+    pair.enable_fast_path()
+    async with pair:
+        await pair.mirror()
+        for region in range(3):
+            assert await pair.a.write(region * REGION_BYTES // BLOCK, "first")
+        pair.b.disk.volume.hold("write")
+        first = asyncio.ensure_future(write(pair, 2 * REGION_BYTES, b"x" * BLOCK))
+        await pair.quiet()
+        yield pair
+        pair.b.disk.volume.release("write")
+        await first
 
 
 def write(pair: Pair, offset_bytes: int, data: bytes) -> Awaitable[int]:

@@ -25,11 +25,10 @@ async def pair() -> AsyncIterator[Stretched]:
     pair = Stretched()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, volume_id=site.name * 32)
-    await pair.start()
-    await pair.mirror()
-    assert pair.b.replica.wwid == WWID
-    yield pair
-    await pair.stop()
+    async with pair:
+        await pair.mirror()
+        assert pair.b.replica.wwid == WWID
+        yield pair
 
 
 def health(site: Site) -> str:
@@ -118,8 +117,7 @@ async def test_forced_delete_at_the_loser_leaves_the_wwid_to_the_winner(pair: St
 async def test_forced_deletes_during_a_tiebreak_give_up_the_wwid_and_reconcile(pair: Stretched) -> None:
     pair.has_split_brain = True
     pair.witness.set_reachable_from()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     for site in (pair.a, pair.b):
         await site.do(PairVerb.DELETE, force=True)
         assert site.replica.wwid != WWID

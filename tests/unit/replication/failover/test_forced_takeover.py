@@ -47,12 +47,10 @@ async def test_takeover_makes_s_vol_a_writable_p_vol() -> None:
 
 
 async def test_takeover_is_rejected_while_peer_is_reachable() -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.arm()
-    assert await refusal(pair.b.do(PairVerb.TAKEOVER)) is Refusal.PEER_REACHABLE
-    assert await refusal(pair.a.do(PairVerb.TAKEOVER)) is Refusal.IS_P_VOL
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.arm()
+        assert await refusal(pair.b.do(PairVerb.TAKEOVER)) is Refusal.PEER_REACHABLE
+        assert await refusal(pair.a.do(PairVerb.TAKEOVER)) is Refusal.IS_P_VOL
 
 
 async def test_former_p_vol_is_superseded_on_reconnect_and_rejects_promotion() -> None:
@@ -65,8 +63,7 @@ async def test_former_p_vol_is_superseded_on_reconnect_and_rejects_promotion() -
     assert (flags(a), flags(b)) == (StatusFlag.SUPERSEDED, StatusFlag.PEER_SUPERSEDED), "A wrote nothing"
     for site, verb in ((a, PairVerb.SWAP_RESYNC), (b, PairVerb.RESYNC), (a, PairVerb.RESYNC)):
         assert await refusal(site.do(verb)) is Refusal.SUSPENDED_BY_ERROR
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert await refusal(a.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await a.crash()
     await a.start()
@@ -169,8 +166,7 @@ async def test_takeover_at_both_arrays_is_split_brain_whichever_epoch_is_higher(
         for site in (pair.a, pair.b):
             assert flags(site) == StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN and not site.replica.is_connected
             assert site.replica.role is PairRole.P_VOL and await site.write(300, "its hosts are served")
-        pair.wire.cut()
-        await pair.quiet()
+        await pair.disconnect()
     await pair.connect()
     await sites[wrong].do(PairVerb.DELETE, force=True)
     await pair.until(PairState.SMPL)
@@ -219,8 +215,7 @@ async def test_forced_takeover_at_superseded_replica_does_not_demote_peer() -> N
     a, b = pair.a, pair.b
     await b.do(PairVerb.TAKEOVER)
     await pair.connect()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await a.do(PairVerb.TAKEOVER, force=True)
     assert await a.write(100, "a's") and await b.write(200, "b's")
     await pair.connect()
@@ -260,37 +255,33 @@ def skip_agreement_check(pair: Pair) -> None:
 
 
 async def test_takeover_supersedes_in_doubt_vote_of_peer() -> None:
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.arm()
-    a, b = pair.a, pair.b
-    pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
-    assert await refusal(a.do(PairVerb.RESYNC)) is Refusal.NO_VOTE
-    await pair.quiet()
-    assert a.replica.is_in_doubt
-    await b.do(PairVerb.TAKEOVER)
-    await pair.connect()
-    assert not a.replica.is_in_doubt and a.replica.role is PairRole.S_VOL
-    assert a.replica.record.committed == b.replica.record.committed
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.arm()
+        a, b = pair.a, pair.b
+        pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
+        assert await refusal(a.do(PairVerb.RESYNC)) is Refusal.NO_VOTE
+        await pair.quiet()
+        assert a.replica.is_in_doubt
+        await b.do(PairVerb.TAKEOVER)
+        await pair.connect()
+        assert not a.replica.is_in_doubt and a.replica.role is PairRole.S_VOL
+        assert a.replica.record.committed == b.replica.record.committed
 
 
 async def test_takeover_makes_named_nexus_owner_of_quorum_volume() -> None:
-    pair = Pair(FenceLevel.DATA)
-    await pair.start()
-    await pair.arm()
-    await pair.a.claim()
-    await pair.until(PairState.PAIR)
-    pair.wire.cut()
-    await pair.until(PairState.PSUE)
-    b = pair.b
-    await b.do(PairVerb.TAKEOVER, claim=b.nexus())
-    assert b.owner == b.nexus() and await b.write(1, "b's")
-    assert not await b.write(1, "not the owner's", host="other")
-    await b.claim()  # the owner repeats its RESERVE
-    await pair.connect()
-    assert not await pair.a.write(1, "the former owner's")
-    await pair.stop()
+    async with Pair(FenceLevel.DATA) as pair:
+        await pair.arm()
+        await pair.a.claim()
+        await pair.until(PairState.PAIR)
+        pair.wire.cut()
+        await pair.until(PairState.PSUE)
+        b = pair.b
+        await b.do(PairVerb.TAKEOVER, claim=b.nexus())
+        assert b.owner == b.nexus() and await b.write(1, "b's")
+        assert not await b.write(1, "not the owner's", host="other")
+        await b.claim()  # the owner repeats its RESERVE
+        await pair.connect()
+        assert not await pair.a.write(1, "the former owner's")
 
 
 def test_takeover_at_inconsistent_replica_requires_force() -> None:
@@ -339,25 +330,21 @@ async def two_hosts_at_b(pair: Pair) -> tuple[Host, Host]:
 
 
 async def test_rejected_takeover_leaves_no_reservation() -> None:
-    pair = Pair()
-    await pair.start()
-    await pair.arm()
-    owner, other = await two_hosts_at_b(pair)
-    assert await send_with_owner(pair.b, PairOut.TAKEOVER, owner) == (5, 0x8014)
-    assert await send_with_owner(pair.b, PairOut.SPLIT, owner) == (5, 0x2400), "a claim does not belong there"
-    assert await other.answer(RESERVE_6) is ScsiStatus.GOOD
-    await pair.stop()
+    async with Pair() as pair:
+        await pair.arm()
+        owner, other = await two_hosts_at_b(pair)
+        assert await send_with_owner(pair.b, PairOut.TAKEOVER, owner) == (5, 0x8014)
+        assert await send_with_owner(pair.b, PairOut.SPLIT, owner) == (5, 0x2400), "a claim does not belong there"
+        assert await other.answer(RESERVE_6) is ScsiStatus.GOOD
 
 
 async def test_rejected_takeover_keeps_existing_reservation() -> None:
-    pair = Pair()
-    await pair.start()
-    await pair.arm()
-    owner, other = await two_hosts_at_b(pair)
-    assert await owner.answer(RESERVE_6) is ScsiStatus.GOOD
-    assert await send_with_owner(pair.b, PairOut.TAKEOVER, owner) == (5, 0x8014)
-    assert await other.answer(RESERVE_6) is ScsiStatus.RESERVATION_CONFLICT
-    await pair.stop()
+    async with Pair() as pair:
+        await pair.arm()
+        owner, other = await two_hosts_at_b(pair)
+        assert await owner.answer(RESERVE_6) is ScsiStatus.GOOD
+        assert await send_with_owner(pair.b, PairOut.TAKEOVER, owner) == (5, 0x8014)
+        assert await other.answer(RESERVE_6) is ScsiStatus.RESERVATION_CONFLICT
 
 
 async def test_timed_out_takeover_keeps_reservation_made_while_it_waited() -> None:
@@ -386,6 +373,5 @@ async def cut_pair_of_quorum() -> Pair:
     pair = Pair(FenceLevel.DATA)
     await pair.start()
     await pair.arm()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     return pair

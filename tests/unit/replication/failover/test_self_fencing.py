@@ -72,13 +72,11 @@ class Watched(Stretched):
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Watched]:
-    pair = Watched()
-    await pair.start()
-    await pair.mirror()
-    yield pair
-    for task in pair.tasks:
-        task.cancel()
-    await pair.stop()
+    async with Watched() as pair:
+        await pair.mirror()
+        yield pair
+        for task in pair.tasks:
+            task.cancel()
 
 
 def break_state_directory(site: Site, fault: str) -> None:

@@ -130,17 +130,15 @@ async def test_forced_delete_is_rejected_while_abandoned_write_is_in_flight() ->
 async def test_submit_write_returns_before_disk_is_written() -> None:
     """A write that stalls must not block other commands on the event loop."""
     pair = Stretched()
-    for site in (pair.a, pair.b):
-        site.disk.volume.enable_fast_path()
-    await pair.start()
-    await pair.mirror()
-    assert await write(pair.a, 1, "old")
-    disk = pair.a.disk.volume
-    disk.calls.clear()
-    completion = submit_write(pair.a.volume, BLOCK, block("new"))
-    assert completion is not None and not disk.calls_of("write")
-    assert await completion and disk.calls_of("write")
-    await pair.stop()
+    pair.enable_fast_path()
+    async with pair:
+        await pair.mirror()
+        assert await write(pair.a, 1, "old")
+        disk = pair.a.disk.volume
+        disk.calls.clear()
+        completion = submit_write(pair.a.volume, BLOCK, block("new"))
+        assert completion is not None and not disk.calls_of("write")
+        assert await completion and disk.calls_of("write")
 
 
 def cannot_read(disk: FakeDisk, lba: int) -> None:

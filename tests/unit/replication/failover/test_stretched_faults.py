@@ -149,20 +149,19 @@ async def test_lease_grants_for_other_pairs_do_not_delay_takeover() -> None:
     pair = Stretched()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, uses_leases=True)
-    await pair.start()
-    await pair.mirror()
-    pair.wire.cut()
-    pair.b.array.advertised_pairs = dict  # type: ignore[method-assign]
-    await pair.wire.connect()
+    async with pair:
+        await pair.mirror()
+        pair.wire.cut()
+        pair.b.array.advertised_pairs = dict  # type: ignore[method-assign]
+        await pair.wire.connect()
 
-    def has_taken_over() -> bool:
-        assert pair.a.replica.peer.heartbeat is not None and pair.a.replica.peer.heartbeat.last_received
-        pair.a.replica.peer.heartbeat.next_sequence()
-        return pair.a.replica.state is PairState.PSUE
+        def has_taken_over() -> bool:
+            assert pair.a.replica.peer.heartbeat is not None and pair.a.replica.peer.heartbeat.last_received
+            pair.a.replica.peer.heartbeat.next_sequence()
+            return pair.a.replica.state is PairState.PSUE
 
-    await wait_until(has_taken_over, within=5, what="A takes over")
-    assert await write(pair.a, 1, "a")
-    await pair.stop()
+        await wait_until(has_taken_over, within=5, what="A takes over")
+        assert await write(pair.a, 1, "a")
 
 
 async def test_in_doubt_delete_is_completed_not_reverted() -> None:

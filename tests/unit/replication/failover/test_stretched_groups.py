@@ -34,13 +34,11 @@ class StretchedGroup(Group):
 
 @pytest.fixture
 async def group() -> AsyncIterator[StretchedGroup]:
-    group = StretchedGroup(stretched=True)
-    await group.start()
-    await group.a.do(PairVerb.CREATE)
-    await group.until_failover_ready()
-    await group.write("old")
-    yield group
-    await group.stop()
+    async with StretchedGroup(stretched=True) as group:
+        await group.a.do(PairVerb.CREATE)
+        await group.until_failover_ready()
+        await group.write("old")
+        yield group
 
 
 def expire_watchdog(site: Array) -> None:

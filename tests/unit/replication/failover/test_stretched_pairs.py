@@ -84,10 +84,8 @@ async def test_forced_takeover_unblocks_s_vol_after_loss_of_witness_and_peer(pai
 
 
 async def test_manual_split_disables_failover(pair: Stretched) -> None:
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.until(PairState.PSUS)
+    await pair.split()
     assert not pair.a.replica.is_failover_ready
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     with pytest.raises(CheckCondition):
         await pair.b.write(1, "b")

@@ -28,11 +28,9 @@ def idle_seconds() -> float:
 @pytest.fixture
 async def pair(idle_seconds: float, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
     monkeypatch.setattr(monitor, "IDLE_FLUSH_SECONDS", idle_seconds)
-    pair = Stretched()
-    await pair.start()
-    await pair.mirror()
-    yield pair
-    await pair.stop()
+    async with Stretched() as pair:
+        await pair.mirror()
+        yield pair
 
 
 async def power_on(pair: Stretched, site: Site) -> None:

@@ -21,14 +21,12 @@ PER_REGION = REGION_BYTES // BLOCK
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
     """A pair in PAIR, in which regions 1 and 2 were mirrored but not flushed."""
-    pair = Pair(quorum=False)
-    await pair.start()
-    await pair.a.do(PairVerb.CREATE)
-    await pair.until(PairState.PAIR)
-    for region in (1, 2):
-        assert await pair.a.write(region * PER_REGION, "mirrored")
-    yield pair
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        await pair.a.do(PairVerb.CREATE)
+        await pair.until(PairState.PAIR)
+        for region in (1, 2):
+            assert await pair.a.write(region * PER_REGION, "mirrored")
+        yield pair
 
 
 async def resync(pair: Pair, site: Site, verb: PairVerb = PairVerb.RECOVER) -> tuple[list[int], bool]:

@@ -79,10 +79,8 @@ class LosingPair(Pair):
 
 @pytest.fixture(params=[FenceLevel.DATA, FenceLevel.NEVER])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[LosingPair]:
-    pair = LosingPair(request.param)
-    await pair.start()
-    yield pair
-    await pair.stop()
+    async with LosingPair(request.param) as pair:
+        yield pair
 
 
 async def outcome(work: Awaitable[object]) -> type[Exception] | None:
@@ -163,8 +161,7 @@ async def test_replica_that_lost_writes_stays_failed_after_restart(pair: LosingP
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     site = pair.site(bad)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     pair.volumes[bad].bad = True
     assert await outcome(site.volume.flush()) is MediumFailure
     pair.volumes[bad].bad = False
@@ -199,8 +196,7 @@ async def test_first_resync_after_disk_repair_ignores_old_writeback_error(pair: 
 async def test_forced_resync_still_detects_unreported_loss(pair: LosingPair) -> None:
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await pair.connect()
     pair.volumes["a"].error_pending = True
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
@@ -260,8 +256,7 @@ async def test_fetched_data_lost_by_new_p_vol_is_not_read_locally(pair: LosingPa
 async def test_unforced_resync_from_replica_with_unannounced_loss_suspends_pair(pair: LosingPair) -> None:
     """The S-VOL's array has detected the loss but not yet sent its status to the peer (simulator seed 1517)."""
     await pair.mirror()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     await pair.connect()
     assert pair.a.replica.state is PairState.PSUE
     pair.b.replica.send_status = lambda: None  # type: ignore[method-assign]
@@ -291,20 +286,19 @@ async def test_lost_writes_in_one_pair_suspend_whole_group(bad: str) -> None:
     group = Group({"data": False, "log": False})
     site = group.a if bad == "a" else group.b
     volume = losing(site.members["log"])
-    await group.start()
-    await group.mirror()
-    assert await group.a.members["log"].write(7, "acknowledged")
-    volume.bad = True
-    assert await outcome(site.members["log"].volume.flush()) is MediumFailure
-    volume.bad = False
-    await group.quiet()
-    assert group.a.states == {(PairRole.P_VOL, PairState.PSUE)}
-    for each in (group.a, group.b):
-        assert {pair: member.replica.record.disk_failed for pair, member in each.members.items()} == {
-            "data": (),
-            "log": (site.serial,),
-        }
-    await group.stop()
+    async with group:
+        await group.mirror()
+        assert await group.a.members["log"].write(7, "acknowledged")
+        volume.bad = True
+        assert await outcome(site.members["log"].volume.flush()) is MediumFailure
+        volume.bad = False
+        await group.quiet()
+        assert group.a.states == {(PairRole.P_VOL, PairState.PSUE)}
+        for each in (group.a, group.b):
+            assert {pair: member.replica.record.disk_failed for pair, member in each.members.items()} == {
+                "data": (),
+                "log": (site.serial,),
+            }
 
 
 async def lose_at_a(pair: LosingPair) -> None:
@@ -323,8 +317,7 @@ async def test_replica_recovers_when_lost_ranges_are_rewritten(pair: LosingPair,
     await lose_at_a(pair)
     assert pair.b.replica.record.disk_failed == (pair.a.serial,)
     if disconnected:
-        pair.wire.cut()
-        await pair.quiet()
+        await pair.disconnect()
     await pair.volumes["a"].write(7 * BLOCK, block("again"))
     await pair.a.replica.dirty.mark_out_of_sync(range(1))
     await pair.a.replica.flush()

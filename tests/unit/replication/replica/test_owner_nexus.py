@@ -44,11 +44,9 @@ class Login:
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
-    pair = Pair()
-    await pair.start()
-    await pair.arm()
-    yield pair
-    await pair.stop()
+    async with Pair() as pair:
+        await pair.arm()
+        yield pair
 
 
 async def owner_at(pair: Pair, name: str = "a") -> Login:
@@ -85,8 +83,7 @@ async def test_second_login_with_same_name_is_not_owner_while_owner_is_logged_in
     assert await new.run(RELEASE) is GOOD
     assert await old.run(WRITE) is GOOD
     await pair.a.do(PairVerb.SPLIT)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert await new.claim() is Refusal.PEER_UNREACHABLE
     assert await old.run(WRITE) is GOOD
 
@@ -150,8 +147,7 @@ async def test_new_login_keeps_the_volume_without_the_link(pair: Pair) -> None:
     old = await owner_at(pair)
     await old.out()
     await pair.a.do(PairVerb.SPLIT)
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     new = Login(pair.a, 2)
     assert await new.claim() is None
     assert await new.run(WRITE) is GOOD
@@ -172,8 +168,7 @@ async def test_release_while_disconnected_is_applied_after_restart(pair: Pair) -
     """The persisted withdrawal of the new login must still be matched to the owner."""
     old = await owner_at(pair)
     await old.out()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert await Login(pair.a, 2).run(RELEASE) is GOOD
     await pair.a.crash()
     await pair.a.start()
@@ -201,8 +196,7 @@ async def test_the_reservation_moves_over_to_the_new_login(pair: Pair) -> None:
 
 
 async def test_owner_named_in_forced_takeover_may_log_in_with_another_isid(pair: Pair) -> None:
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     named = ITNexus("iqn.2026-11.org.pairvol:host-b", bytes(6))
     await pair.b.do(PairVerb.TAKEOVER, claim=named)
     third, new = Login(pair.b, 1, "third"), Login(pair.b, 2)
@@ -211,19 +205,17 @@ async def test_owner_named_in_forced_takeover_may_log_in_with_another_isid(pair:
 
 
 async def test_new_login_is_the_owner_in_a_group() -> None:
-    group = Group({"data": False, "quorum": True})
-    await group.start()
-    await group.mirror()
-    quorum = group.b.members["quorum"]
-    await quorum.do(PairVerb.SPLIT)
-    await group.quiet()
-    old = Login(quorum, 1)
-    assert await old.claim() is None
-    await group.until(PairState.PAIR)
-    epochs = group.b.epochs
-    await old.out()
-    new = Login(quorum, 2)
-    assert await new.claim() is None
-    assert await new.run(WRITE) is GOOD
-    assert group.b.epochs == epochs
-    await group.stop()
+    async with Group({"data": False, "quorum": True}) as group:
+        await group.mirror()
+        quorum = group.b.members["quorum"]
+        await quorum.do(PairVerb.SPLIT)
+        await group.quiet()
+        old = Login(quorum, 1)
+        assert await old.claim() is None
+        await group.until(PairState.PAIR)
+        epochs = group.b.epochs
+        await old.out()
+        new = Login(quorum, 2)
+        assert await new.claim() is None
+        assert await new.run(WRITE) is GOOD
+        assert group.b.epochs == epochs

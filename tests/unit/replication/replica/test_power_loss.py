@@ -21,10 +21,8 @@ FETCHED, LEFT = 0, 5 * PER_REGION
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
-    pair = Pair(quorum=False)
-    await pair.start()
-    yield pair
-    await pair.stop()
+    async with Pair(quorum=False) as pair:
+        yield pair
 
 
 @pytest.fixture
@@ -112,8 +110,7 @@ async def test_flush_fails_while_acknowledged_data_is_only_at_unreachable_peer(
     """The data is in the peer's page cache, or already lost (simulator seed 500000309)."""
     resume = await swap_that_still_fetches(pair)
     await pair.b.volume.flush()
-    pair.wire.cut()
-    await pair.quiet()
+    await pair.disconnect()
     assert pair.b.replica.state is PairState.PSUE
     with pytest.raises(NotReady, match="resync the pair first"):
         await pair.b.volume.flush()
@@ -164,19 +161,17 @@ async def test_flush_at_s_vol_does_not_deadlock_with_split(pair: Pair) -> None:
 
 async def test_flush_missed_by_peer_fails_until_resync_at_fence_level_data() -> None:
     """Otherwise acknowledged data would be missing from the S-VOL, which another host may take over."""
-    pair = Pair(FenceLevel.DATA, quorum=False)
-    await pair.start()
-    await pair.mirror()
-    assert await pair.a.write(FETCHED, "acknowledged")
-    await pair.lose_power("b")
-    for _ in range(2):
-        with pytest.raises(ReplicationRefused):
-            await pair.a.volume.flush()
-    await pair.recover()
-    await pair.a.volume.flush()
-    await pair.lose_power("b")
-    assert pair.b.stored(FETCHED) == "acknowledged"
-    await pair.stop()
+    async with Pair(FenceLevel.DATA, quorum=False) as pair:
+        await pair.mirror()
+        assert await pair.a.write(FETCHED, "acknowledged")
+        await pair.lose_power("b")
+        for _ in range(2):
+            with pytest.raises(ReplicationRefused):
+                await pair.a.volume.flush()
+        await pair.recover()
+        await pair.a.volume.flush()
+        await pair.lose_power("b")
+        assert pair.b.stored(FETCHED) == "acknowledged"
 
 
 async def test_local_flush_that_fails_once_keeps_dirty_bits(pair: Pair) -> None:

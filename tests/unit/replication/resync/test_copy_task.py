@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -19,14 +18,6 @@ from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair
 
 PER_REGION = REGION_BYTES // BLOCK
-
-
-@pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    pair = Pair()
-    await pair.start()
-    yield pair
-    await pair.stop()
 
 
 def data_sent(pair: Pair) -> int:

@@ -26,13 +26,12 @@ COPIES = pytest.mark.parametrize("is_fetch", [False, True], ids=["to the S-VOL",
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
     """A split pair in which array A has rewritten the whole volume, and cannot read one block."""
     pair = Stretched() if request.param else Pair(quorum=False)
-    await pair.start()
-    await pair.mirror()
-    await pair.a.do(PairVerb.SPLIT)
-    await pair.a.volume.write(0, NEW)
-    pair.a.disk.volume.unreadable = {BAD}
-    yield pair
-    await pair.stop()
+    async with pair:
+        await pair.mirror()
+        await pair.a.do(PairVerb.SPLIT)
+        await pair.a.volume.write(0, NEW)
+        pair.a.disk.volume.unreadable = {BAD}
+        yield pair
 
 
 async def start_copy(pair: Pair, is_fetch: bool) -> Site:
@@ -71,8 +70,7 @@ async def test_only_the_bad_block_fails_for_hosts(pair: Pair, is_fetch: bool) ->
         with pytest.raises(MediumFailure):
             await p_vol.volume.read(start, BLOCK)
     if is_fetch:
-        pair.wire.cut()
-        await pair.quiet()
+        await pair.disconnect()
         with pytest.raises(NotReady):
             await p_vol.volume.read(BAD, BLOCK)
 

@@ -24,11 +24,9 @@ PER_REGION = REGION_BYTES // BLOCK
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
-    pair = Pair()
-    await pair.start()
-    await pair.mirror()
-    yield pair
-    await pair.stop()
+    async with Pair() as pair:
+        await pair.mirror()
+        yield pair
 
 
 async def corrupt_s_vol(pair: Pair, *regions: int) -> None:
