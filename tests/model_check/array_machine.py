@@ -166,7 +166,7 @@ class StretchedView(NamedTuple):
     """Whether the array is due to poll the witness."""
     leased: bool
     """Whether the array holds a lease, so that it would serve a read without confirmation from the peer."""
-    promises: bool
+    has_granted_lease: bool
     """Whether the array has granted a lease, which must expire before it can take over."""
     ready: bool
     """Like ``whole``, but a prepared epoch is allowed if it keeps the pair in PAIR and keeps the arbiter."""
@@ -273,7 +273,7 @@ class ArrayMachine:
         self.waiting: list[Future[None]] = []
         self.outputs: list[Output] = []
         self.losing: asyncio.Task[None] | None = None
-        self.meeting: asyncio.Task[None] | None = None
+        self.handshake: asyncio.Task[None] | None = None
         self.noticed = image.noticed
         self.sessions: list[asyncio.Task[None]] = []
         self._names: dict[ITNexus, int] = {}
@@ -374,22 +374,22 @@ class ArrayMachine:
     def rest(self) -> None:
         """Do nothing, so that :meth:`apply` only finishes the interrupted work."""
 
-    def link_opened(self, turned_back: str = "") -> None:
+    def link_opened(self, rolled_back: str = "") -> None:
         """Receive the peer's HELLO.
 
-        ``turned_back`` is the serial number of an array that it shows to be rolled back.
+        ``rolled_back`` is the serial number of an array that it shows to be rolled back.
         """
         self.link.is_up = True
-        if turned_back:
-            self.meeting = self._spawn(self._meet_turned_back(turned_back))
+        if rolled_back:
+            self.handshake = self._spawn(self._handshake_with_rollback(rolled_back))
         else:
             self._meet()
 
-    async def _meet_turned_back(self, serial: str) -> None:
+    async def _handshake_with_rollback(self, serial: str) -> None:
         """Persist the rollback before the handshake, as ``Peer`` does."""
         for member in self.members.values():
             await member.replica.save_rolled_back((serial,))
-        self.noticed, self.meeting = True, None
+        self.noticed, self.handshake = True, None
         self._meet()
 
     def _meet(self) -> None:
@@ -416,8 +416,8 @@ class ArrayMachine:
         self.losing = self._spawn(self._lose_link())
 
     async def _lose_link(self) -> None:
-        if self.meeting is not None:
-            await asyncio.wait([self.meeting])
+        if self.handshake is not None:
+            await asyncio.wait([self.handshake])
         await asyncio.gather(*(member.control.on_link_down("the link is cut") for member in self.members.values()))
 
     def frame(self, data: bytes) -> None:
@@ -507,8 +507,8 @@ class ArrayMachine:
         return self.loop.create_task(coroutine)
 
     async def _receive(self, frame: Frame) -> None:
-        while self.meeting is not None:
-            await asyncio.shield(self.meeting)
+        while self.handshake is not None:
+            await asyncio.shield(self.handshake)
         member = next((each for each in self.members.values() if ldev(each.unit.lun, self.site) == frame.pair), None)
         if member is None:  # as in ``Peer``: a stretched pair may not have finished its handshake yet
             self.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.NO_SUCH_PAIR))
@@ -584,7 +584,7 @@ class ArrayMachine:
             self.groups,
             self.link,
             self.losing if self.losing is not None and not self.losing.done() else None,
-            self.meeting,
+            self.handshake,
             [_unit_state(member.unit) for member in self.members.values()],
             sorted((self._names[nexus], str(nexus)) for nexus in self._logins),
             self._hosts,

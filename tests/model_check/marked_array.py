@@ -58,9 +58,9 @@ class MarkedArray(StretchedArray):
         super().tick(number)
         self.looks |= self.link.is_up and not self.mark and self.looking is not None and self.looking.done()
 
-    def link_opened(self, turned_back: str = "") -> None:
+    def link_opened(self, rolled_back: str = "") -> None:
         """Open the link and schedule a poll, because the array may now enroll at the witness again."""
-        super().link_opened(turned_back)
+        super().link_opened(rolled_back)
         self.looks = True
 
     def hear(self, frame: Frame) -> None:

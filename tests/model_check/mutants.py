@@ -79,11 +79,11 @@ def _saved_behind(is_meant: Callable[[PairRecord], bool]) -> Patches:
     return [(ReplicaGroup, "_save", save)]
 
 
-def _told_before_durable() -> Patches:
+def _vote_sent_before_durable() -> Patches:
     return _saved_behind(lambda record: record.prepared is not None)
 
 
-def _decision_told_before_durable() -> Patches:
+def _decision_sent_before_durable() -> Patches:
     return _saved_behind(lambda record: record.prepared is None and record.state is record.committed.state)
 
 
@@ -96,7 +96,7 @@ def _epoch_is_not_checked() -> Patches:
     return [(PairControl, "request", request)]
 
 
-def _promise_is_forgotten() -> Patches:
+def _prepared_epoch_is_lost() -> Patches:
     original = PairControl.start
 
     async def start(self: PairControl) -> None:
@@ -189,7 +189,7 @@ def _doubt_grants_writes() -> Patches:
     return [(PairRecord, "is_owner_in_doubt", property(lambda self: False))]
 
 
-def _suspension_is_not_told() -> Patches:
+def _suspension_is_not_sent() -> Patches:
     original = Handshake.send_status
 
     def report(self: Handshake, statuses_left: int) -> None:
@@ -217,7 +217,7 @@ def _swap_doubt_is_not_durable() -> Patches:
     return [(ReplicaGroup, "save_swap_doubt", save_swap_doubt)]
 
 
-def _decided_by_halves() -> Patches:
+def _committed_pair_by_pair() -> Patches:
     original = ReplicaGroup._save
 
     async def save(self: ReplicaGroup, replicas: Any, records: RecordsByPair, *rest: Any) -> None:
@@ -248,12 +248,12 @@ async def _nothing_is_saved(self: Replica, serials: Collection[str], **_: Any) -
 _ALL = (
     Mutant("resync-is-a-no-op", "resync succeeds as a no-op in COPY and PAIR", _RACE, _resync_is_a_no_op),
     Mutant("good-before-vote", "GOOD is returned before the peer has voted", _RACE, _good_before_the_peers_vote),
-    Mutant("vote-told-early", "the leader sends its vote before it is durable", _RACE, _told_before_durable),
-    Mutant("decision-told-early", "the voter answers before its vote is durable", _RACE, _decision_told_before_durable),
+    Mutant("vote-told-early", "the leader sends its vote before it is durable", _RACE, _vote_sent_before_durable),
+    Mutant("decision-told-early", "the voter answers before its vote is durable", _RACE, _decision_sent_before_durable),
     Mutant(
         "epoch-unchecked", "a late resync is accepted although the epoch has changed", _RELEASE, _epoch_is_not_checked
     ),
-    Mutant("promise-forgotten", "a restarted array loses its prepared epoch", _CRASH, _promise_is_forgotten),
+    Mutant("promise-forgotten", "a restarted array loses its prepared epoch", _CRASH, _prepared_epoch_is_lost),
     Mutant("two-votes", "an array votes for a second value while the first is in doubt", _CUT, _two_votes),
     Mutant("change-never-ends", "a lock is never released, so the next change hangs", _CUT, _change_never_ends),
     Mutant("reservation-kept", "the loser's reservation is not released", _RACE, _reservation_is_kept),
@@ -272,7 +272,7 @@ _ALL = (
         "suspension-untold",
         "a suspension that becomes durable late is not sent to the peer",
         _SWAP,
-        _suspension_is_not_told,
+        _suspension_is_not_sent,
     ),
     Mutant(
         "outdated-promoted",
@@ -316,6 +316,6 @@ _ALL = (
         SCOPES["lost-writes"],
         lambda: [(Replica, "save_lost_writes", _nothing_is_saved)],
     ),
-    Mutant("group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _decided_by_halves),
+    Mutant("group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _committed_pair_by_pair),
 )
 MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *STRETCHED)}

@@ -120,7 +120,7 @@ class LivenessChecker:
             for event in list(world.periodic_events(state, lasting)):
                 if world.site_of(event) != lasting.dead:
                     state = world.step(state, event)
-            if not all(state.ends) and world.promised(state):
+            if not all(state.ends) and world.has_granted_lease(state):
                 state = world.step(state, ("clocks",))
             if state == before:
                 return

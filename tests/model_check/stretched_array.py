@@ -118,10 +118,10 @@ class StretchedArray(ArrayMachine):
         self.asked: Future[GuardedResult | None] | None = None
         self.sleeping: list[tuple[float, Future[None]]] = []
         self.is_usable = self.is_usable_by_peer = not kind.marked
-        self.told = self.is_usable, 0
+        self.last_status = self.is_usable, 0
         self.now = 0.0
         self.silent_hosts: frozenset[int] = frozenset()
-        self.beats = Heartbeat(lambda: self.now)
+        self.heartbeats = Heartbeat(lambda: self.now)
         super().__init__(site, image, hosts, FenceLevel.NEVER, kind.grouped, recovers=True)
 
     def identity(self, name: str, lun: int, fence: FenceLevel) -> PairIdentity:
@@ -153,7 +153,7 @@ class StretchedArray(ArrayMachine):
             self.link.scheduler = FullLinkScheduler(self.pass_time)
         self.server.transports.append(self)
         for group in self.groups:
-            enable_failover(group, self, self.beats, self.pass_time, self.can_save)
+            enable_failover(group, self, self.heartbeats, self.pass_time, self.can_save)
             if self._lost_power:
                 await fence_unless_clean(group.replicas, SERIALS[1 - self.site])
         self._lost_power = False
@@ -161,14 +161,14 @@ class StretchedArray(ArrayMachine):
 
     # ----------------------------------------------------------------------------------------------------------- inputs
 
-    def link_opened(self, turned_back: str = "") -> None:
+    def link_opened(self, rolled_back: str = "") -> None:
         """Open the link and send a heartbeat, as ``Peer`` does."""
-        super().link_opened(turned_back)
-        self.beat()
+        super().link_opened(rolled_back)
+        self.send_heartbeat()
 
     def link_lost(self) -> None:
         """Handle the loss of the connection at this end."""
-        self.beats.on_disconnected()
+        self.heartbeats.on_disconnected()
         super().link_lost()
 
     def saved(self) -> None:
@@ -176,13 +176,13 @@ class StretchedArray(ArrayMachine):
         self._reservations = self._saving_reservations
         super().saved()
 
-    def beat(self) -> None:
+    def send_heartbeat(self) -> None:
         """Send a heartbeat that reports whether this array can use the witness."""
-        self.told = self.is_usable, self.mark
+        self.last_status = self.is_usable, self.mark
         if self.link.is_up:
-            heard = self.beats.last_received if self.kind.leased else 0
+            heard = self.heartbeats.last_received if self.kind.leased else 0
             self.link.send(
-                Frame(FrameType.HEARTBEAT, 0, 0, self.beats.next_sequence(), heard, self.mark, int(self.is_usable))
+                Frame(FrameType.HEARTBEAT, 0, 0, self.heartbeats.next_sequence(), heard, self.mark, int(self.is_usable))
             )
 
     def frame(self, data: bytes) -> None:
@@ -195,8 +195,8 @@ class StretchedArray(ArrayMachine):
 
     def hear(self, frame: Frame) -> None:
         """Receive a heartbeat."""
-        self.is_usable_by_peer, self.beats.last_received = bool(frame.flags), frame.epoch
-        self.beats.on_ack(frame.offset_bytes)
+        self.is_usable_by_peer, self.heartbeats.last_received = bool(frame.flags), frame.epoch
+        self.heartbeats.on_ack(frame.offset_bytes)
 
     def clock(self) -> None:
         """Advance the clock by one step. The world advances both arrays' clocks together."""
@@ -205,7 +205,7 @@ class StretchedArray(ArrayMachine):
     def elapse(self) -> None:
         """Advance the clock by a host's command timeout and send a heartbeat."""
         self.now += HOST_TIMEOUT_SECONDS
-        self.beat()
+        self.send_heartbeat()
 
     def abandon_path(self, host: int) -> None:
         """Let a host stop using its path to this array, so that it no longer replies to pings."""
@@ -315,31 +315,35 @@ class StretchedArray(ArrayMachine):
             self.asked,
             self.is_usable,
             self.is_usable_by_peer,
-            self.told,
-            self.beats,
+            self.last_status,
+            self.heartbeats,
             self.now,
             self.silent_hosts,
         )
 
     def view(self) -> View:
         replica = self.replica
-        gone_on = replica.role is PairRole.P_VOL and replica.state is PairState.PSUE and not replica.is_fenced
+        has_taken_over = replica.role is PairRole.P_VOL and replica.state is PairState.PSUE and not replica.is_fenced
         arbiter = replica.record.committed.arbiter
         has_arbiter = replica.is_failover_ready and arbiter != "" and not is_p_vol_arbiter(arbiter)
-        parted = replica.group.is_partitioned
+        is_partitioned = replica.group.is_partitioned
         replicas = [member.replica for member in self.members.values()]
-        mirrors = has_arbiter and not parted and all(each.is_failover_ready and each.is_connected for each in replicas)
+        mirrors = (
+            has_arbiter
+            and not is_partitioned
+            and all(each.is_failover_ready and each.is_connected for each in replicas)
+        )
         coming = replica.saving.pending_epoch or replica.record.prepared
         stretched_view = StretchedView(
             whole=mirrors and replica.has_nothing_prepared,
             ready=mirrors and (coming is None or (coming.state, coming.arbiter) == (PairState.PAIR, arbiter)),
-            alone=gone_on and not parted and not replica.is_rolled_back,
+            alone=has_taken_over and not is_partitioned and not replica.is_rolled_back,
             asks=self.asked is not None,
             ticks=len(self.sleeping),
             here=self.is_usable,
-            news=self.told != (self.is_usable, self.mark) and self.link.is_up,
+            news=self.last_status != (self.is_usable, self.mark) and self.link.is_up,
             looks=self.looks,
             leased=ConfirmedReads(replica).is_covered_by_lease(0, BLOCK),
-            promises=self.kind.leased and self.beats.has_granted_lease,
+            has_granted_lease=self.kind.leased and self.heartbeats.has_granted_lease,
         )
         return super().view()._replace(stretched=stretched_view)

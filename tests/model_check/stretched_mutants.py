@@ -219,7 +219,7 @@ def _promises_are_forgotten() -> Patches:
     return [(Heartbeat, "__init__", start)]
 
 
-def _reads_what_is_under_way() -> Patches:
+def _reads_data_in_flight() -> Patches:
     original = ConfirmedReads.read
 
     async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
@@ -386,7 +386,7 @@ STRETCHED = (
             SCOPES["stretched-lease"],
             lambda: [(Heartbeat, "has_lease", property(lambda self: self._lease_start > -inf))]),
     Mutant("reads-what-is-under-way", "the P-VOL returns data that the S-VOL has not received yet",
-            SCOPES["stretched-lease-read"], _reads_what_is_under_way),
+            SCOPES["stretched-lease-read"], _reads_data_in_flight),
     Mutant("confirmed-in-another-epoch", "data read during a partition is confirmed after the resync",
             SCOPES["stretched-slow-read"], _confirmed_in_another_epoch),
     Mutant("s-vol-armed-first", "after a copy, the S-VOL becomes failover-ready before the P-VOL",

@@ -67,7 +67,7 @@ class StretchedState(NamedTuple):
     ownership: Ownership = Ownership()
 
 
-_IN_TURN = frozenset("deliver rest saved command answer timer arrive hear unheard beat look exit".split())
+_IN_TURN = frozenset("deliver rest saved command answer timer arrive hear unheard heartbeat look exit".split())
 _FAULTS = frozenset("bad_saves cuts crashes restores darks pauses blinds forgets".split())
 _COMMANDS = frozenset("reserve write reset".split())
 _OF_HOSTS = frozenset("command answer timer reserve reset write read compare".split())
@@ -169,7 +169,7 @@ class StretchedWorld(World):
         yield from self._ticks(state)
         yield from self._of_witness(state)
         yield from self._in_line(state)
-        if self.promised(state):
+        if self.has_granted_lease(state):
             yield ("clocks",)
         if state.budget[BUDGET_INDEX["pings"]] and all(state.ends):
             yield from (("ping", site) for site in (0, 1))
@@ -181,9 +181,9 @@ class StretchedWorld(World):
         if state.budget[BUDGET_INDEX["darks"]] and is_whole:
             yield from (("dark", site, kept) for site in (0, 1) for kept in self._kept(state, site))
 
-    def promised(self, state: State) -> bool:
+    def has_granted_lease(self, state: State) -> bool:
         """Return True while a lease grant is outstanding, so that advancing the clocks has an effect."""
-        return any(self.stretched_view(state, site).promises for site in (0, 1))
+        return any(self.stretched_view(state, site).has_granted_lease for site in (0, 1))
 
     def _in_line(self, state: State) -> Iterator[Event]:
         return (("leave", site) for site in (0, 1) if state.beyond.in_line[site])
@@ -193,7 +193,7 @@ class StretchedWorld(World):
         for site, request in enumerate(beyond.requests):
             stretched_view = self.stretched_view(state, site)
             if stretched_view.news:
-                yield ("beat", site)
+                yield ("heartbeat", site)
             if stretched_view.looks if self._marked else stretched_view.here is not beyond.reached[site]:
                 yield ("look", site)
             if request is None:
@@ -262,11 +262,11 @@ class StretchedWorld(World):
     def _tick(self, state: State, site: int, number: int) -> State:
         return self._array_step(state, site, ("tick", number))
 
-    def _beat(self, state: State, site: int) -> State:
-        return self._array_step(state, site, ("beat",))
+    def _heartbeat(self, state: State, site: int) -> State:
+        return self._array_step(state, site, ("send_heartbeat",))
 
     def _ping(self, state: State, site: int) -> State:
-        return self._beat(self._spend(state, "pings"), site)
+        return self._heartbeat(self._spend(state, "pings"), site)
 
     def _clocks(self, state: State) -> State:
         return self._array_step(self._array_step(state, 0, ("clock",)), 1, ("clock",))
@@ -456,7 +456,7 @@ class StretchedWorld(World):
     def spontaneous_events(self, state: State) -> Iterator[Event]:
         """Yield the events that occur by themselves, which excludes faults, new commands and waking array tasks."""
         yield from (event for event in self._of_arrays(state) if event[0] != "cut")
-        yield from (event for event in self._of_witness(state) if event[0] in ("beat", "look", "arrive", "hear"))
+        yield from (event for event in self._of_witness(state) if event[0] in ("heartbeat", "look", "arrive", "hear"))
         yield from self._in_line(state)
         for host in self.scope.hosts:
             yield from (each for each in super()._of_host(state, host) if each[0] in ("command", "answer", "timer"))

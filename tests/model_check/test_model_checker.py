@@ -27,7 +27,7 @@ SMALL = (
 @pytest.mark.parametrize("scope", SMALL, ids=lambda scope: scope.name)
 def test_small_bound_is_explored_to_the_end_without_a_violation(scope: Scope) -> None:
     outcome = run_search(scope, Limits(audits=20))
-    assert outcome.violation is None, told(outcome)
+    assert outcome.violation is None, describe_outcome(outcome)
     assert outcome.complete and outcome.states > 200 and outcome.audited == 20
 
 
@@ -49,7 +49,7 @@ def test_search_stopped_by_state_limit_is_incomplete() -> None:
 @pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.stretched])
 def test_first_600_states_of_unstretched_scope_have_no_violation(name: str) -> None:
     outcome = run_search(SCOPES[name], Limits(states=600, audits=2))
-    assert outcome.violation is None, told(outcome)
+    assert outcome.violation is None, describe_outcome(outcome)
     assert outcome.states >= 600 or outcome.complete
 
 
@@ -63,18 +63,18 @@ def test_first_600_states_of_unstretched_scope_have_no_violation(name: str) -> N
 )
 def test_small_scope_of_a_stretched_pair_is_explored_to_the_end(name: str) -> None:
     outcome = run_search(SCOPES[name], Limits(audits=5))
-    assert outcome.violation is None, told(outcome)
+    assert outcome.violation is None, describe_outcome(outcome)
     assert outcome.complete and outcome.states > 300
 
 
 @pytest.mark.slow
 def test_stretched_io_during_link_loss_has_no_violation() -> None:
     outcome = run_search(SCOPES["stretched-forward"], Limits(states=1_000, audits=5))
-    assert outcome.violation is None, told(outcome)
+    assert outcome.violation is None, describe_outcome(outcome)
     assert outcome.states >= 1_000
 
 
-def told(outcome: Outcome) -> str:
+def describe_outcome(outcome: Outcome) -> str:
     assert outcome.violation is not None
     return "\n".join([outcome.violation.invariant, *outcome.violation.trace])
 

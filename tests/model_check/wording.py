@@ -147,7 +147,7 @@ _PLAIN = {
     "wait": "a command forwarded to array {site} is held in the send queue",
     "leave": "the held command for array {site} is sent",
     "tick": "a timer fires at array {site}",
-    "beat": "array {site} sends a heartbeat with its witness status",
+    "heartbeat": "array {site} sends a heartbeat with its witness status",
     "flush": "array {site} flushes its disk",
     "exchange": "array {site} exchanges forced operations with the witness",
     "fail_saves": "writes to the state directory of array {site} start failing",

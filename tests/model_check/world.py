@@ -426,10 +426,10 @@ class World:
                 commands = state.hosts[number].commands
                 state = self._host(state, number, commands=(*commands, "relogin"), answers=())
             else:
-                state = self._told(state, number, output)
+                state = self._record_result(state, number, output)
         return state
 
-    def _told(self, state: State, number: int, result: ReserveResult) -> State:
+    def _record_result(self, state: State, number: int, result: ReserveResult) -> State:
         state = self._host(state, number, does="", heard="GOOD" if result.won else "CONFLICT")
         site = self.scope.sites[number]
         holder = self.view(state, site).holder

@@ -44,7 +44,7 @@ class ActivePassiveCluster:
         self.registers = Registers(
             self.journal, serials, features.pairs, self._where, self._mirrors, strict=features.split_brain > 0
         )
-        self.ledger.parted.append(self.registers.parted)
+        self.ledger.split_brain_listeners.append(self.registers.on_split_brain)
         self.ledger.incomplete.append(self.registers.incomplete)
         self.tables = Tables(self.journal, serials, ("data0",), self._writes_alone)
         self.tables.connected = self._connected

@@ -82,5 +82,5 @@ class Backups:
         """Restore the array's backup and inform the checkers. The array must be powered off."""
         backup = self._kept.pop(array.name)
         array.restore(backup.image)
-        self._ledger.turned_back(array.serial, array.state.records)
-        self._copies.turned_back({pair: self._ledger.truth(pair).epoch for pair in self._pairs})
+        self._ledger.on_rollback(array.serial, array.state.records)
+        self._copies.on_rollback({pair: self._ledger.truth(pair).epoch for pair in self._pairs})

@@ -18,7 +18,7 @@ class Copies:
         self.compared = 0
         self._unheard: Mapping[str, int] = {}
 
-    def turned_back(self, epochs: Mapping[str, int]) -> None:
+    def on_rollback(self, epochs: Mapping[str, int]) -> None:
         """Skip the check up to these epochs, because a restored replica differs in regions that are not dirty."""
         self._unheard = epochs
 

@@ -38,7 +38,7 @@ class Faults:
             self._kinds["link down"] = self._link_down
         if backups is not None and sites.features.turned_back:  # keep only three other kinds, or restores would be rare
             self._kinds = dict(list(self._kinds.items())[:3])
-            self._kinds["array turned back"] = lambda: self._array_turned_back(backups)
+            self._kinds["array turned back"] = lambda: self._roll_back_array(backups)
         if sites.features.lossy:
             self._kinds = {"flush fails": self._flush_fails}
         self._at_decisions = random.choice((0.0, 0.1, 0.4))
@@ -242,7 +242,7 @@ class Faults:
         if not self._sites.features.is_stretched or self._sites.is_failover_ready:
             self._array_down(self._random.choice(self._arrays), power=True)
 
-    def _array_turned_back(self, backups: Backups) -> None:
+    def _roll_back_array(self, backups: Backups) -> None:
         """Cut an array's power and restore its disk from a backup before it restarts."""
         array = next((each for each in self._arrays if each.name not in self._busy and backups.fits(each)), None)
         if array is None:

@@ -42,10 +42,10 @@ class Ledger:
         self._deletions: set[tuple[str, str]] = set()
         self._by_force: dict[tuple[str, int], list[PairEpoch]] = {}
         self._alone: dict[tuple[str, str], PairEpoch] = {}
-        self._apart: dict[str, list[Span]] = {pair: [] for pair in pairs}
+        self._split_brain_spans: dict[str, list[Span]] = {pair: [] for pair in pairs}
         self.history: dict[str, list[Decided]] = {pair: [Decided(0.0, PairEpoch())] for pair in pairs}
         self.decided: list[Callable[[str, PairEpoch, PairEpoch], None]] = []
-        self.parted: list[Callable[[str], None]] = []
+        self.split_brain_listeners: list[Callable[[str], None]] = []
         """Listeners called with the pair when a split brain begins."""
         self.incomplete: list[Callable[[str, str], None]] = []
         """Listeners called with (pair, serial) when an inconsistent replica or its resync image is promoted."""
@@ -75,9 +75,9 @@ class Ledger:
         """Register a forced deletion, which replaces the peer's vote."""
         self._deletions.add((pair, serial))
 
-    def apart(self, pair: str) -> bool:
+    def is_split_brain(self, pair: str) -> bool:
         """Return True while the pair is in split brain."""
-        spans = self._apart[pair]
+        spans = self._split_brain_spans[pair]
         return bool(spans) and spans[-1].end == inf
 
     def left_behind(self, pair: str, serial: str, begin: float) -> bool:
@@ -86,10 +86,11 @@ class Ledger:
 
         During a split brain this is true of both arrays.
         """
-        apart = any(span.end >= begin for span in self._apart[pair])
-        return apart or any(value.superseded == serial for value in self._during(pair, begin, self._journal.clock()))
+        if any(span.end >= begin for span in self._split_brain_spans[pair]):
+            return True
+        return any(value.superseded == serial for value in self._during(pair, begin, self._journal.clock()))
 
-    def turned_back(self, serial: str, records: Mapping[str, PairRecord]) -> None:
+    def on_rollback(self, serial: str, records: Mapping[str, PairRecord]) -> None:
         """Register that an array was restored to these records. Its earlier votes still count."""
         for pair, record in records.items():
             self._records[pair, serial] = record
@@ -143,11 +144,11 @@ class Ledger:
         other = next(each for each in self._serials if each != serial)
         self._alone[pair, serial] = value
         theirs = self._records[pair, other].committed
-        if theirs == self._alone.get((pair, other)) and not self.apart(pair):
-            self._apart[pair].append(Span())
+        if theirs == self._alone.get((pair, other)) and not self.is_split_brain(pair):
+            self._split_brain_spans[pair].append(Span())
             self._journal.note(pair, "SPLIT BRAIN", _describe(theirs), "and", _describe(value))
             self._journal.outcomes["split brain"] += 1
-            for listener in self.parted:
+            for listener in self.split_brain_listeners:
                 listener(pair)
         self._values[pair, value.epoch] = value
         if value.epoch >= self.truth(pair).epoch:
@@ -156,15 +157,15 @@ class Ledger:
     def _join(self, pair: str) -> None:
         """End a split brain if both arrays now have the same committed epoch."""
         one, other = (self._records[pair, serial] for serial in self._serials)
-        if not self.apart(pair) or one.committed != other.committed:
+        if not self.is_split_brain(pair) or one.committed != other.committed:
             return
-        self._apart[pair][-1].end = self._journal.clock()
+        self._split_brain_spans[pair][-1].end = self._journal.clock()
         self._journal.note(pair, "no longer apart:", _describe(one.committed))
         for serial in self._serials:
             self._votes_of(serial, pair, self._records[pair, serial])
 
     def _votes_of(self, serial: str, pair: str, record: PairRecord) -> None:
-        if self.apart(pair):
+        if self.is_split_brain(pair):
             return  # votes are not counted during a split brain
         for value in (record.committed, record.prepared):
             if value is not None:

@@ -185,7 +185,7 @@ def _always_reconcilable(original: Method) -> Method:
     return reconcilable
 
 
-def _told_before_durable(original: Method) -> Method:
+def _vote_sent_before_durable(original: Method) -> Method:
     async def save(self: Any, before: Any, records: Any, *rest: Any) -> None:
         if any(record.prepared or record.state is not record.committed.state for record in records.values()):
             await original(self, before, records, *rest)
@@ -224,7 +224,7 @@ def _forgotten(original: Method) -> Method:
     return lambda self, bitmap, **named: True
 
 
-def _told_once(original: Method) -> Method:
+def _flush_error_reported_once(original: Method) -> Method:
     def lose(self: Any, size_bytes: int) -> None:
         original(self, size_bytes)
         self.clear_lost()
@@ -232,7 +232,7 @@ def _told_once(original: Method) -> Method:
     return lose
 
 
-def _told_to_nobody_else(original: Method) -> Method:
+def _flush_error_not_shared(original: Method) -> Method:
     async def flush(self: Any) -> None:
         await self.volume.flush()
 
@@ -253,7 +253,7 @@ def _not_waiting(original: Method) -> Method:
     return idle
 
 
-def _entry_told_before_vote(original: Method) -> Method:
+def _update_sent_before_vote(original: Method) -> Method:
     async def ask(self: Any, proposal: Any) -> asyncio.Event:
         ended: asyncio.Event = await self._apply(proposal)
         _background.append(asyncio.ensure_future(self._request(FrameType.RESERVATION, proposal.encode())))
@@ -320,7 +320,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "checksum-of-first-block": ((comparison, "compute_digests", _first_block_only),),
     "burst-written-in-part": ((SecondaryVolume, "_decode_writes", _first_of_a_burst),),
     "good-before-vote": ((Votes, "propose", _decided_alone),),
-    "vote-told-before-durable": ((ReplicaGroup, "_save", _told_before_durable),),
+    "vote-told-before-durable": ((ReplicaGroup, "_save", _vote_sent_before_durable),),
     "swap-discards": ((storage_model.pair.request, "_resync_epoch", _new_p_vol_is_good),),
     "marks-not-durable": ((SimulatedBitmapFile, "save", _not_saved),),
     "marks-forgotten": ((SimulatedBitmapFile, "load", _forgotten),),
@@ -331,7 +331,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "late-flush-joins-running-one": ((Batcher, "submit", _joins_running_flush),),
     "s-vol-ignores-fua": ((SecondaryVolume, "_write", _fua_not_mirrored),),
     "stale-read-after-swap": ((PrimaryVolume, "read", _stale_read),),
-    "entry-told-before-vote": ((PairReservations, "_propose", _entry_told_before_vote),),
+    "entry-told-before-vote": ((PairReservations, "_propose", _update_sent_before_vote),),
     "abort-not-awaited": (
         (PairReservations, "_wait_for_peer_aborts", _not_awaited),
         (LocalReservations, "abort", _ended_at_once),
@@ -347,7 +347,10 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "group-saved-one-by-one": ((MetadataStore, "save_pairs", _one_by_one),),
     "earlier-state-believed": ((GenerationExchange, "detect_rollback", _believed),),
     "ready-and-refusing": ((host_access, "_is_readable", _always_readable),),
-    "flush-error-told-once": ((UnflushedWrites, "mark_all_lost", _told_once), (Replica, "flush", _told_to_nobody_else)),
+    "flush-error-told-once": (
+        (UnflushedWrites, "mark_all_lost", _flush_error_reported_once),
+        (Replica, "flush", _flush_error_not_shared),
+    ),
     "quorum-open-to-all": ((host_access, "_quorum_write_status", _open_to_all),),
     **STRETCHED_MUTANTS,
     **IMAGE_MUTANTS,

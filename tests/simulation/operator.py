@@ -108,7 +108,7 @@ class Operator:
         mirrors = status.state in (PairState.COPY, PairState.PAIR) and status.flags & StatusFlag.LINK_UP
         if mirrors and self._forced.get(pair) == array:  # only there: the peer may not know of the takeover yet
             del self._forced[pair]
-        apart = not status.flags & StatusFlag.LINK_UP and status.state in (PairState.PSUS, PairState.PSUE)
+        is_disconnected = not status.flags & StatusFlag.LINK_UP and status.state in (PairState.PSUS, PairState.PSUE)
         at_the_p_vol = max(_P_VOL_TAKEOVER_CHANCE, self._habits.split_brain)
         force = self._habits.force * (1.0 if status.role is PairRole.S_VOL else at_the_p_vol)
         if self._is_split_brain(status) and status.role is PairRole.P_VOL and not status.flags & StatusFlag.LINK_UP:
@@ -117,7 +117,7 @@ class Operator:
         if status.image is not None and status.image.state.has_restore_failed:
             await self._end_failed_restore(array, pair, status)
             return
-        if apart and not self.calm and force and self._random.random() < force:
+        if is_disconnected and not self.calm and force and self._random.random() < force:
             await self._force(array, pair)
             return
         match status.state:

@@ -183,7 +183,7 @@ class Registers:
         self._kept: dict[str, set[int]] = {}
         """During a swap's fetch, the blocks acknowledged by the new P-VOL, which are also durable at the source."""
         self._named: list[tuple[float, str, str]] = []
-        self._parted: set[str] = set()
+        self._split_brain_pairs: set[str] = set()
         """Pairs in split brain, until the operator names the resync source."""
         self._alone: set[tuple[str, str]] = set()
         """(pair, serial) of arrays that have acknowledged unmirrored writes since the pair last mirrored."""
@@ -327,9 +327,9 @@ class Registers:
         """Record that an operator named this array as the resync source."""
         self._named.append((self._journal.clock(), pair, serial))
 
-    def parted(self, pair: str) -> None:
+    def on_split_brain(self, pair: str) -> None:
         """Record the start of a split brain."""
-        self._parted.add(pair)
+        self._split_brain_pairs.add(pair)
 
     def incomplete(self, pair: str, serial: str) -> None:
         """Allow any value at an inconsistent replica that was promoted."""
@@ -351,13 +351,13 @@ class Registers:
         if value.superseded:  # earlier choices of a resync source do not apply to this takeover
             self._named = [entry for entry in self._named if entry[1] != pair]
         if value.state is PairState.SMPL:
-            if pair not in self._parted:  # in a split brain, each replica keeps its data
+            if pair not in self._split_brain_pairs:  # in a split brain, each replica keeps its data
                 self._side[pair, s_vol] = _Register(anything=True)
                 if pair in self._kept:  # the P-VOL had not finished fetching either
                     self._side[pair, p_vol] = _Register(anything=True)
         elif before.state is PairState.SMPL and not value.superseded:
             # The pair was created. A superseding epoch would be a takeover by an array that missed the deletion.
-            self._parted.discard(pair)
+            self._split_brain_pairs.discard(pair)
             self._side[pair, s_vol] = self._side[pair, p_vol]
         elif value.superseded and not before.superseded:
             if self._side[pair, p_vol] is self._side[pair, s_vol]:
@@ -366,7 +366,7 @@ class Registers:
                 self._side[pair, p_vol] = _Register(anything=True)
         elif value.state is PairState.COPY and self._side[pair, p_vol] is not self._side[pair, s_vol]:
             good = self._good(pair, before, value)
-            self._parted.discard(pair)
+            self._split_brain_pairs.discard(pair)
             self._side[pair, p_vol] = self._side[pair, s_vol] = good
         elif value.state is PairState.COPY and self._gives_up(pair, p_vol, value):
             given_up = self._side[pair, p_vol]  # its writes since the suspension may or may not be discarded
@@ -416,15 +416,15 @@ class Registers:
         chosen = new_p_vol if value.source is Side.P_VOL else new_s_vol
         named = self._named_now(pair)
         allowed = {p_vol} | named
-        if pair in self._parted or (before.superseded and self._strict):
-            only_one = pair not in self._parted and (pair, before.superseded) not in self._alone
+        if pair in self._split_brain_pairs or (before.superseded and self._strict):
+            only_one = pair not in self._split_brain_pairs and (pair, before.superseded) not in self._alone
             allowed = named | ({before.p_serial} if only_one else set())
         elif before.superseded:
             allowed = {p_vol} | named
         elif new_p_vol != p_vol:
             written = {serial for serial in (p_vol, s_vol) if self._acknowledged[pair, serial]}
             allowed = named | (written if len(written) == 1 else set() if written else {p_vol, s_vol})
-        if chosen not in allowed and pair in self._parted:
+        if chosen not in allowed and pair in self._split_brain_pairs:
             self._journal.violated(f"{pair}: epoch {value.epoch} ends a split brain without a named resync source")
         elif chosen not in allowed:
             self._journal.violated(f"{pair}: epoch {value.epoch} discards writes that were acknowledged at {p_vol}")

@@ -45,7 +45,7 @@ def _one_register_for_ever(original: Method) -> Method:
     return lambda self: "register"
 
 
-def _told_when_sent(original: Method) -> Method:
+def _acknowledged_when_sent(original: Method) -> Method:
     def heard(self: Any, number: int, reply: Any) -> None:
         original(self, number, Frame(FrameType.ANSWER, flags=Answer.DONE))
 
@@ -107,7 +107,7 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "goes-on-without-asking": ((WitnessRegisters, "set_if_absent", _named_without_asking),),
     "power-loss-forgotten": ((MetadataStore, "has_lost_power", _power_never_lost),),
     "register-used-again": ((WitnessRegisters, "new_register", _one_register_for_ever),),
-    "told-without-an-answer": ((ForwardedWrites, "_on_reply", _told_when_sent),),
+    "told-without-an-answer": ((ForwardedWrites, "_on_reply", _acknowledged_when_sent),),
     "failed-state-directory-ignored": ((SelfFencing, "_isolate", _does_nothing),),
     "unsaved-suspension-confirmed": ((LinkTransport, "set_offline", _link_dropped_late),),
     "lost-record-ignored": ((Replica, "save_record_lost", _returns_at_once),),

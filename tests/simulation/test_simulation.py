@@ -270,7 +270,7 @@ def test_split_brain_resync_is_a_violation_unless_its_source_was_named(named: st
     ledger = Ledger(journal, serials, pairs)
     registers = Registers(journal, serials, pairs, lambda pair, serial: None, lambda pair, serial: False)
     ledger.decided.append(registers.decided)
-    ledger.parted.append(registers.parted)
+    ledger.split_brain_listeners.append(registers.on_split_brain)
     mirroring = PairEpoch(1, "1", PairState.COPY)
     one, other = PairEpoch(2, "1", PairState.PSUE, superseded="2"), PairEpoch(3, "2", PairState.PSUE, superseded="1")
 
@@ -283,9 +283,9 @@ def test_split_brain_resync_is_a_violation_unless_its_source_was_named(named: st
     for serial, value in (("1", one), ("2", other)):
         ledger.forced(DATA, serial)
         decided(value, serial)
-    assert ledger.apart(DATA) and ledger.truth(DATA) == other and not journal.violations
+    assert ledger.is_split_brain(DATA) and ledger.truth(DATA) == other and not journal.violations
     decided(other, "1")
-    assert not ledger.apart(DATA)
+    assert not ledger.is_split_brain(DATA)
     if named:
         registers.named(DATA, named)
     resynced = PairEpoch(4, "2", PairState.COPY, Side.P_VOL)
@@ -298,11 +298,11 @@ def test_two_forced_epochs_at_one_array_are_not_a_split_brain() -> None:
     """Array 2 forces a takeover, which array 1 adopts, and then a deletion. Only 1's takeover is a split brain."""
     journal, serials, pairs = Journal(), ("1", "2"), (DATA,)
     ledger = Ledger(journal, serials, pairs)
-    parted: list[str] = []
-    ledger.parted.append(parted.append)
+    split_brains: list[str] = []
+    ledger.split_brain_listeners.append(split_brains.append)
     registers = Registers(journal, serials, pairs, lambda pair, serial: None, lambda pair, serial: False)
     ledger.decided.append(registers.decided)
-    ledger.parted.append(registers.parted)
+    ledger.split_brain_listeners.append(registers.on_split_brain)
     promoted = PairEpoch(2, "2", PairState.PSUE, superseded="1")
     deleted, again = PairEpoch(3), PairEpoch(3, "1", PairState.PSUE, superseded="2")
     mirroring = PairEpoch(1, "1", PairState.COPY)
@@ -317,10 +317,10 @@ def test_two_forced_epochs_at_one_array_are_not_a_split_brain() -> None:
     decided(promoted, "2", "1")
     ledger.given_up(DATA, "2")
     decided(deleted, "2")
-    assert not parted and not ledger.apart(DATA)
+    assert not split_brains and not ledger.is_split_brain(DATA)
     ledger.forced(DATA, "1", incomplete=True)
     decided(again, "1")
-    assert parted == [DATA] and ledger.apart(DATA) and not journal.violations
+    assert split_brains == [DATA] and ledger.is_split_brain(DATA) and not journal.violations
     registers.end_write(registers.begin_write(DATA, "2", range(1), 7), Outcome.ACKNOWLEDGED)
     (there,), (here,) = (registers.begin_read(DATA, serial, range(1)) for serial in ("2", "1"))
     assert sorted(there.seen) == [7] and here.anything
