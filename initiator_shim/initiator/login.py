@@ -71,7 +71,6 @@ class NegotiatedParameters:
     first_burst_length: int = 65536
     initial_r2t: bool = True
     immediate_data: bool = True
-    target_portal_group_tag: int | None = None
 
 
 @dataclass(slots=True)
@@ -249,8 +248,6 @@ class InitiatorLogin:
                 result.max_burst_length = _parse_number(key, value)
             case "FirstBurstLength":
                 result.first_burst_length = _parse_number(key, value)
-            case "TargetPortalGroupTag":
-                result.target_portal_group_tag = int(value) if value.isdecimal() else None
 
 
 def _parse_number(key: str, value: str) -> int:

@@ -54,9 +54,8 @@ class StatusCode(IntEnum):
     ALTERED_IMPLICITLY = 0x02
 
 
-LENGTH_ONLY_HEADER = 0
 EXTENDED_HEADER = 1
-"""PARAMETER DATA FORMAT (SPC-4 table 307)."""
+"""The PARAMETER DATA FORMAT that selects the extended header (SPC-4 table 307)."""
 
 _SUPPORTED_STATES = 0x0F
 """U_SUP, S_SUP, AN_SUP, AO_SUP; O_SUP and LBD_SUP are 0 (SPC-4 table 310)."""

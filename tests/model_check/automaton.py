@@ -51,11 +51,6 @@ class Automaton(Generic[Root, Out, Seen]):
     def __len__(self) -> int:
         return len(self.views)
 
-    @property
-    def steps(self) -> int:
-        """Number of transitions computed so far."""
-        return len(self._steps)
-
     def start(self, root: Root) -> int:
         """Return the state of a machine freshly started from ``root``."""
         number = self._roots.get(root)

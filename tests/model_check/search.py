@@ -62,7 +62,6 @@ class Outcome:
     frontier: int
     seconds: float
     array_states: int
-    array_steps: int
     ends: int
     complete: bool
     audited: int
@@ -225,7 +224,6 @@ class Search:
             self.frontier,
             self.seconds,
             sum(len(automaton) for automaton in arrays),
-            sum(automaton.steps for automaton in arrays),
             self.ends,
             complete and violation is None,
             0 if violation is not None else self._audit(),
