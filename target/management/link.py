@@ -240,7 +240,7 @@ async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
                     fix=f"run pairctl split {name}",
                 )
         if error := (await probe_link(context, session))["error"]:
-            raise error.within("a test connection failed, so the link was left as it is")
+            raise UserError(f"a test connection failed, so the link was left as it is: {error}")
         old = peer.rpc
         peer.link.reconnect(f"pairctl link reconnect, by {context.origin}")
     if not await wait_until(lambda: peer.rpc not in (None, old), RESYNC_WAIT_SECONDS):
