@@ -1,10 +1,7 @@
 """ALUA states that the two arrays of a pair report, and the unit attention that announces a change."""
 
-from pathlib import Path
-
 import pytest
 
-from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
@@ -13,7 +10,7 @@ from storage_model.standards.scsi_target_port_groups import (
     decode_target_port_groups,
     set_target_port_groups,
 )
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
 
 REPORT = bytes.fromhex("a30a00000000000010000000")
 TEST_UNIT_READY = bytes(6)
@@ -37,49 +34,47 @@ async def both_report(arrays: PairOfArrays, at_a: AccessState, at_b: AccessState
 
 
 @pytest.mark.slow
-async def test_both_arrays_report_which_port_group_is_optimized(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        await arrays.create()
-        assert (await reported(arrays.a), await reported(arrays.b)) == ({1: OPTIMIZED}, {1: NON_OPTIMIZED})
-        for array in (arrays.a, arrays.b):
-            assert array.log.count("both arrays have a portal group 1:") == 1
-        assert sense_of(await arrays.b.write(0, 0, bytes(512))) == WRITE_PROTECTED
+async def test_both_arrays_report_which_port_group_is_optimized(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    assert (await reported(arrays.a), await reported(arrays.b)) == ({1: OPTIMIZED}, {1: NON_OPTIMIZED})
+    for array in (arrays.a, arrays.b):
+        assert array.log.count("both arrays have a portal group 1:") == 1
+    assert sense_of(await arrays.b.write(0, 0, bytes(512))) == WRITE_PROTECTED
 
-        await arrays.b.stop()
-        portals = f'portals = ["127.0.0.1:{arrays.b.port}"]'
-        text = arrays.b.config.read_text().replace(portals, "portals = []")
-        arrays.b.config.write_text(f"{text}\n[[portal_groups]]\ntag = 2\n{portals}\n")
-        await arrays.b.start()
-        await arrays.linked()
-        await both_report(arrays, OPTIMIZED, NON_OPTIMIZED)
-        assert sense_of(await arrays.b.write(0, 0, bytes(512))) == PORT_IN_STANDBY, "so multipath takes the other path"
+    await arrays.b.stop()
+    portals = f'portals = ["127.0.0.1:{arrays.b.port}"]'
+    text = arrays.b.config.read_text().replace(portals, "portals = []")
+    arrays.b.config.write_text(f"{text}\n[[portal_groups]]\ntag = 2\n{portals}\n")
+    await arrays.b.start()
+    await arrays.linked()
+    await both_report(arrays, OPTIMIZED, NON_OPTIMIZED)
+    assert sense_of(await arrays.b.write(0, 0, bytes(512))) == PORT_IN_STANDBY, "so multipath takes the other path"
 
-        await arrays.mirroring()
-        await arrays.a.control(0, PairOut.SPLIT)
-        await arrays.b.control(0, PairOut.SWAP_RESYNC)
-        assert arrays.a.session is not None
-        assert sense_of(await arrays.a.session.execute(0, bytes(6))) == (6, 0x2A06)
-        await arrays.a.until(0, PairState.PAIR)
-        await both_report(arrays, NON_OPTIMIZED, OPTIMIZED)
+    await arrays.mirroring()
+    await arrays.a.control(0, PairOut.SPLIT)
+    await arrays.b.control(0, PairOut.SWAP_RESYNC)
+    assert arrays.a.session is not None
+    assert sense_of(await arrays.a.session.execute(0, bytes(6))) == (6, 0x2A06)
+    await arrays.a.until(0, PairState.PAIR)
+    await both_report(arrays, NON_OPTIMIZED, OPTIMIZED)
 
-        states = set_target_port_groups({2: STANDBY})
-        command = bytes((0xA4, 0x0A, 0, 0, 0, 0)) + len(states).to_bytes(4) + bytes(2)
-        assert (await arrays.b.execute(0, command, states)).status == 0
-        await both_report(arrays, NON_OPTIMIZED, STANDBY)
+    states = set_target_port_groups({2: STANDBY})
+    command = bytes((0xA4, 0x0A, 0, 0, 0, 0)) + len(states).to_bytes(4) + bytes(2)
+    assert (await arrays.b.execute(0, command, states)).status == 0
+    await both_report(arrays, NON_OPTIMIZED, STANDBY)
 
 
-async def test_s_vol_is_not_ready_between_loss_of_the_peer_and_takeover(tmp_path: Path) -> None:
+async def test_s_vol_is_not_ready_between_loss_of_the_peer_and_takeover(arrays: PairOfArrays) -> None:
     """Otherwise multipath software would treat the path to the S-VOL as usable indefinitely."""
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        await arrays.create()
-        await arrays.b.until(0, PairState.PAIR)
-        assert (await arrays.b.execute(0, TEST_UNIT_READY)).status == 0
-        await arrays.a.kill()
+    await arrays.create()
+    await arrays.b.until(0, PairState.PAIR)
+    assert (await arrays.b.execute(0, TEST_UNIT_READY)).status == 0
+    await arrays.a.kill()
 
-        async def unavailable() -> bool:
-            outcome = await arrays.b.execute(0, TEST_UNIT_READY)
-            return outcome.status != 0 and sense_of(outcome) == PORT_UNAVAILABLE
+    async def unavailable() -> bool:
+        outcome = await arrays.b.execute(0, TEST_UNIT_READY)
+        return outcome.status != 0 and sense_of(outcome) == PORT_UNAVAILABLE
 
-        await wait_until(unavailable, what="NOT READY")
-        await arrays.b.control(0, PairOut.TAKEOVER)
-        assert (await arrays.b.execute(0, TEST_UNIT_READY)).status == 0
+    await wait_until(unavailable, what="NOT READY")
+    await arrays.b.control(0, PairOut.TAKEOVER)
+    assert (await arrays.b.execute(0, TEST_UNIT_READY)).status == 0

@@ -10,9 +10,8 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from tests.support.pair_of_arrays import BLOCK, pair_of_arrays, sense_of
+from tests.support.pair_of_arrays import BLOCK, PairOfArrays, pair_of_arrays, sense_of
 
-DATA = PairSpec("data")
 IN_TRANSITION, WRITE_PROTECTED = (0x2, 0x040A), (0x7, 0x2700)
 
 
@@ -20,112 +19,104 @@ def block(text: str) -> bytes:
     return text.encode().ljust(BLOCK, b".")
 
 
-async def test_writes_before_and_after_creation_reach_the_s_vol(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, DATA) as arrays:
-        await arrays.a.write(0, 3, block("before"))
-        await arrays.create()
-        assert (await arrays.a.write(0, 9, block("after"))).status == 0
-        assert arrays.b.file("data")[3 * BLOCK : 4 * BLOCK] == block("before")
-        assert arrays.b.file("data")[9 * BLOCK : 10 * BLOCK] == block("after")
-        assert arrays.equal()
-        assert (await arrays.b.read(0, 9)).data_in == block("after")
+async def test_writes_before_and_after_creation_reach_the_s_vol(arrays: PairOfArrays) -> None:
+    await arrays.a.write(0, 3, block("before"))
+    await arrays.create()
+    assert (await arrays.a.write(0, 9, block("after"))).status == 0
+    assert arrays.b.file("data")[3 * BLOCK : 4 * BLOCK] == block("before")
+    assert arrays.b.file("data")[9 * BLOCK : 10 * BLOCK] == block("after")
+    assert arrays.equal()
+    assert (await arrays.b.read(0, 9)).data_in == block("after")
 
 
-async def test_s_vol_refuses_writes(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, DATA) as arrays:
-        await arrays.create()
-        assert sense_of(await arrays.b.write(0, 0, block("no"))) == WRITE_PROTECTED
-        await arrays.a.control(0, PairOut.SPLIT)
-        assert sense_of(await arrays.b.write(0, 0, block("no"))) == WRITE_PROTECTED
+async def test_s_vol_refuses_writes(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    assert sense_of(await arrays.b.write(0, 0, block("no"))) == WRITE_PROTECTED
+    await arrays.a.control(0, PairOut.SPLIT)
+    assert sense_of(await arrays.b.write(0, 0, block("no"))) == WRITE_PROTECTED
 
 
-async def test_resync_copies_only_the_regions_written_during_the_split(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, DATA) as arrays:
-        await arrays.create()
-        await arrays.b.control(0, PairOut.SPLIT)  # either array accepts the command (¶31)
-        await arrays.a.write(0, 1000, block("while suspended"))
-        status = await arrays.a.status(0)
-        assert (status.state, status.differing_bytes) == (PairState.PSUS, 65536)
-        assert not arrays.equal()
-        await arrays.a.control(0, PairOut.RESYNC)
-        await arrays.a.until(0, PairState.PAIR)
-        await arrays.b.until(0, PairState.PAIR)
-        assert arrays.equal()
+async def test_resync_copies_only_the_regions_written_during_the_split(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await arrays.b.control(0, PairOut.SPLIT)  # either array accepts the command (¶31)
+    await arrays.a.write(0, 1000, block("while suspended"))
+    status = await arrays.a.status(0)
+    assert (status.state, status.differing_bytes) == (PairState.PSUS, 65536)
+    assert not arrays.equal()
+    await arrays.a.control(0, PairOut.RESYNC)
+    await arrays.a.until(0, PairState.PAIR)
+    await arrays.b.until(0, PairState.PAIR)
+    assert arrays.equal()
 
 
-async def test_swap_resync_keeps_what_the_old_p_vol_acknowledged(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, DATA) as arrays:
-        await arrays.create()
-        await arrays.a.control(0, PairOut.SPLIT)
-        await arrays.a.write(0, 77, block("acknowledged by A"))
+async def test_swap_resync_keeps_what_the_old_p_vol_acknowledged(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await arrays.a.control(0, PairOut.SPLIT)
+    await arrays.a.write(0, 77, block("acknowledged by A"))
+    await arrays.b.control(0, PairOut.SWAP_RESYNC)
+    # The read is never stale, whether or not the region has been copied yet.
+    assert (await arrays.b.read(0, 77)).data_in == block("acknowledged by A")
+    status = await arrays.b.until(0, PairState.PAIR)
+    assert status.role is PairRole.P_VOL
+    assert (await arrays.a.status(0)).role is PairRole.S_VOL
+    assert (await arrays.b.write(0, 78, block("by B"))).status == 0
+    assert sense_of(await arrays.a.write(0, 78, block("no"))) == WRITE_PROTECTED
+    assert arrays.equal()
+
+
+async def test_swap_refused_when_both_sides_were_written(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await arrays.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
+    assert (await arrays.a.write(0, 1, block("A's"))).status == 0
+    assert (await arrays.b.write(0, 2000, block("B's"))).status == 0
+    with pytest.raises(PairRefused) as refused:
         await arrays.b.control(0, PairOut.SWAP_RESYNC)
-        # The read is never stale, whether or not the region has been copied yet.
-        assert (await arrays.b.read(0, 77)).data_in == block("acknowledged by A")
-        status = await arrays.b.until(0, PairState.PAIR)
-        assert status.role is PairRole.P_VOL
-        assert (await arrays.a.status(0)).role is PairRole.S_VOL
-        assert (await arrays.b.write(0, 78, block("by B"))).status == 0
-        assert sense_of(await arrays.a.write(0, 78, block("no"))) == WRITE_PROTECTED
-        assert arrays.equal()
+    assert refused.value.refusal is Refusal.BOTH_WRITTEN
+    await arrays.b.control(0, PairOut.SWAP_RESYNC, PairOption.GOOD_S_VOL)
+    await arrays.b.until(0, PairState.PAIR)
+    await arrays.a.until(0, PairState.PAIR)
+    assert arrays.equal()
+    assert (await arrays.a.read(0, 2000)).data_in == block("B's")
+    assert (await arrays.a.read(0, 1)).data_in == bytes(BLOCK)
 
 
-async def test_swap_refused_when_both_sides_were_written(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, DATA) as arrays:
-        await arrays.create()
-        await arrays.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
-        assert (await arrays.a.write(0, 1, block("A's"))).status == 0
-        assert (await arrays.b.write(0, 2000, block("B's"))).status == 0
-        with pytest.raises(PairRefused) as refused:
-            await arrays.b.control(0, PairOut.SWAP_RESYNC)
-        assert refused.value.refusal is Refusal.BOTH_WRITTEN
-        await arrays.b.control(0, PairOut.SWAP_RESYNC, PairOption.GOOD_S_VOL)
-        await arrays.b.until(0, PairState.PAIR)
-        await arrays.a.until(0, PairState.PAIR)
-        assert arrays.equal()
-        assert (await arrays.a.read(0, 2000)).data_in == block("B's")
-        assert (await arrays.a.read(0, 1)).data_in == bytes(BLOCK)
+async def test_delete_leaves_two_independent_volumes(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    before = (await arrays.a.status(0)).epoch
+    await arrays.b.control(0, PairOut.DELETE)
+    for array in (arrays.a, arrays.b):
+        status = await array.status(0)
+        assert (status.role, status.state, status.epoch) == (PairRole.SMPL, PairState.SMPL, before + 1)
+    assert (await arrays.b.write(0, 5, block("own"))).status == 0
+    assert not arrays.equal()
 
 
-async def test_delete_leaves_two_independent_volumes(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, DATA) as arrays:
-        await arrays.create()
-        before = (await arrays.a.status(0)).epoch
-        await arrays.b.control(0, PairOut.DELETE)
-        for array in (arrays.a, arrays.b):
-            status = await array.status(0)
-            assert (status.role, status.state, status.epoch) == (PairRole.SMPL, PairState.SMPL, before + 1)
-        assert (await arrays.b.write(0, 5, block("own"))).status == 0
-        assert not arrays.equal()
-
-
-async def test_expected_epoch_makes_a_verb_conditional(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, DATA) as arrays:
-        await arrays.create()
-        await arrays.a.control(0, PairOut.SPLIT)
-        read = (await arrays.a.status(0)).epoch
+async def test_expected_epoch_makes_a_verb_conditional(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await arrays.a.control(0, PairOut.SPLIT)
+    read = (await arrays.a.status(0)).epoch
+    await arrays.a.control(0, PairOut.RESYNC, epoch=read)
+    await arrays.a.until(0, PairState.PAIR)
+    await arrays.a.control(0, PairOut.SPLIT)
+    with pytest.raises(PairRefused) as refused:
         await arrays.a.control(0, PairOut.RESYNC, epoch=read)
-        await arrays.a.until(0, PairState.PAIR)
-        await arrays.a.control(0, PairOut.SPLIT)
-        with pytest.raises(PairRefused) as refused:
-            await arrays.a.control(0, PairOut.RESYNC, epoch=read)
-        assert refused.value.refusal is Refusal.EPOCH_CHANGED
-        assert (await arrays.a.status(0)).state is PairState.PSUS
+    assert refused.value.refusal is Refusal.EPOCH_CHANGED
+    assert (await arrays.a.status(0)).state is PairState.PSUS
 
 
-async def test_link_loss_gives_psue_and_reconnection_resyncs(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, DATA) as arrays:
-        await arrays.create()
-        await arrays.cut()
-        await arrays.a.until(0, PairState.PSUE)
-        await arrays.b.until(0, PairState.PSUE)
-        assert (await arrays.a.write(0, 50, block("alone"))).status == 0  # fence level never
-        with pytest.raises(PairRefused) as refused:
-            await arrays.a.control(0, PairOut.RESYNC)
-        assert refused.value.refusal is Refusal.SUSPENDED_BY_ERROR
-        await arrays.restore_link()
-        await arrays.mirroring()
-        assert arrays.equal()
-        assert (await arrays.b.read(0, 50)).data_in == block("alone")
+async def test_link_loss_gives_psue_and_reconnection_resyncs(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await arrays.cut()
+    await arrays.a.until(0, PairState.PSUE)
+    await arrays.b.until(0, PairState.PSUE)
+    assert (await arrays.a.write(0, 50, block("alone"))).status == 0  # fence level never
+    with pytest.raises(PairRefused) as refused:
+        await arrays.a.control(0, PairOut.RESYNC)
+    assert refused.value.refusal is Refusal.SUSPENDED_BY_ERROR
+    await arrays.restore_link()
+    await arrays.mirroring()
+    assert arrays.equal()
+    assert (await arrays.b.read(0, 50)).data_in == block("alone")
 
 
 @pytest.mark.parametrize("fence", ["data", "status"])

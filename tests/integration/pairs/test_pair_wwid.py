@@ -40,35 +40,33 @@ async def write(session: IscsiSession) -> tuple[int, int] | None:
             return sense_of(outcome)
 
 
-async def test_volumes_share_a_wwid_only_while_paired(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        first, second = await disk(arrays.a), await disk(arrays.b)
-        assert first != second
-        await arrays.create()
-        assert await disk(arrays.a) == await disk(arrays.b) == first, "the P-VOL's WWID"
-        await arrays.a.control(0, PairOut.DELETE)
-        assert await disk(arrays.a) == first and await disk(arrays.b) == second
+async def test_volumes_share_a_wwid_only_while_paired(arrays: PairOfArrays) -> None:
+    first, second = await disk(arrays.a), await disk(arrays.b)
+    assert first != second
+    await arrays.create()
+    assert await disk(arrays.a) == await disk(arrays.b) == first, "the P-VOL's WWID"
+    await arrays.a.control(0, PairOut.DELETE)
+    assert await disk(arrays.a) == first and await disk(arrays.b) == second
 
 
-async def test_host_must_rescan_before_writing_to_a_volume_whose_wwid_changed(tmp_path: Path) -> None:
+async def test_host_must_rescan_before_writing_to_a_volume_whose_wwid_changed(arrays: PairOfArrays) -> None:
     """The volume no longer holds the file system that the host has mounted."""
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        at_a, at_b = await arrays.a.connect(HOST), await arrays.b.connect(HOST)
-        assert await write(at_a) is await write(at_b) is None
-        await arrays.a.control(0, PairOut.CREATE, PairOption.OVERWRITE)
-        await arrays.mirroring()
-        assert await write(at_a) is None
-        assert await write(at_b) == await write(at_b) == NOT_SUPPORTED
-        assert (await arrays.a.status(0)).stale_lun_sessions == 0
-        assert (await arrays.b.status(0)).stale_lun_sessions == 1
-        await identity(at_b, 0)
-        assert (await arrays.b.status(0)).stale_lun_sessions == 0
-        assert await write(at_b) != NOT_SUPPORTED, "the S-VOL's usual rejection"
-        await arrays.a.control(0, PairOut.DELETE)
-        assert await write(at_a) is None
-        assert await write(at_b) == NOT_SUPPORTED
-        await identity(at_b, 0)
-        assert await write(at_b) is None
+    at_a, at_b = await arrays.a.connect(HOST), await arrays.b.connect(HOST)
+    assert await write(at_a) is await write(at_b) is None
+    await arrays.a.control(0, PairOut.CREATE, PairOption.OVERWRITE)
+    await arrays.mirroring()
+    assert await write(at_a) is None
+    assert await write(at_b) == await write(at_b) == NOT_SUPPORTED
+    assert (await arrays.a.status(0)).stale_lun_sessions == 0
+    assert (await arrays.b.status(0)).stale_lun_sessions == 1
+    await identity(at_b, 0)
+    assert (await arrays.b.status(0)).stale_lun_sessions == 0
+    assert await write(at_b) != NOT_SUPPORTED, "the S-VOL's usual rejection"
+    await arrays.a.control(0, PairOut.DELETE)
+    assert await write(at_a) is None
+    assert await write(at_b) == NOT_SUPPORTED
+    await identity(at_b, 0)
+    assert await write(at_b) is None
 
 
 @pytest.mark.slow
@@ -118,53 +116,51 @@ async def reload(array: ArrayUnderTest, text: str) -> None:
 
 
 @pytest.mark.slow
-async def test_volumes_of_a_deleted_pair_keep_their_wwids(tmp_path: Path) -> None:
+async def test_volumes_of_a_deleted_pair_keep_their_wwids(arrays: PairOfArrays) -> None:
     """This also holds without the [[pairs]] section. Otherwise the former P-VOL would serve stale data as the disk."""
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        known = await swap_and_delete(arrays)
-        left = await disk(arrays.a)
-        assert await disk(arrays.b) == known != left
-        with_pair = [array.config.read_text() for array in (arrays.a, arrays.b)]
-        for array, text in zip((arrays.a, arrays.b), with_pair, strict=True):
-            array.config.write_text(text.partition("[[pairs]]")[0])
-        await restart(arrays.a, arrays.b)
-        assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
-        assert (await arrays.b.execute(0, REGISTER, bytes(8) + KEY + bytes((0, 0, 0, 0, APTPL, 0, 0, 0)))).status == 0
-        await restart(arrays.a, arrays.b)
-        assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
-        assert KEY in (await arrays.b.execute(0, READ_KEYS, data_in_length=64)).data_in, "it is the same unit"
-        for array, disk_there in ((arrays.a, left), (arrays.b, known)):
-            alone = array.config.read_text()
-            await reload(array, alone.partition("[[volumes]]")[0])
-            await reload(array, alone)
-            assert await disk(array) == disk_there
+    known = await swap_and_delete(arrays)
+    left = await disk(arrays.a)
+    assert await disk(arrays.b) == known != left
+    with_pair = [array.config.read_text() for array in (arrays.a, arrays.b)]
+    for array, text in zip((arrays.a, arrays.b), with_pair, strict=True):
+        array.config.write_text(text.partition("[[pairs]]")[0])
+    await restart(arrays.a, arrays.b)
+    assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
+    assert (await arrays.b.execute(0, REGISTER, bytes(8) + KEY + bytes((0, 0, 0, 0, APTPL, 0, 0, 0)))).status == 0
+    await restart(arrays.a, arrays.b)
+    assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
+    assert KEY in (await arrays.b.execute(0, READ_KEYS, data_in_length=64)).data_in, "it is the same unit"
+    for array, disk_there in ((arrays.a, left), (arrays.b, known)):
+        alone = array.config.read_text()
+        await reload(array, alone.partition("[[volumes]]")[0])
+        await reload(array, alone)
+        assert await disk(array) == disk_there
 
-        for array, text in zip((arrays.a, arrays.b), with_pair, strict=True):
-            array.config.write_text(text.replace('"data"', '"again"'))
-        await restart(arrays.b, arrays.a)
-        await arrays.linked()
-        await arrays.b.control(0, PairOut.CREATE)
-        await arrays.mirroring()
-        assert await disk(arrays.a) == await disk(arrays.b) == known, "another pair, of the disk that hosts know"
-        await arrays.b.control(0, PairOut.DELETE)
-        assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
+    for array, text in zip((arrays.a, arrays.b), with_pair, strict=True):
+        array.config.write_text(text.replace('"data"', '"again"'))
+    await restart(arrays.b, arrays.a)
+    await arrays.linked()
+    await arrays.b.control(0, PairOut.CREATE)
+    await arrays.mirroring()
+    assert await disk(arrays.a) == await disk(arrays.b) == known, "another pair, of the disk that hosts know"
+    await arrays.b.control(0, PairOut.DELETE)
+    assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
 
 
-async def test_volume_that_replaces_one_of_a_deleted_pair_gets_a_new_wwid(tmp_path: Path) -> None:
+async def test_volume_that_replaces_one_of_a_deleted_pair_gets_a_new_wwid(arrays: PairOfArrays) -> None:
     """The original volume is still served at another LUN, and multipath software would merge the two."""
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        known = await swap_and_delete(arrays)
-        left = await disk(arrays.a)
-        text = arrays.b.config.read_text().replace("data.vol", "new.vol")
-        arrays.b.config.write_text(text + '[[volumes]]\nname = "old"\nlun = 1\nsize = "4MiB"\nfile = "data.vol"\n')
-        await restart(arrays.b)
-        await arrays.linked()
-        new = await disk(arrays.b)
-        assert new not in (known, left)
-        assert (await disk(arrays.a), await disk(arrays.b, 1)) == (left, known)
-        await arrays.b.control(0, PairOut.CREATE)
-        await arrays.mirroring()
-        assert await disk(arrays.a) == await disk(arrays.b) == new
-        await arrays.b.control(0, PairOut.DELETE)
-        assert (await disk(arrays.b), await disk(arrays.b, 1)) == (new, known)
-        assert await disk(arrays.a) not in (new, known)
+    known = await swap_and_delete(arrays)
+    left = await disk(arrays.a)
+    text = arrays.b.config.read_text().replace("data.vol", "new.vol")
+    arrays.b.config.write_text(text + '[[volumes]]\nname = "old"\nlun = 1\nsize = "4MiB"\nfile = "data.vol"\n')
+    await restart(arrays.b)
+    await arrays.linked()
+    new = await disk(arrays.b)
+    assert new not in (known, left)
+    assert (await disk(arrays.a), await disk(arrays.b, 1)) == (left, known)
+    await arrays.b.control(0, PairOut.CREATE)
+    await arrays.mirroring()
+    assert await disk(arrays.a) == await disk(arrays.b) == new
+    await arrays.b.control(0, PairOut.DELETE)
+    assert (await disk(arrays.b), await disk(arrays.b, 1)) == (new, known)
+    assert await disk(arrays.a) not in (new, known)

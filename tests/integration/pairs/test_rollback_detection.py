@@ -50,30 +50,28 @@ async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
     await arrays.linked()
 
 
-async def test_s_vol_restored_from_a_backup_gets_a_full_resync(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        await arrays.create()
-        await roll_back(arrays, arrays.b)
-        status = await arrays.a.status(0)
-        assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
-        assert not arrays.equal() and "rollback detected: its state is older" in arrays.a.log
+async def test_s_vol_restored_from_a_backup_gets_a_full_resync(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await roll_back(arrays, arrays.b)
+    status = await arrays.a.status(0)
+    assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
+    assert not arrays.equal() and "rollback detected: its state is older" in arrays.a.log
+    await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+    await arrays.mirroring()
+    assert arrays.equal() and arrays.b.file("data")[8 * BLOCK : 9 * BLOCK] == NEW
+
+
+async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s_vol(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await roll_back(arrays, arrays.a)
+    assert sense_of(await arrays.a.read(0, 8)) == MANUAL_INTERVENTION_REQUIRED
+    assert sense_of(await arrays.a.write(0, 8, OLD)) == MANUAL_INTERVENTION_REQUIRED
+    with pytest.raises(PairRefused) as refused:
         await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
-        await arrays.mirroring()
-        assert arrays.equal() and arrays.b.file("data")[8 * BLOCK : 9 * BLOCK] == NEW
-
-
-async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s_vol(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        await arrays.create()
-        await roll_back(arrays, arrays.a)
-        assert sense_of(await arrays.a.read(0, 8)) == MANUAL_INTERVENTION_REQUIRED
-        assert sense_of(await arrays.a.write(0, 8, OLD)) == MANUAL_INTERVENTION_REQUIRED
-        with pytest.raises(PairRefused) as refused:
-            await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
-        assert refused.value.refusal is Refusal.ROLLED_BACK
-        await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
-        await arrays.mirroring()
-        assert (await arrays.a.read(0, 8)).data_in == NEW and arrays.equal()
+    assert refused.value.refusal is Refusal.ROLLED_BACK
+    await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
+    await arrays.mirroring()
+    assert (await arrays.a.read(0, 8)).data_in == NEW and arrays.equal()
 
 
 async def start_offline(array: ArrayUnderTest) -> str:
@@ -106,76 +104,71 @@ async def test_edited_configuration_takes_the_volume_offline(tmp_path: Path) -> 
         await arrays.linked()
 
 
-async def test_replaced_volume_file_is_marked_rolled_back(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        await arrays.create()
-        await arrays.b.stop()
-        volume = arrays.b.state / "data.vol"
-        data = volume.read_bytes()
-        volume.unlink()
-        volume.write_bytes(data)  # a new file, without the identity attribute
-        await arrays.b.start()
-        await arrays.linked()
-        assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
-        status = await arrays.a.status(0)
-        assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
+async def test_replaced_volume_file_is_marked_rolled_back(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await arrays.b.stop()
+    volume = arrays.b.state / "data.vol"
+    data = volume.read_bytes()
+    volume.unlink()
+    volume.write_bytes(data)  # a new file, without the identity attribute
+    await arrays.b.start()
+    await arrays.linked()
+    assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
+    status = await arrays.a.status(0)
+    assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("in_place", [False, True])
 async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back(
-    tmp_path: Path, in_place: bool
+    arrays: PairOfArrays, tmp_path: Path, in_place: bool
 ) -> None:
     """The state directory is current, so no dirty bit covers the write that the backup lacks."""
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        await arrays.create()
-        volume, backup = arrays.b.state / "data.vol", tmp_path / "backup"
-        await arrays.b.stop()
-        shutil.copy2(volume, backup)  # also copies the identity attribute
-        await arrays.b.start()
-        await arrays.linked()
-        assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags, "the file is unmodified"
-        await arrays.mirroring()
-        assert (await arrays.a.write(0, 8, NEW)).status == 0
-        await arrays.b.stop()
-        if in_place:
-            volume.write_bytes(backup.read_bytes())
-        else:
-            volume.unlink()
-            shutil.copy2(backup, volume)
-        await arrays.b.start()
-        await arrays.linked()
-        assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
-        status = await arrays.a.status(0)
-        assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
-        assert "data.vol was modified or restored from a backup" in arrays.b.log
+    await arrays.create()
+    volume, backup = arrays.b.state / "data.vol", tmp_path / "backup"
+    await arrays.b.stop()
+    shutil.copy2(volume, backup)  # also copies the identity attribute
+    await arrays.b.start()
+    await arrays.linked()
+    assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags, "the file is unmodified"
+    await arrays.mirroring()
+    assert (await arrays.a.write(0, 8, NEW)).status == 0
+    await arrays.b.stop()
+    if in_place:
+        volume.write_bytes(backup.read_bytes())
+    else:
+        volume.unlink()
+        shutil.copy2(backup, volume)
+    await arrays.b.start()
+    await arrays.linked()
+    assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
+    status = await arrays.a.status(0)
+    assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
+    assert "data.vol was modified or restored from a backup" in arrays.b.log
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
-async def test_truncated_and_extended_volume_is_marked_rolled_back(tmp_path: Path, killed: bool) -> None:
+async def test_truncated_and_extended_volume_is_marked_rolled_back(arrays: PairOfArrays, killed: bool) -> None:
     """Otherwise it would serve zeros, and a resync would copy them over the good replica."""
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        await arrays.create()
-        assert (await arrays.a.write(0, 8000, NEW)).status == 0
-        await (arrays.a.kill() if killed else arrays.a.stop())
-        volume = arrays.a.state / "data.vol"
-        os.truncate(volume, 1 << 20)
-        line = await start_offline(arrays.a)
-        assert (
-            "it has 1048576 bytes, but pair data was created with 4194304 bytes: the rest of its data is lost" in line
-        )
-        assert "rebuild it from the peer: pairctl volume replace data --site" in line
-        os.truncate(volume, 4 << 20)
-        await arrays.a.start()
-        await arrays.linked()
-        assert sense_of(await arrays.a.read(0, 8000)) == MANUAL_INTERVENTION_REQUIRED
-        with pytest.raises(PairRefused) as refused:
-            await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
-        assert refused.value.refusal is Refusal.ROLLED_BACK
-        await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
-        await arrays.mirroring()
-        assert (await arrays.a.read(0, 8000)).data_in == NEW and arrays.equal()
+    await arrays.create()
+    assert (await arrays.a.write(0, 8000, NEW)).status == 0
+    await (arrays.a.kill() if killed else arrays.a.stop())
+    volume = arrays.a.state / "data.vol"
+    os.truncate(volume, 1 << 20)
+    line = await start_offline(arrays.a)
+    assert "it has 1048576 bytes, but pair data was created with 4194304 bytes: the rest of its data is lost" in line
+    assert "rebuild it from the peer: pairctl volume replace data --site" in line
+    os.truncate(volume, 4 << 20)
+    await arrays.a.start()
+    await arrays.linked()
+    assert sense_of(await arrays.a.read(0, 8000)) == MANUAL_INTERVENTION_REQUIRED
+    with pytest.raises(PairRefused) as refused:
+        await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+    assert refused.value.refusal is Refusal.ROLLED_BACK
+    await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
+    await arrays.mirroring()
+    assert (await arrays.a.read(0, 8000)).data_in == NEW and arrays.equal()
 
 
 @pytest.mark.slow

@@ -96,14 +96,13 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
 
 
 @pytest.mark.slow
-async def test_p_vol_is_not_rebuilt_from_an_s_vol_that_was_written_after_the_split(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        await arrays.create()
-        await arrays.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
-        await arrays.b.until(0, PairState.PSUS)
-        await write(arrays.b, 0, 7, RECORD)
-        with pytest.raises(UserError, match="was modified after the split"):
-            await replace(arrays.a, arrays.a)
+async def test_p_vol_is_not_rebuilt_from_an_s_vol_that_was_written_after_the_split(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await arrays.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
+    await arrays.b.until(0, PairState.PSUS)
+    await write(arrays.b, 0, 7, RECORD)
+    with pytest.raises(UserError, match="was modified after the split"):
+        await replace(arrays.a, arrays.a)
 
 
 @pytest.mark.slow
@@ -181,20 +180,19 @@ async def test_stalled_disk_is_replaced_while_its_io_hangs(
 
 
 @pytest.mark.slow
-async def test_repeated_command_completes_after_a_kill(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        a, b = arrays.a, arrays.b
-        await arrays.create()
-        await write(a, 0, 7, RECORD)
-        for turn in range(int(os.environ.get("PAIRVOL_KILLS", "2"))):
-            site, victim, file = (a, b)[turn % 2], random.choice((a, b)), str(tmp_path / f"{turn}.img")
-            command = asyncio.create_task(replace(site, site, file=file))
-            await asyncio.sleep(random.uniform(0, 0.1))
-            await victim.kill()
-            await victim.start()
-            await arrays.linked()
-            with suppress(PairvolError):
-                await command
-            assert (await replace(site, site, file=file))["state"] == "PAIR"
-            await arrays.mirroring()
-            assert RECORD in Path(file).read_bytes()
+async def test_repeated_command_completes_after_a_kill(arrays: PairOfArrays, tmp_path: Path) -> None:
+    a, b = arrays.a, arrays.b
+    await arrays.create()
+    await write(a, 0, 7, RECORD)
+    for turn in range(int(os.environ.get("PAIRVOL_KILLS", "2"))):
+        site, victim, file = (a, b)[turn % 2], random.choice((a, b)), str(tmp_path / f"{turn}.img")
+        command = asyncio.create_task(replace(site, site, file=file))
+        await asyncio.sleep(random.uniform(0, 0.1))
+        await victim.kill()
+        await victim.start()
+        await arrays.linked()
+        with suppress(PairvolError):
+            await command
+        assert (await replace(site, site, file=file))["state"] == "PAIR"
+        await arrays.mirroring()
+        assert RECORD in Path(file).read_bytes()

@@ -1,6 +1,7 @@
 """Deferred fast-path commands are submitted and completed in batches, but remain individual SCSI tasks."""
 
 import random
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -34,6 +35,12 @@ from tests.support.fast_path_session import (
 )
 
 
+@pytest.fixture
+async def host(tmp_path: Path) -> AsyncIterator[Host]:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        yield host
+
+
 def mirrored(host: Host, lun: int = 0, *, is_stalled: bool = False) -> MirroredVolume:
     volume = host.units[lun].volume
     assert isinstance(volume, MirroredVolume)
@@ -55,17 +62,16 @@ async def test_responses_and_volume_contents_match_the_general_path(seed: int, t
     assert contents == general_contents
 
 
-async def test_adjacent_writes_are_batched_and_complete_when_the_peer_acknowledges(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, is_stalled=True)
-        writes = [host.writes(number * 8, bytes((number,)) * PAGE) for number in range(8)]
-        host.send(*writes, host.reads(8))
-        read = await host.receive()
-        assert isinstance(read, DataInPdu) and read.data == bytes((1,)) * PAGE
-        assert len(host.units[0].tasks) == 8 and volume.batches == [("write", 8 * PAGE)]
-        volume.complete()
-        assert set(responses_by_itt(await host.receive_many(8))) == {pdu.itt for pdu in writes}
-        assert not len(host.units[0].tasks)
+async def test_adjacent_writes_are_batched_and_complete_when_the_peer_acknowledges(host: Host) -> None:
+    volume = mirrored(host, is_stalled=True)
+    writes = [host.writes(number * 8, bytes((number,)) * PAGE) for number in range(8)]
+    host.send(*writes, host.reads(8))
+    read = await host.receive()
+    assert isinstance(read, DataInPdu) and read.data == bytes((1,)) * PAGE
+    assert len(host.units[0].tasks) == 8 and volume.batches == [("write", 8 * PAGE)]
+    volume.complete()
+    assert set(responses_by_itt(await host.receive_many(8))) == {pdu.itt for pdu in writes}
+    assert not len(host.units[0].tasks)
 
 
 def management(host: Host, function: TaskFunction, itt: int = 0xFFFFFFFF) -> TaskManagementRequestPdu:
@@ -75,123 +81,112 @@ def management(host: Host, function: TaskFunction, itt: int = 0xFFFFFFFF) -> Tas
 
 
 @pytest.mark.parametrize("function", [TaskFunction.ABORT_TASK, TaskFunction.LOGICAL_UNIT_RESET])
-async def test_only_aborted_writes_get_no_response(function: TaskFunction, tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, is_stalled=True)
-        writes = [host.writes(number * 8, bytes(PAGE)) for number in range(3)]
-        host.send(*writes, management(host, function, writes[1].itt), host.reads(0, lun=1))
-        assert isinstance(await host.receive(), DataInPdu)
-        volume.complete()
-        after = [await host.receive()]
-        while not isinstance(after[-1], TaskManagementResponsePdu):
-            after.append(await host.receive())
-        answered = [writes[0].itt, writes[2].itt] if function is TaskFunction.ABORT_TASK else []
-        assert [pdu.itt for pdu in after if isinstance(pdu, ScsiResponsePdu)] == answered
+async def test_only_aborted_writes_get_no_response(host: Host, function: TaskFunction) -> None:
+    volume = mirrored(host, is_stalled=True)
+    writes = [host.writes(number * 8, bytes(PAGE)) for number in range(3)]
+    host.send(*writes, management(host, function, writes[1].itt), host.reads(0, lun=1))
+    assert isinstance(await host.receive(), DataInPdu)
+    volume.complete()
+    after = [await host.receive()]
+    while not isinstance(after[-1], TaskManagementResponsePdu):
+        after.append(await host.receive())
+    answered = [writes[0].itt, writes[2].itt] if function is TaskFunction.ABORT_TASK else []
+    assert [pdu.itt for pdu in after if isinstance(pdu, ScsiResponsePdu)] == answered
 
 
-async def test_ordered_command_waits_for_pending_writes(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, is_stalled=True)
-        host.send(host.writes(0, bytes(PAGE)), replace(host.reads(0), attribute=TaskAttribute.ORDERED))
-        host.send(host.reads(0, lun=1))
-        assert isinstance(await host.receive(), DataInPdu)
-        assert len(host.units[0].tasks) == 2
-        volume.complete()
-        assert [type(pdu) for pdu in await host.receive_many(2)] == [ScsiResponsePdu, DataInPdu]
+async def test_ordered_command_waits_for_pending_writes(host: Host) -> None:
+    volume = mirrored(host, is_stalled=True)
+    host.send(host.writes(0, bytes(PAGE)), replace(host.reads(0), attribute=TaskAttribute.ORDERED))
+    host.send(host.reads(0, lun=1))
+    assert isinstance(await host.receive(), DataInPdu)
+    assert len(host.units[0].tasks) == 2
+    volume.complete()
+    assert [type(pdu) for pdu in await host.receive_many(2)] == [ScsiResponsePdu, DataInPdu]
 
 
-async def test_replication_failure_fails_every_write_of_the_batch(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, is_stalled=True)
-        writes = [host.writes(0, bytes(PAGE)), host.writes(8, bytes(2 * PAGE)), host.writes(0, bytes(PAGE), lun=1)]
-        host.send(*writes)
-        assert (await host.receive()).itt == writes[2].itt
-        volume.complete(ReplicationRefused("the link is down"))
-        for pdu, write in zip(await host.receive_many(2), writes, strict=False):
-            assert isinstance(pdu, ScsiResponsePdu)
-            assert (pdu.itt, pdu.status, pdu.data[4] & 0x0F) == (write.itt, ScsiStatus.CHECK_CONDITION, 7)
+async def test_replication_failure_fails_every_write_of_the_batch(host: Host) -> None:
+    volume = mirrored(host, is_stalled=True)
+    writes = [host.writes(0, bytes(PAGE)), host.writes(8, bytes(2 * PAGE)), host.writes(0, bytes(PAGE), lun=1)]
+    host.send(*writes)
+    assert (await host.receive()).itt == writes[2].itt
+    volume.complete(ReplicationRefused("the link is down"))
+    for pdu, write in zip(await host.receive_many(2), writes, strict=False):
+        assert isinstance(pdu, ScsiResponsePdu)
+        assert (pdu.itt, pdu.status, pdu.data[4] & 0x0F) == (write.itt, ScsiStatus.CHECK_CONDITION, 7)
 
 
-async def test_medium_error_fails_only_the_affected_write(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        mirrored(host).bad = 2 * PAGE
-        writes = [host.writes(number * 8, bytes((number + 1,)) * PAGE) for number in range(4)]
-        host.send(*writes)
-        answers = {pdu.itt: pdu.status for pdu in await host.receive_many(4) if isinstance(pdu, ScsiResponsePdu)}
-        assert [answers[write.itt] for write in writes] == [0, 0, ScsiStatus.CHECK_CONDITION, 0]
-        host.send(host.reads(0, 32))
-        read = await host.receive()
-        assert isinstance(read, DataInPdu) and [read.data[number * PAGE] for number in (0, 1, 3)] == [1, 2, 4]
-        assert not len(host.units[0].tasks)
+async def test_medium_error_fails_only_the_affected_write(host: Host) -> None:
+    mirrored(host).bad = 2 * PAGE
+    writes = [host.writes(number * 8, bytes((number + 1,)) * PAGE) for number in range(4)]
+    host.send(*writes)
+    answers = {pdu.itt: pdu.status for pdu in await host.receive_many(4) if isinstance(pdu, ScsiResponsePdu)}
+    assert [answers[write.itt] for write in writes] == [0, 0, ScsiStatus.CHECK_CONDITION, 0]
+    host.send(host.reads(0, 32))
+    read = await host.receive()
+    assert isinstance(read, DataInPdu) and [read.data[number * PAGE] for number in (0, 1, 3)] == [1, 2, 4]
+    assert not len(host.units[0].tasks)
 
 
-async def test_retried_writes_precede_a_later_ordered_write(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, is_stalled=True)
-        volume.bad = 2 * PAGE
-        host.send(*(host.writes(number * 8, b"old!" * 1024) for number in range(4)))
-        await wait_until(lambda: len(host.units[0].tasks) == 4, what="all writes in flight")
-        host.send(replace(host.writes(0, b"new!" * 1024), attribute=TaskAttribute.ORDERED))
-        await wait_until(lambda: host.units[0].tasks.ordered, what="the ordered one waits")
-        volume.complete()
-        assert sorted(pdu.status for pdu in await host.receive_many(5) if isinstance(pdu, ScsiResponsePdu)) == [
-            0
-        ] * 4 + [2]
-        host.send(host.reads(0))
-        read = await host.receive()
-        assert isinstance(read, DataInPdu) and bytes(read.data[:4]) == b"new!"
+async def test_retried_writes_precede_a_later_ordered_write(host: Host) -> None:
+    volume = mirrored(host, is_stalled=True)
+    volume.bad = 2 * PAGE
+    host.send(*(host.writes(number * 8, b"old!" * 1024) for number in range(4)))
+    await wait_until(lambda: len(host.units[0].tasks) == 4, what="all writes in flight")
+    host.send(replace(host.writes(0, b"new!" * 1024), attribute=TaskAttribute.ORDERED))
+    await wait_until(lambda: host.units[0].tasks.ordered, what="the ordered one waits")
+    volume.complete()
+    assert sorted(pdu.status for pdu in await host.receive_many(5) if isinstance(pdu, ScsiResponsePdu)) == [0] * 4 + [2]
+    host.send(host.reads(0))
+    read = await host.receive()
+    assert isinstance(read, DataInPdu) and bytes(read.data[:4]) == b"new!"
 
 
-async def test_retried_writes_are_admitted_to_a_closed_task_set(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume, unit = mirrored(host, is_stalled=True), host.units[0]
-        volume.bad = PAGE
-        host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(3)))
-        await wait_until(lambda: len(unit.tasks) == 3, what="all writes in flight")
-        unit.tasks.close()  # as a reload does
-        volume.complete()
-        assert [pdu.status for pdu in await host.receive_many(3) if isinstance(pdu, ScsiResponsePdu)].count(2) == 1
-        assert not len(unit.tasks)
+async def test_retried_writes_are_admitted_to_a_closed_task_set(host: Host) -> None:
+    volume, unit = mirrored(host, is_stalled=True), host.units[0]
+    volume.bad = PAGE
+    host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(3)))
+    await wait_until(lambda: len(unit.tasks) == 3, what="all writes in flight")
+    unit.tasks.close()  # as a reload does
+    volume.complete()
+    assert [pdu.status for pdu in await host.receive_many(3) if isinstance(pdu, ScsiResponsePdu)].count(2) == 1
+    assert not len(unit.tasks)
 
 
-async def test_tag_of_a_pending_write_cannot_be_reused(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, is_stalled=True)
-        write = host.writes(0, bytes(PAGE))
-        host.send(write, replace(host.writes(8, bytes(PAGE)), itt=write.itt))
-        assert isinstance(await host.receive(), RejectPdu)
-        host.send(replace(host.reads(0), itt=write.itt))
-        assert isinstance(await host.receive(), RejectPdu)
-        volume.complete()
-        assert (await host.receive()).itt == write.itt
+async def test_tag_of_a_pending_write_cannot_be_reused(host: Host) -> None:
+    volume = mirrored(host, is_stalled=True)
+    write = host.writes(0, bytes(PAGE))
+    host.send(write, replace(host.writes(8, bytes(PAGE)), itt=write.itt))
+    assert isinstance(await host.receive(), RejectPdu)
+    host.send(replace(host.reads(0), itt=write.itt))
+    assert isinstance(await host.receive(), RejectPdu)
+    volume.complete()
+    assert (await host.receive()).itt == write.itt
 
 
-async def test_pending_writes_count_against_the_command_window(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, is_stalled=True)
-        host.send(*(host.writes(number % 1024, bytes(BLOCK * 8)) for number in range(0, 8 * 130, 8)))
-        await wait_until(lambda: len(host.units[0].tasks) == 128, what="a full command window")
-        volume.complete()
-        answers = await host.receive_many(128)
-        assert answers[-1].max_cmd_sn - answers[-1].exp_cmd_sn == 127  # type: ignore[union-attr]
-        assert sum(length for _, length in volume.batches) == 128 * PAGE
+async def test_pending_writes_count_against_the_command_window(host: Host) -> None:
+    volume = mirrored(host, is_stalled=True)
+    host.send(*(host.writes(number % 1024, bytes(BLOCK * 8)) for number in range(0, 8 * 130, 8)))
+    await wait_until(lambda: len(host.units[0].tasks) == 128, what="a full command window")
+    volume.complete()
+    answers = await host.receive_many(128)
+    assert answers[-1].max_cmd_sn - answers[-1].exp_cmd_sn == 127  # type: ignore[union-attr]
+    assert sum(length for _, length in volume.batches) == 128 * PAGE
 
 
 @pytest.mark.parametrize("hangs_up", [True, False])
-async def test_pending_write_stays_in_task_set_after_session_ends(hangs_up: bool, tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume, unit = mirrored(host, is_stalled=True), host.units[0]
-        host.send(host.writes(0, bytes(PAGE)), host.reads(0, lun=1))
-        await host.receive()
-        if hangs_up:
-            host.writer.close()
-        else:
-            unit.tasks.all()  # the batch was already split into tasks
-            host.writer.close()
-        await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the write is aborted")
-        assert len(unit.tasks) == 1
-        volume.complete()
-        assert not len(unit.tasks)
+async def test_pending_write_stays_in_task_set_after_session_ends(host: Host, hangs_up: bool) -> None:
+    volume, unit = mirrored(host, is_stalled=True), host.units[0]
+    host.send(host.writes(0, bytes(PAGE)), host.reads(0, lun=1))
+    await host.receive()
+    if hangs_up:
+        host.writer.close()
+    else:
+        unit.tasks.all()  # the batch was already split into tasks
+        host.writer.close()
+    await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the write is aborted")
+    assert len(unit.tasks) == 1
+    volume.complete()
+    assert not len(unit.tasks)
 
 
 @pytest.mark.parametrize("digests", [(False, False), (True, True)])
@@ -217,46 +212,42 @@ async def test_interleaved_commands_form_one_batch_per_kind(digests: tuple[bool,
             assert answer.data == (CONTENT[start : start + PAGE] if command.read else b"")
 
 
-async def test_refused_batches_take_the_general_path(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host)
-        volume.is_declining, volume.slow = True, {0}
-        commands = [host.reads(0), host.writes(16, b"w" * PAGE), host.command(transfer(0x91, 0, 0)), host.reads(32)]
-        host.send(*commands)
-        answers = await host.receive_many(4)
-        assert set(responses_by_itt(answers)) == {pdu.itt for pdu in commands}
-        assert all(isinstance(pdu, DataInPdu | ScsiResponsePdu) and pdu.status == 0 for pdu in answers)
-        assert isinstance(last := answers[-1], ScsiResponsePdu | DataInPdu) and last.max_cmd_sn - last.exp_cmd_sn == 127
+async def test_refused_batches_take_the_general_path(host: Host) -> None:
+    volume = mirrored(host)
+    volume.is_declining, volume.slow = True, {0}
+    commands = [host.reads(0), host.writes(16, b"w" * PAGE), host.command(transfer(0x91, 0, 0)), host.reads(32)]
+    host.send(*commands)
+    answers = await host.receive_many(4)
+    assert set(responses_by_itt(answers)) == {pdu.itt for pdu in commands}
+    assert all(isinstance(pdu, DataInPdu | ScsiResponsePdu) and pdu.status == 0 for pdu in answers)
+    assert isinstance(last := answers[-1], ScsiResponsePdu | DataInPdu) and last.max_cmd_sn - last.exp_cmd_sn == 127
 
 
-async def test_medium_error_fails_only_the_affected_read(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host)
-        volume.slow, volume.bad = {0, 2 * PAGE, 4 * PAGE}, 2 * PAGE
-        reads = [host.reads(lba) for lba in (0, 16, 32)]
-        host.send(*reads)
-        answers = responses_by_itt(await host.receive_many(3))
-        assert [type(answers[read.itt]) for read in reads] == [DataInPdu, ScsiResponsePdu, DataInPdu]
+async def test_medium_error_fails_only_the_affected_read(host: Host) -> None:
+    volume = mirrored(host)
+    volume.slow, volume.bad = {0, 2 * PAGE, 4 * PAGE}, 2 * PAGE
+    reads = [host.reads(lba) for lba in (0, 16, 32)]
+    host.send(*reads)
+    answers = responses_by_itt(await host.receive_many(3))
+    assert [type(answers[read.itt]) for read in reads] == [DataInPdu, ScsiResponsePdu, DataInPdu]
 
 
-async def test_failed_flush_fails_every_command_of_the_batch_without_a_retry(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, is_stalled=True)
-        host.send(host.command(transfer(0x35, 0, 0)), host.command(transfer(0x35, 0, 0)), host.reads(0))
-        await host.receive()
-        volume.complete(MediumFailure("writeback failed"))
-        assert [pdu.status for pdu in await host.receive_many(2) if isinstance(pdu, ScsiResponsePdu)] == [2, 2]
+async def test_failed_flush_fails_every_command_of_the_batch_without_a_retry(host: Host) -> None:
+    volume = mirrored(host, is_stalled=True)
+    host.send(host.command(transfer(0x35, 0, 0)), host.command(transfer(0x35, 0, 0)), host.reads(0))
+    await host.receive()
+    volume.complete(MediumFailure("writeback failed"))
+    assert [pdu.status for pdu in await host.receive_many(2) if isinstance(pdu, ScsiResponsePdu)] == [2, 2]
 
 
-async def test_compare_and_write_waits_for_a_pending_write(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume = mirrored(host, is_stalled=True)
-        write = host.writes(0, bytes(PAGE))
-        compare_and_write = host.command(bytes((0x89, *bytes(12), 1)), bytes(2 * BLOCK))
-        host.send(write, compare_and_write, host.reads(0, lun=1))
-        assert isinstance(await host.receive(), DataInPdu) and host.units[0].range_lock.exclusive
-        volume.complete()
-        assert [pdu.itt for pdu in await host.receive_many(2)] == [write.itt, compare_and_write.itt]
+async def test_compare_and_write_waits_for_a_pending_write(host: Host) -> None:
+    volume = mirrored(host, is_stalled=True)
+    write = host.writes(0, bytes(PAGE))
+    compare_and_write = host.command(bytes((0x89, *bytes(12), 1)), bytes(2 * BLOCK))
+    host.send(write, compare_and_write, host.reads(0, lun=1))
+    assert isinstance(await host.receive(), DataInPdu) and host.units[0].range_lock.exclusive
+    volume.complete()
+    assert [pdu.itt for pdu in await host.receive_many(2)] == [write.itt, compare_and_write.itt]
 
 
 async def start_slow_reads(host: Host) -> MirroredVolume:
@@ -268,34 +259,31 @@ async def start_slow_reads(host: Host) -> MirroredVolume:
     return volume
 
 
-async def test_retried_commands_leave_the_task_set_of_an_lu_that_was_hidden_meanwhile(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume, unit = await start_slow_reads(host), host.units[0]
-        host.server.set_lun_mask(unit.tasks.all()[0].nexus, LunMask(frozenset({1})))
-        volume.complete(NotStarted("slow disk"))
-        left = unit.tasks.all()
-        for task in left:  # otherwise the logout would hang too
-            unit.tasks.remove(task)
-        assert not left and len(await host.receive_many(2)) == 2
+async def test_retried_commands_leave_the_task_set_of_an_lu_that_was_hidden_meanwhile(host: Host) -> None:
+    volume, unit = await start_slow_reads(host), host.units[0]
+    host.server.set_lun_mask(unit.tasks.all()[0].nexus, LunMask(frozenset({1})))
+    volume.complete(NotStarted("slow disk"))
+    left = unit.tasks.all()
+    for task in left:  # otherwise the logout would hang too
+        unit.tasks.remove(task)
+    assert not left and len(await host.receive_many(2)) == 2
 
 
-async def test_aborted_command_of_a_retried_batch_does_not_consume_a_unit_attention(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        volume, unit = await start_slow_reads(host), host.units[0]
-        host.send(management(host, TaskFunction.ABORT_TASK_SET))
-        await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the reads are aborted")
-        unit.unit_attentions.establish(AscAscq.REGISTRATIONS_PREEMPTED)
-        volume.complete(NotStarted("slow disk"))
-        assert isinstance(await host.receive(), TaskManagementResponsePdu)
-        host.send(host.reads(32))
-        answer = await host.receive()
-        assert isinstance(answer, ScsiResponsePdu)
-        assert decode_sense(bytes(answer.data[2:])).asc_ascq == AscAscq.REGISTRATIONS_PREEMPTED
+async def test_aborted_command_of_a_retried_batch_does_not_consume_a_unit_attention(host: Host) -> None:
+    volume, unit = await start_slow_reads(host), host.units[0]
+    host.send(management(host, TaskFunction.ABORT_TASK_SET))
+    await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the reads are aborted")
+    unit.unit_attentions.establish(AscAscq.REGISTRATIONS_PREEMPTED)
+    volume.complete(NotStarted("slow disk"))
+    assert isinstance(await host.receive(), TaskManagementResponsePdu)
+    host.send(host.reads(32))
+    answer = await host.receive()
+    assert isinstance(answer, ScsiResponsePdu)
+    assert decode_sense(bytes(answer.data[2:])).asc_ascq == AscAscq.REGISTRATIONS_PREEMPTED
 
 
-async def test_retried_commands_are_counted_once(tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
-        statistics = host.units[0].io_stats = IoStatistics(lambda: 0.0)
-        (await start_slow_reads(host)).complete(NotStarted("slow disk"))
-        await host.receive_many(2)
-        assert (statistics.reads.commands, statistics.reads.total_bytes) == (2, 2 * PAGE)
+async def test_retried_commands_are_counted_once(host: Host) -> None:
+    statistics = host.units[0].io_stats = IoStatistics(lambda: 0.0)
+    (await start_slow_reads(host)).complete(NotStarted("slow disk"))
+    await host.receive_many(2)
+    assert (statistics.reads.commands, statistics.reads.total_bytes) == (2, 2 * PAGE)

@@ -10,7 +10,7 @@ from storage_model.volume import InTransition
 from tests.support.pages import page
 from tests.support.two_sites.array import Site, block, sleep
 from tests.support.two_sites.hosts import execute, read
-from tests.support.two_sites.pairs import Stretched, stretched_pair
+from tests.support.two_sites.pairs import Stretched
 
 _RETRY_SECONDS = 1.0
 ROWS = page("target/docs/active-active.md").table("events, in order", "array that serves hosts")
@@ -65,9 +65,8 @@ async def _serves(site: Site) -> bool:
 
 
 @pytest.mark.parametrize(("events", "serves"), ROWS, ids=[row[0] for row in ROWS])
-async def test_documented_array_serves_hosts_after_faults(events: str, serves: str) -> None:
-    async with stretched_pair() as pair:
-        scenario = _Scenario(pair)
-        for event in events.split(", "):
-            await scenario.apply(event)
-        assert await scenario.serving() == serves
+async def test_documented_array_serves_hosts_after_faults(pair: Stretched, events: str, serves: str) -> None:
+    scenario = _Scenario(pair)
+    for event in events.split(", "):
+        await scenario.apply(event)
+    assert await scenario.serving() == serves

@@ -13,7 +13,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
-from tests.support.two_sites.pairs import refusal, stretched_pair
+from tests.support.two_sites.pairs import Stretched, refusal, stretched_pair
 
 
 def _is_proposal(frame: Frame) -> bool:
@@ -46,87 +46,80 @@ async def test_peer_continues_after_planned_stop_without_the_witness(stopping: s
 
 
 @pytest.mark.parametrize("delivered", [False, True])
-async def test_peer_continues_if_link_is_lost_during_handover(delivered: bool) -> None:
-    async with stretched_pair() as pair:
-        pair.wire.cut_at(_is_proposal, delivered=delivered)
-        pair.a.disk.volume.fail("write")
-        assert not await write(pair.a, 1, "failed")
-        await wait_until(partial(write, pair.b, 1, "new"), what="a write at B")
-        assert await read(pair.a, 1) is None
-        pair.a.disk.volume.repair()
-        await pair.connect()
-        await pair.until_failover_ready()
-        assert pair.a.stored(1) == "new"
+async def test_peer_continues_if_link_is_lost_during_handover(pair: Stretched, delivered: bool) -> None:
+    pair.wire.cut_at(_is_proposal, delivered=delivered)
+    pair.a.disk.volume.fail("write")
+    assert not await write(pair.a, 1, "failed")
+    await wait_until(partial(write, pair.b, 1, "new"), what="a write at B")
+    assert await read(pair.a, 1) is None
+    pair.a.disk.volume.repair()
+    await pair.connect()
+    await pair.until_failover_ready()
+    assert pair.a.stored(1) == "new"
 
 
-async def test_handover_that_was_lost_completes_after_reconnection_without_the_witness() -> None:
+async def test_handover_that_was_lost_completes_after_reconnection_without_the_witness(pair: Stretched) -> None:
     """Both arrays have self-fenced meanwhile, although neither has acknowledged a write alone."""
-    async with stretched_pair() as pair:
-        await pair.lose_witness()
-        pair.wire.cut_at(_is_proposal, delivered=False)
-        assert not await pair.a.control.group.hand_over()
-        await wait_until(lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="self-fencing")
-        await pair.connect()
-        await wait_until(partial(write, pair.b, 1, "new"), what="a write at B")
-        assert pair.b.replica.role is PairRole.P_VOL and not pair.b.replica.is_fetching
+    await pair.lose_witness()
+    pair.wire.cut_at(_is_proposal, delivered=False)
+    assert not await pair.a.control.group.hand_over()
+    await wait_until(lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="self-fencing")
+    await pair.connect()
+    await wait_until(partial(write, pair.b, 1, "new"), what="a write at B")
+    assert pair.b.replica.role is PairRole.P_VOL and not pair.b.replica.is_fetching
 
 
-async def test_s_vol_stays_failover_ready_while_failed_peer_cannot_save() -> None:
+async def test_s_vol_stays_failover_ready_while_failed_peer_cannot_save(pair: Stretched) -> None:
     """If A suspended B first, and then could not commit the swap, neither array could serve hosts."""
-    async with stretched_pair() as pair:
-        assert await write(pair.a, 1, "old")
-        pair.a.disk.volume.fail("write")
-        pair.a.state_dir.error = MediumFailure("EIO")
-        assert not await write(pair.a, 1, "failed")
-        await pair.quiet()
-        await pair.a.crash()
-        await write_with_retry(pair, pair.b, 1, "new")
+    assert await write(pair.a, 1, "old")
+    pair.a.disk.volume.fail("write")
+    pair.a.state_dir.error = MediumFailure("EIO")
+    assert not await write(pair.a, 1, "failed")
+    await pair.quiet()
+    await pair.a.crash()
+    await write_with_retry(pair, pair.b, 1, "new")
 
 
 @pytest.mark.parametrize("is_peer_alive", [True, False])
-async def test_array_with_failed_disk_wins_tiebreak_only_if_peer_is_dead(is_peer_alive: bool) -> None:
-    async with stretched_pair() as pair:
-        pair.a.disk.volume.fail("write")
-        if is_peer_alive:
-            pair.wire.cut()
-        else:
-            await pair.b.crash()
-        assert not await write(pair.a, 1, "failed")
-        winner = pair.b if is_peer_alive else pair.a
-        await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
-
-
-async def test_handover_is_refused_without_the_peer_or_after_unmirrored_writes() -> None:
-    async with stretched_pair() as pair:
+async def test_array_with_failed_disk_wins_tiebreak_only_if_peer_is_dead(pair: Stretched, is_peer_alive: bool) -> None:
+    pair.a.disk.volume.fail("write")
+    if is_peer_alive:
         pair.wire.cut()
-        await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
-        assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.PEER_UNREACHABLE
-        await write_with_retry(pair, pair.a, 1, "only at A")
-        assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.SUSPENDED_BY_ERROR
+    else:
+        await pair.b.crash()
+    assert not await write(pair.a, 1, "failed")
+    winner = pair.b if is_peer_alive else pair.a
+    await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
 
 
-async def test_reservations_change_while_a_resync_is_in_doubt() -> None:
+async def test_handover_is_refused_without_the_peer_or_after_unmirrored_writes(pair: Stretched) -> None:
+    pair.wire.cut()
+    await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
+    assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.PEER_UNREACHABLE
+    await write_with_retry(pair, pair.a, 1, "only at A")
+    assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.SUSPENDED_BY_ERROR
+
+
+async def test_reservations_change_while_a_resync_is_in_doubt(pair: Stretched) -> None:
     """The cluster must be able to fence, whenever its hosts can write."""
-    async with stretched_pair() as pair:
-        pair.wire.cut()
-        await write_with_retry(pair, pair.a, 1, "new")
-        await pair.wire.connect()
-        pair.wire.cut_at(_is_proposal, delivered=False)
-        await wait_until(lambda: not pair.wire.up and pair.a.replica.is_in_doubt, what="a lost proposal")
-        assert await _register(pair.a)
-        await pair.connect()
-        await pair.until_failover_ready()
-        assert pair.b.control.reservations.record == pair.a.control.reservations.record
+    pair.wire.cut()
+    await write_with_retry(pair, pair.a, 1, "new")
+    await pair.wire.connect()
+    pair.wire.cut_at(_is_proposal, delivered=False)
+    await wait_until(lambda: not pair.wire.up and pair.a.replica.is_in_doubt, what="a lost proposal")
+    assert await _register(pair.a)
+    await pair.connect()
+    await pair.until_failover_ready()
+    assert pair.b.control.reservations.record == pair.a.control.reservations.record
 
 
-async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended() -> None:
+async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended(pair: Stretched) -> None:
     """The flush holds the write gate, so it would block every later commit at that array."""
-    async with stretched_pair() as pair:
-        pair.b.disk.volume.hold("flush")
-        flushing = asyncio.create_task(execute(pair.b, "35000000000000000000"))
-        await pair.quiet()
-        await pair.b.replica.suspend("a fault")
-        for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):
-            pair.b.replica.watched_disk.tick()
-        await flushing
-        pair.b.disk.volume.release()
+    pair.b.disk.volume.hold("flush")
+    flushing = asyncio.create_task(execute(pair.b, "35000000000000000000"))
+    await pair.quiet()
+    await pair.b.replica.suspend("a fault")
+    for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):
+        pair.b.replica.watched_disk.tick()
+    await flushing
+    pair.b.disk.volume.release()

@@ -11,31 +11,30 @@ from target.replication.failover import arbiter_selection
 from target.replication.failover.arbiter_selection import ArbiterSelection
 from target.replication.failover.monitor import assess_protection
 from tests.support.two_sites.array import Site, sleep
-from tests.support.two_sites.pairs import stretched_pair
+from tests.support.two_sites.pairs import Stretched, stretched_pair
 
 
 def assess(site: Site, *, here: bool = True, at_peer: bool = True) -> Protection:
     return assess_protection(site.control.group, has_witness=here, has_peer_witness=at_peer)
 
 
-async def test_each_missing_condition_ends_the_protection() -> None:
-    async with stretched_pair() as pair:
-        await pair.quiet()
-        assert assess(pair.a) is assess(pair.b) is Protection.PROTECTED
-        assert assess(pair.a, here=False) is Protection.WITNESS_UNUSABLE
-        assert assess(pair.a, at_peer=False) is Protection.WITNESS_UNUSABLE_AT_PEER
-        pair.b.control.group.replicas.set_isolated(True)
-        assert assess(pair.b) is Protection.DISCONNECTED
-        pair.b.control.group.replicas.set_isolated(False)
-        pair.a.replica.disk_health.set_fault()
-        assert assess(pair.a) is Protection.DISK_FAULT
-        pair.a.replica.disk_health.clear_fault()
-        await pair.lose_witness()
-        assert assess(pair.b) is Protection.ARBITER_PENDING, "the witness is back, but is not the arbiter yet"
-        await pair.a.do(PairVerb.SPLIT)
-        assert assess(pair.a) is Protection.NOT_IN_SYNC
-        pair.wire.cut()
-        assert assess(pair.a) is Protection.DISCONNECTED
+async def test_each_missing_condition_ends_the_protection(pair: Stretched) -> None:
+    await pair.quiet()
+    assert assess(pair.a) is assess(pair.b) is Protection.PROTECTED
+    assert assess(pair.a, here=False) is Protection.WITNESS_UNUSABLE
+    assert assess(pair.a, at_peer=False) is Protection.WITNESS_UNUSABLE_AT_PEER
+    pair.b.control.group.replicas.set_isolated(True)
+    assert assess(pair.b) is Protection.DISCONNECTED
+    pair.b.control.group.replicas.set_isolated(False)
+    pair.a.replica.disk_health.set_fault()
+    assert assess(pair.a) is Protection.DISK_FAULT
+    pair.a.replica.disk_health.clear_fault()
+    await pair.lose_witness()
+    assert assess(pair.b) is Protection.ARBITER_PENDING, "the witness is back, but is not the arbiter yet"
+    await pair.a.do(PairVerb.SPLIT)
+    assert assess(pair.a) is Protection.NOT_IN_SYNC
+    pair.wire.cut()
+    assert assess(pair.a) is Protection.DISCONNECTED
 
 
 async def test_pair_is_reported_only_together_with_its_arbiter(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,94 +37,89 @@ async def hanging(pair: Stretched, site: Site) -> None:
 
 
 @pytest.mark.parametrize("host", ["a", "b"])
-async def test_stalled_p_vol_disk_fails_over_to_peer(host: str) -> None:
+async def test_stalled_p_vol_disk_fails_over_to_peer(pair: Stretched, host: str) -> None:
     """The stalled write may complete after the peer has newer data, so the resync must overwrite it."""
-    async with stretched_pair() as pair:
-        assert await write(pair.a, 1, "old")
-        site, disk = {"a": pair.a, "b": pair.b}[host], pair.a.disk.volume
-        disk.hold("write")
-        late = asyncio.create_task(execute(site, "2a000000000100000100", block("late")))
-        await hanging(pair, pair.a)
-        outcome = await late
-        assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[12:14] == b"\x04\x0a"
-        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
-        for where in (pair.a, pair.b):
-            await write_with_retry(pair, where, 1, f"new at {where.name}")
-        assert await read(pair.a, 1) == "new at b"
-        assert pair.a.stored(1) == "old"
-        disk.release("write")
-        await pair.until_failover_ready()
-        assert pair.a.stored(1) == pair.b.stored(1) == "new at b"
+    assert await write(pair.a, 1, "old")
+    site, disk = {"a": pair.a, "b": pair.b}[host], pair.a.disk.volume
+    disk.hold("write")
+    late = asyncio.create_task(execute(site, "2a000000000100000100", block("late")))
+    await hanging(pair, pair.a)
+    outcome = await late
+    assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[12:14] == b"\x04\x0a"
+    await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
+    for where in (pair.a, pair.b):
+        await write_with_retry(pair, where, 1, f"new at {where.name}")
+    assert await read(pair.a, 1) == "new at b"
+    assert pair.a.stored(1) == "old"
+    disk.release("write")
+    await pair.until_failover_ready()
+    assert pair.a.stored(1) == pair.b.stored(1) == "new at b"
 
 
-async def test_stalled_s_vol_disk_suspends_pair_and_both_sites_continue() -> None:
+async def test_stalled_s_vol_disk_suspends_pair_and_both_sites_continue(pair: Stretched) -> None:
     """Only hosts at B read this disk, so only B can detect the stall."""
-    async with stretched_pair() as pair:
-        assert await write(pair.a, 1, "old")
-        disk = pair.b.disk.volume
-        disk.hold("read")
-        reading = asyncio.create_task(execute(pair.b, _READ_1))
-        await hanging(pair, pair.b)
-        outcome = await reading
-        assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
-        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A alone")
-        for site in (pair.a, pair.b):
-            await write_with_retry(pair, site, 1, f"new at {site.name}")
-            assert await read(site, 1) == f"new at {site.name}"
-        disk.release("read")
-        await pair.until_failover_ready()
-        assert pair.a.replica.role is PairRole.P_VOL and pair.b.stored(1) == "new at b"
+    assert await write(pair.a, 1, "old")
+    disk = pair.b.disk.volume
+    disk.hold("read")
+    reading = asyncio.create_task(execute(pair.b, _READ_1))
+    await hanging(pair, pair.b)
+    outcome = await reading
+    assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
+    await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A alone")
+    for site in (pair.a, pair.b):
+        await write_with_retry(pair, site, 1, f"new at {site.name}")
+        assert await read(site, 1) == f"new at {site.name}"
+    disk.release("read")
+    await pair.until_failover_ready()
+    assert pair.a.replica.role is PairRole.P_VOL and pair.b.stored(1) == "new at b"
 
 
-async def test_write_waits_while_both_disks_are_stalled() -> None:
+async def test_write_waits_while_both_disks_are_stalled(pair: Stretched) -> None:
     """Neither disk can replace the other, so hosts wait or retry, and no data is lost."""
-    async with stretched_pair() as pair:
-        for site in (pair.a, pair.b):
-            site.disk.volume.hold("write")
-        writing = asyncio.create_task(write_with_retry(pair, pair.a, 1, "new"))
+    for site in (pair.a, pair.b):
+        site.disk.volume.hold("write")
+    writing = asyncio.create_task(write_with_retry(pair, pair.a, 1, "new"))
+    await pair.quiet()
+    for site in (pair.b, pair.a):
+        expire_watchdog(site)
         await pair.quiet()
-        for site in (pair.b, pair.a):
-            expire_watchdog(site)
-            await pair.quiet()
-        assert not writing.done()
-        for site in (pair.a, pair.b):
-            site.disk.volume.release("write")
-        await writing
-        await pair.until_failover_ready()
-        assert pair.a.stored(1) == pair.b.stored(1) == "new"
+    assert not writing.done()
+    for site in (pair.a, pair.b):
+        site.disk.volume.release("write")
+    await writing
+    await pair.until_failover_ready()
+    assert pair.a.stored(1) == pair.b.stored(1) == "new"
 
 
-async def test_array_with_stalled_disk_yields_tiebreak_after_link_loss() -> None:
-    async with stretched_pair() as pair:
-        disk = pair.a.disk.volume
-        disk.hold("write")
-        writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
-        await pair.quiet()
-        pair.witness.set_reachable_from()
-        pair.wire.cut()
-        expire_watchdog(pair.a)
-        pair.witness.set_reachable_from(pair.a, pair.b)
-        assert await write(pair.b, 1, "b")
-        disk.release("write")
-        await writing
-        await pair.connect()
-        await pair.until_failover_ready()
-        assert await read(pair.a, 1) == "b"
+async def test_array_with_stalled_disk_yields_tiebreak_after_link_loss(pair: Stretched) -> None:
+    disk = pair.a.disk.volume
+    disk.hold("write")
+    writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
+    await pair.quiet()
+    pair.witness.set_reachable_from()
+    pair.wire.cut()
+    expire_watchdog(pair.a)
+    pair.witness.set_reachable_from(pair.a, pair.b)
+    assert await write(pair.b, 1, "b")
+    disk.release("write")
+    await writing
+    await pair.connect()
+    await pair.until_failover_ready()
+    assert await read(pair.a, 1) == "b"
 
 
-async def test_forced_delete_is_rejected_while_abandoned_write_is_in_flight() -> None:
+async def test_forced_delete_is_rejected_while_abandoned_write_is_in_flight(pair: Stretched) -> None:
     """Without the pair, no resync would overwrite the abandoned write."""
-    async with stretched_pair() as pair:
-        disk = pair.a.disk.volume
-        disk.hold("write")
-        writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
-        await pair.quiet()
-        pair.witness.set_reachable_from()
-        pair.wire.cut()
-        expire_watchdog(pair.a)
-        assert await refusal(pair.a.do(PairVerb.DELETE, force=True)) is Refusal.BUSY
-        disk.release("write")
-        await writing
+    disk = pair.a.disk.volume
+    disk.hold("write")
+    writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
+    await pair.quiet()
+    pair.witness.set_reachable_from()
+    pair.wire.cut()
+    expire_watchdog(pair.a)
+    assert await refusal(pair.a.do(PairVerb.DELETE, force=True)) is Refusal.BUSY
+    disk.release("write")
+    await writing
 
 
 async def test_submit_write_returns_before_disk_is_written() -> None:
@@ -169,13 +164,12 @@ async def test_unreadable_block_is_read_from_peer_and_repaired(bad: str, caplog:
         assert pair.a.replica.state is pair.b.replica.state is PairState.PAIR
 
 
-async def test_block_unreadable_at_both_replicas_returns_medium_error() -> None:
-    async with stretched_pair() as pair:
-        for site in (pair.a, pair.b):
-            cannot_read(site.disk.volume, 9)
-        for site in (pair.a, pair.b):
-            outcome = await execute(site, "28000000000900000100")
-            assert outcome.sense[2] & 0x0F == 3 and outcome.sense[12:14] == b"\x11\x00"
+async def test_block_unreadable_at_both_replicas_returns_medium_error(pair: Stretched) -> None:
+    for site in (pair.a, pair.b):
+        cannot_read(site.disk.volume, 9)
+    for site in (pair.a, pair.b):
+        outcome = await execute(site, "28000000000900000100")
+        assert outcome.sense[2] & 0x0F == 3 and outcome.sense[12:14] == b"\x11\x00"
 
 
 @pytest.mark.parametrize("site_of", [lambda pair: pair.a, lambda pair: pair.b])
@@ -190,12 +184,11 @@ async def test_flush_error_of_one_disk_is_hidden_from_hosts(site_of: Callable[[S
         await wait_until(partial(_flushed, pair.b), what="a flush")
 
 
-async def test_suspended_p_vol_accepts_flush_from_s_vol_still_in_pair_state() -> None:
+async def test_suspended_p_vol_accepts_flush_from_s_vol_still_in_pair_state(pair: Stretched) -> None:
     """Every resync of a disk that cannot flush ends in this state. Otherwise B's hosts would retry forever."""
-    async with stretched_pair() as pair:
-        await pair.a.control.group.replicas.stop_mirroring(pair.a.replica, "the other disk cannot flush")
-        assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUE, PairState.PAIR)
-        assert await _flushed(pair.b)
+    await pair.a.control.group.replicas.stop_mirroring(pair.a.replica, "the other disk cannot flush")
+    assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUE, PairState.PAIR)
+    assert await _flushed(pair.b)
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
@@ -222,12 +215,11 @@ async def test_resync_to_full_disk_waits_until_space_is_available(bad: str) -> N
         assert pair.a.stored(1) == pair.b.stored(1) == "new"
 
 
-async def test_end_of_earlier_resync_keeps_disk_failed_flag() -> None:
+async def test_end_of_earlier_resync_keeps_disk_failed_flag(pair: Stretched) -> None:
     """In simulator seed 814101, the failing disk became the resync source and lost the only copy of some data."""
-    async with stretched_pair() as pair:
-        pair.a.control.group.start_auto_resync()
-        await pair.a.replica.handle_disk_error(MediumFailure("EIO"))
-        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
+    pair.a.control.group.start_auto_resync()
+    await pair.a.replica.handle_disk_error(MediumFailure("EIO"))
+    await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
 
 
 async def _flushed(site: Site) -> bool:
@@ -236,15 +228,14 @@ async def _flushed(site: Site) -> bool:
     return outcome.status is ScsiStatus.GOOD
 
 
-async def test_stalled_flush_also_fails_the_flushes_that_are_queued_behind_it() -> None:
-    async with stretched_pair() as pair:
-        pair.a.disk.volume.hold("flush")
-        flushes = []
-        for _ in range(MAX_CONCURRENT_FLUSHES + 2):
-            flushes.append(asyncio.create_task(execute(pair.a, _FLUSH)))
-            await pair.quiet()
-        for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):
-            pair.a.replica.watched_disk.tick()
-        assert {outcome.sense[12:14] for outcome in await asyncio.gather(*flushes)} == {b"\x04\x0a"}
-        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
-        pair.a.disk.volume.release()
+async def test_stalled_flush_also_fails_the_flushes_that_are_queued_behind_it(pair: Stretched) -> None:
+    pair.a.disk.volume.hold("flush")
+    flushes = []
+    for _ in range(MAX_CONCURRENT_FLUSHES + 2):
+        flushes.append(asyncio.create_task(execute(pair.a, _FLUSH)))
+        await pair.quiet()
+    for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):
+        pair.a.replica.watched_disk.tick()
+    assert {outcome.sense[12:14] for outcome in await asyncio.gather(*flushes)} == {b"\x04\x0a"}
+    await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
+    pair.a.disk.volume.release()

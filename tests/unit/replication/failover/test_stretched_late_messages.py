@@ -33,57 +33,53 @@ async def _win_with_delayed_reply(pair: Stretched) -> None:
     pair.witness.set_reachable_from(pair.a, pair.b)
 
 
-async def test_read_that_spans_partition_and_resync_returns_new_data() -> None:
+async def test_read_that_spans_partition_and_resync_returns_new_data(pair: Stretched) -> None:
     """B reads the old data before the partition, and could otherwise have the read confirmed after the resync."""
-    async with stretched_pair() as pair:
-        assert await write(pair.a, 1, "old")
-        pair.b.disk.volume.hold("read", times=1)  # the probe of the resync must pass
-        reading = asyncio.create_task(read(pair.b, 1))
-        await pair.quiet()
-        pair.wire.cut()
-        assert await write(pair.a, 1, "new")
-        await pair.wire.connect()
-        await pair.until_failover_ready()
-        pair.b.disk.volume.release()
-        assert await reading == "new"
+    assert await write(pair.a, 1, "old")
+    pair.b.disk.volume.hold("read", times=1)  # the probe of the resync must pass
+    reading = asyncio.create_task(read(pair.b, 1))
+    await pair.quiet()
+    pair.wire.cut()
+    assert await write(pair.a, 1, "new")
+    await pair.wire.connect()
+    await pair.until_failover_ready()
+    pair.b.disk.volume.release()
+    assert await reading == "new"
 
 
-async def test_witness_reply_from_previous_partition_is_ignored() -> None:
-    async with stretched_pair() as pair:
-        before = pair.a.replica.record.committed.arbiter
-        await _win_with_delayed_reply(pair)
-        await pair.wire.connect()
-        await wait_until(lambda: pair.a.replica.record.committed.arbiter not in ("", before), what="the next register")
-        await pair.until_failover_ready()
-        pair.witness.set_reachable_from(pair.a)
-        pair.wire.cut()
-        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A takes over")
-        pair.witness.replies[pair.b.serial].set()
-        await pair.quiet()
-        assert pair.b.replica.role is PairRole.S_VOL
-        assert await write(pair.a, 1, "a")
+async def test_witness_reply_from_previous_partition_is_ignored(pair: Stretched) -> None:
+    before = pair.a.replica.record.committed.arbiter
+    await _win_with_delayed_reply(pair)
+    await pair.wire.connect()
+    await wait_until(lambda: pair.a.replica.record.committed.arbiter not in ("", before), what="the next register")
+    await pair.until_failover_ready()
+    pair.witness.set_reachable_from(pair.a)
+    pair.wire.cut()
+    await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A takes over")
+    pair.witness.replies[pair.b.serial].set()
+    await pair.quiet()
+    assert pair.b.replica.role is PairRole.S_VOL
+    assert await write(pair.a, 1, "a")
 
 
-async def test_witness_reply_after_reconnect_is_ignored() -> None:
+async def test_witness_reply_after_reconnect_is_ignored(pair: Stretched) -> None:
     """Both arrays receive the reply that B has won, and neither may act on it."""
-    async with stretched_pair() as pair:
-        pair.witness.replies[pair.a.serial].clear()
-        await _win_with_delayed_reply(pair)
-        await pair.wire.connect()
-        for site in (pair.a, pair.b):
-            pair.witness.replies[site.serial].set()
-            await pair.quiet()
-        assert await write(pair.a, 1, "a") and await write(pair.b, 2, "b")
-        assert (await read(pair.b, 1), await read(pair.a, 2)) == ("a", "b")
+    pair.witness.replies[pair.a.serial].clear()
+    await _win_with_delayed_reply(pair)
+    await pair.wire.connect()
+    for site in (pair.a, pair.b):
+        pair.witness.replies[site.serial].set()
+        await pair.quiet()
+    assert await write(pair.a, 1, "a") and await write(pair.b, 2, "b")
+    assert (await read(pair.b, 1), await read(pair.a, 2)) == ("a", "b")
 
 
-async def test_late_link_loss_notification_does_not_suspend_pair() -> None:
+async def test_late_link_loss_notification_does_not_suspend_pair(pair: Stretched) -> None:
     """The notification is for the previous connection, and the peer has seen no link loss."""
-    async with stretched_pair() as pair:
-        assert await write(pair.a, 1, "a")
-        await pair.b.replica.handle_link_loss("a frame of the connection before was lost")
-        assert await read(pair.b, 1) == "a"
-        assert pair.a.replica.state is PairState.PAIR
+    assert await write(pair.a, 1, "a")
+    await pair.b.replica.handle_link_loss("a frame of the connection before was lost")
+    assert await read(pair.b, 1) == "a"
+    assert pair.a.replica.state is PairState.PAIR
 
 
 async def test_preempt_and_abort_stops_forwarded_command_after_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -118,39 +114,36 @@ async def test_reserve_waits_for_tiebreak() -> None:
         assert await reserve(pair.a)
 
 
-async def test_get_lba_status_fails_at_stale_replica() -> None:
-    async with stretched_pair() as pair:
-        pair.b.lu.is_thin = True
-        pair.witness.set_reachable_from(pair.a)
-        pair.wire.cut()
-        assert await write(pair.a, 600, "a")
-        pair.witness.set_reachable_from(pair.a, pair.b)
-        assert (await execute(pair.b, _LBA_STATUS_600)).status is ScsiStatus.CHECK_CONDITION
+async def test_get_lba_status_fails_at_stale_replica(pair: Stretched) -> None:
+    pair.b.lu.is_thin = True
+    pair.witness.set_reachable_from(pair.a)
+    pair.wire.cut()
+    assert await write(pair.a, 600, "a")
+    pair.witness.set_reachable_from(pair.a, pair.b)
+    assert (await execute(pair.b, _LBA_STATUS_600)).status is ScsiStatus.CHECK_CONDITION
 
 
-async def test_s_vol_is_not_ready_after_link_loss_without_witness() -> None:
-    async with stretched_pair() as pair:
-        await pair.lose_witness()
-        pair.wire.cut()
-        await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B self-fences")
-        assert (await execute(pair.b, _TEST_UNIT_READY)).status is ScsiStatus.CHECK_CONDITION
+async def test_s_vol_is_not_ready_after_link_loss_without_witness(pair: Stretched) -> None:
+    await pair.lose_witness()
+    pair.wire.cut()
+    await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B self-fences")
+    assert (await execute(pair.b, _TEST_UNIT_READY)).status is ScsiStatus.CHECK_CONDITION
 
 
-async def test_read_sends_one_confirm_while_peer_saves_new_epoch() -> None:
+async def test_read_sends_one_confirm_while_peer_saves_new_epoch(pair: Stretched) -> None:
     """B commits the new arbiter first. A cannot confirm a read until it has saved that epoch too."""
-    async with stretched_pair() as pair:
-        pair.b.state_dir.running.clear()
-        pair.witness.set_reachable_from()
-        await wait_until(lambda: pair.b.replica.saving.pending_epoch is not None, what="a proposal")
-        pair.a.state_dir.running.clear()
-        pair.b.state_dir.running.set()
-        await wait_until(lambda: pair.b.replica.has_nothing_prepared, what="the vote of B")
-        before = len(pair.wire.delivered)
-        reading = asyncio.create_task(read(pair.b, 0))
-        await pair.quiet()
-        assert len([frame for frame in pair.wire.delivered[before:] if frame.type is FrameType.CONFIRM]) == 1
-        pair.a.state_dir.running.set()
-        assert await reading == ""
+    pair.b.state_dir.running.clear()
+    pair.witness.set_reachable_from()
+    await wait_until(lambda: pair.b.replica.saving.pending_epoch is not None, what="a proposal")
+    pair.a.state_dir.running.clear()
+    pair.b.state_dir.running.set()
+    await wait_until(lambda: pair.b.replica.has_nothing_prepared, what="the vote of B")
+    before = len(pair.wire.delivered)
+    reading = asyncio.create_task(read(pair.b, 0))
+    await pair.quiet()
+    assert len([frame for frame in pair.wire.delivered[before:] if frame.type is FrameType.CONFIRM]) == 1
+    pair.a.state_dir.running.set()
+    assert await reading == ""
 
 
 async def test_takeover_saved_only_after_reconnect_recovers() -> None:
@@ -172,23 +165,22 @@ async def test_takeover_saved_only_after_reconnect_recovers() -> None:
         await pair.until_failover_ready()
 
 
-async def test_winner_does_not_take_over_while_it_confirms_a_suspension() -> None:
+async def test_winner_does_not_take_over_while_it_confirms_a_suspension(pair: Stretched) -> None:
     """B's takeover waits for a flush, and delays B's handshake. A has reconnected, and asks B to suspend the pair."""
-    async with stretched_pair() as pair:
-        pair.b.replica.host_gate.enter_nowait()
-        pair.witness.set_reachable_from(pair.b)
-        pair.wire.cut()
-        await wait_until(pair.b.replica.change_lock.locked, what="the start of B's takeover")
-        pair.b.state_dir.running.clear()
-        await pair.wire.connect()
-        await wait_until(lambda: pair.b.replica.peer_gate.in_flight, what="A's request to suspend")
-        pair.b.replica.host_gate.leave()
-        await pair.quiet()
-        pair.wire.cut_at(lambda frame: frame.type is FrameType.ANSWER, delivered=True)
-        pair.b.state_dir.running.set()
-        await wait_until(lambda: pair.a.replica.is_standalone, what="A continuing alone")
-        await pair.quiet()
-        assert await write(pair.a, 1, "a") and not await write(pair.b, 1, "b")
+    pair.b.replica.host_gate.enter_nowait()
+    pair.witness.set_reachable_from(pair.b)
+    pair.wire.cut()
+    await wait_until(pair.b.replica.change_lock.locked, what="the start of B's takeover")
+    pair.b.state_dir.running.clear()
+    await pair.wire.connect()
+    await wait_until(lambda: pair.b.replica.peer_gate.in_flight, what="A's request to suspend")
+    pair.b.replica.host_gate.leave()
+    await pair.quiet()
+    pair.wire.cut_at(lambda frame: frame.type is FrameType.ANSWER, delivered=True)
+    pair.b.state_dir.running.set()
+    await wait_until(lambda: pair.a.replica.is_standalone, what="A continuing alone")
+    await pair.quiet()
+    assert await write(pair.a, 1, "a") and not await write(pair.b, 1, "b")
 
 
 @pytest.mark.parametrize("is_fault_first", [True, False])

@@ -15,12 +15,6 @@ from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, NOT_CURRENT,
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Stretched]:
-    async with stretched_pair() as pair:
-        yield pair
-
-
-@pytest.fixture
 async def quorum() -> AsyncIterator[Stretched]:
     async with stretched_pair(quorum=True) as pair:
         yield pair
