@@ -58,7 +58,7 @@ async def test_service_notifies_systemd_and_logs_in_journal_format(program: str,
 def test_unit_files_are_valid_and_hardened(require_tool: Callable[[str], str], tmp_path: Path) -> None:
     analyze = require_tool("systemd-analyze")
     for unit in UNITS.glob("*.service"):
-        text = unit.read_text().replace("/usr/local/bin/pairvol-", "/bin/true pairvol-")
+        text = unit.read_text().replace("/usr/local/bin/", "/bin/true ")
         copy = tmp_path / unit.name
         copy.write_text(text)
         for arguments in (["verify", "--man=no"], ["security", "--offline=true", "--threshold=20"]):  # of 100
