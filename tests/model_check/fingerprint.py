@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import is_dataclass
 from enum import Enum
+from functools import partial
 from types import (
     BuiltinMethodType,
     CellType,
@@ -209,6 +210,10 @@ class Fingerprint:
         for cell in getattr(thing, "__closure__", None) or ():
             self._walk(cell)
 
+    def _partial(self, thing: "partial[Any]") -> None:
+        """Describe a partial without its ``__dict__``. Reading that would keep CPython from flattening nested ones."""
+        self._sequence("(", (thing.func, thing.args, thing.keywords))
+
     def _cell(self, thing: CellType) -> None:
         try:
             self._walk(thing.cell_contents)
@@ -283,6 +288,7 @@ _WALKS_OF_KINDS: tuple[tuple[tuple[type, ...], str], ...] = (
     ((asyncio.Future,), "_future"),
     ((CoroutineType, GeneratorType), "_suspended"),
     ((FunctionType, MethodType, BuiltinMethodType), "_callable"),
+    ((partial,), "_partial"),
     ((CellType,), "_cell"),
     ((BaseException,), "_exception"),
 )
