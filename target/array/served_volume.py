@@ -346,8 +346,8 @@ async def open_store(
 ) -> Backend:
     """Open the backing store of a volume of ``array``, and check it against the ``stored`` pairs, by name.
 
-    ``served`` lists the volumes of the configuration in effect. Call this inside ``ClosedVolumes.opening``, unless the
-    old data does not matter. Raises UserError, VolumeError or OSError.
+    ``served`` lists the volumes of the configuration in effect. If the file is preallocated or grows, call this inside
+    ``ClosedVolumes.opening``. Raises UserError, VolumeError or OSError.
     """
     storage, pair = context.storage, array.find_pair(config)
     path = None if config.file is None else base_directory(array) / config.file

@@ -188,7 +188,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         context, backends = self._context, dict[VolumeConfig, Backend]()
         stored = context.storage.metadata.load_known_pairs()
         try:
-            async with context.storage.closed_volumes.opening(_list_files(config, added)):
+            async with self._allowing_allocation(config, added):
                 for volume in added:
                     backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
             sizes = self._check_wwids_and_sizes(config, backends, retained_sizes)
@@ -223,7 +223,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         conflicts = find_conflicts(config, stored)
         contradicted, failures = {volume_of[name] for name in conflicts}, dict[str, UserError]()
         try:
-            async with context.storage.closed_volumes.opening(_list_files(config, volumes)):
+            async with self._allowing_allocation(config, volumes):
                 for volume in (volume for volume in volumes if volume.name not in contradicted):
                     try:
                         backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
@@ -236,6 +236,22 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             yield offline, backends
         finally:
             await self._close_unused(backends)
+
+    def _allowing_allocation(
+        self, config: ArrayConfig, volumes: Iterable[VolumeConfig]
+    ) -> AbstractAsyncContextManager[None]:
+        """Return the context in which to open ``volumes``, so that preallocation and growth do not count as changes.
+
+        The other files keep their recorded mtime throughout, so a crash or a cancellation cannot hide a later change.
+        """
+        storage = self._context.storage
+        files = {}
+        for volume in volumes:
+            served = storage.served_files.find(volume)
+            may_grow = served is not None and served.size_bytes < (volume.size_bytes or 0)
+            if volume.file is not None and (may_grow or not volume.thin):
+                files[volume.name] = base_directory(config) / volume.file
+        return storage.closed_volumes.opening(files)
 
     async def _close_unused(self, backends: Mapping[VolumeConfig, Backend]) -> None:
         for backend in backends.values():
@@ -405,7 +421,3 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 await self.snapshots.get_snapshots(name).invalidate(number, reason)
 
         self._context.tasks.add(asyncio.create_task(invalidate()))
-
-
-def _list_files(config: ArrayConfig, volumes: Iterable[VolumeConfig]) -> dict[str, Path]:
-    return {volume.name: base_directory(config) / volume.file for volume in volumes if volume.file is not None}

@@ -7,6 +7,7 @@ import stat
 import threading
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -306,3 +307,15 @@ async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
             resumed.set()
         await write
         assert not array.volumes["v"].is_stalled
+
+
+async def test_change_after_a_cancelled_start_invalidates_the_snapshots(
+    tmp_path: Path, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    array = Array.open(make_config(tmp_path))
+    monkeypatch.setattr(array.storage, "open_backend", AsyncMock(side_effect=asyncio.CancelledError))
+    with pytest.raises(asyncio.CancelledError):
+        await array.start()
+    modify(tmp_path / "v.img")
+    async with running(tmp_path) as array:
+        assert list_states(array) == [MODIFIED]
