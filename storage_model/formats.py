@@ -20,7 +20,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Self, TypeAlias, TypeVar, get_args
 
 import msgspec
-from msgspec import Meta, Struct  # noqa: TID251
+from msgspec import Meta, Struct  # noqa: TID251 - the base classes that replace Struct are defined here
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -74,7 +74,8 @@ def _encode_record_map(value: object) -> object:
 
 def _decode_record_map(kind: Any, document: object) -> object:
     key, value = get_args(kind)
-    return MappingProxyType(dict(msgspec.convert(document, list[tuple[key, value]])))  # type: ignore[valid-type]
+    items = list[tuple[key, value]]  # type: ignore[valid-type]  # the types are known only at run time
+    return MappingProxyType(dict(msgspec.convert(document, items)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,7 +97,7 @@ class Array:
         )
         groups = all_portal_groups(config.portals, config.portal_groups)
         self.server.port_groups.replace({group.tag: group.access_state for group in groups})
-        self.volumes = ServedVolumes(config, storage, self.server, visible_units, self._publish)
+        self.volumes = ServedVolumes(config, storage, self.server, visible_units, self._publish_pair_status)
         self.restores = Restores(self.volumes)
         self.remote = RemoteSites(self.volumes, storage.metadata, self.server, self._execute_call)
         if config.remote_copy is not None:
@@ -251,7 +251,7 @@ class Array:
     async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
         return await self._management.execute_call(connection, method, message)
 
-    def _publish(self, replica: Replica) -> None:
+    def _publish_pair_status(self, replica: Replica) -> None:
         if self.events is not None:
             self.events.publish(build_pair_status(replica))
 

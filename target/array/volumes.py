@@ -82,7 +82,6 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """The LU of each volume, by LUN. This includes pending volumes and the placeholders of offline ones."""
         self._served: dict[str, ServedVolume] = {}
         self._visible_units = visible_units
-        self._sites = server.sites
         self.snapshots = ArraySnapshots(
             storage.metadata,
             time.time,
@@ -128,7 +127,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     def set_config(self, config: ArrayConfig) -> None:
         """Replace the configuration in effect. The caller applies the changes."""
         self.config = config
-        self._sites.update(config.site_names)
+        self._context.server.sites.update(config.site_names)
         for volume in config.volumes:
             self[volume.name].config = volume
 
@@ -151,7 +150,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 )
         self.attach_pairs(config.pairs, peer)
         for volume in self.values():
-            self._publish(volume)
+            self._show_to_hosts(volume)
         await fence_offline_pairs(self._context.storage.metadata, offline.pairs)
         self.set_offline(offline, peer)
         await self.record_files()
@@ -170,10 +169,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         Raises UserError if ``config`` contradicts a pair that is online.
         """
         names = self.offline.volume_names
-        async with self._opening_stores(config, [volume for volume in config.volumes if volume.name in names]) as (
-            offline,
-            _,
-        ):
+        retried = [volume for volume in config.volumes if volume.name in names]
+        async with self._opening_stores(config, retried) as (offline, _):
             check_none_added(self.offline, offline)
         return offline
 
@@ -307,11 +304,11 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     def add(self, volume: ServedVolume) -> None:
         """Start serving a staged volume, and notify hosts of the new LUN."""
-        self._publish(volume)
+        self._show_to_hosts(volume)
         self._context.storage.sanitize.resume(volume.unit)
         log.info("volume %s: added as LUN %d", volume.name, volume.config.lun)
 
-    def _publish(self, volume: ServedVolume) -> None:
+    def _show_to_hosts(self, volume: ServedVolume) -> None:
         self.units[volume.config.lun] = volume.unit
         volume.prepare_for_hosts()
         self.update_visibility(volume.config)

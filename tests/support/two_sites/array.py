@@ -247,6 +247,7 @@ class Array:
     def _create_group(self, name: str) -> PairGroup:
         group = self.groups[name] = self._assembly.create_group(name)
         start = group.auto_resync.start
+        # Replace the method, so that a pair stays suspended until its test calls enable_auto_resync().
         group.auto_resync.start = lambda: start() if self._resync_sleep else None  # type: ignore[method-assign]
         return group
 
