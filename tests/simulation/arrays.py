@@ -230,6 +230,8 @@ class SimulatedArray:
         self.crashed()
         if self.process is not None:
             self._network.kill(self.process, power=power)
+        for volume in self.disk.volumes.values():
+            volume.reset_process_state()  # the ``finally`` blocks of the killed process may have queued a flush
         if power:
             self.machine.up = False
         self.process = self._array = None

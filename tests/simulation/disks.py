@@ -140,9 +140,10 @@ class SimulatedVolume:
         self._in_flight: dict[int, tuple[int, bytes]] = {}
         self._count = 0
         self._flushed_values: set[int] = set()
-        self._reset_process_state()
+        self.reset_process_state()
 
-    def _reset_process_state(self) -> None:
+    def reset_process_state(self) -> None:
+        """Discard the state that a real volume keeps in the memory of its process."""
         self.unflushed = UnflushedWrites()
         self._flushes = SharedFlushes(self, self._flush_disk, self._disk.clock)
 
@@ -384,7 +385,7 @@ class SimulatedVolume:
         if power:
             self._flush_in_part()
             self._evict()
-        self._reset_process_state()
+        self.reset_process_state()
 
     def _find_mapped(self) -> None:
         for region in range(len(self._mapped)):

@@ -20,7 +20,7 @@ from tests.simulation.arrays import REGIONS
 from tests.simulation.catching_seeds import candidate_seeds
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume, numbered
 from tests.simulation.event_loop import Process
-from tests.simulation.features import DATA, LOG, Schedule, draw_features
+from tests.simulation.features import DATA, LOG, Features, Schedule, draw_features
 from tests.simulation.groups import Groups, lba_of
 from tests.simulation.hosts import WORKERS, Host
 from tests.simulation.journal import Journal
@@ -29,6 +29,7 @@ from tests.simulation.mutants import MUTANTS, apply_mutant
 from tests.simulation.registers import Outcome, Registers
 from tests.simulation.run import run_until_violation
 from tests.simulation.sites import Sites
+from tests.simulation.stretched import StretchedCluster
 from tests.simulation.world import run_seed
 from tests.support.campaigns import sampled
 
@@ -71,6 +72,29 @@ async def test_resync_write_torn_by_crash_is_not_reported_as_host_write(length: 
     write.cancel()
     assert set(landed) == ({6} if lands else set())
     assert any(volume.live)
+
+
+def test_flush_from_the_cleanup_of_a_killed_array_does_not_block_the_next_process() -> None:
+    """Seed 401: an array was killed during its start and closed its volumes. All later flushes waited for that one."""
+
+    async def script(cluster: StretchedCluster) -> None:
+        array = cluster.sites.arrays[0]
+        volume = array.disk.volumes[DATA]
+
+        async def flush_on_exit(_: object) -> None:
+            try:
+                await asyncio.Future()
+            finally:
+                await volume.flush()
+
+        array.run_in_array(flush_on_exit)
+        await asyncio.sleep(0.1)
+        array.kill(power=False)
+        array.start()
+        await asyncio.wait_for(volume.flush(), 1.0)
+
+    features = Features((DATA,), is_stretched=True, has_shims=False, has_host_faults=False)
+    assert not run_seed(0, features=features, script=script).violations
 
 
 @pytest.mark.parametrize("whole", [False, True])
