@@ -1,13 +1,15 @@
 """The commands ``reload``, ``config show``, ``profile`` and ``portal set``. [IO]"""
 
 from storage_model.errors import UserError
+from storage_model.management.configuration import PORTAL_SET, PortalSetRequest, PortalSetResult
+from storage_model.management.plan import Plan
 from storage_model.options.address import Address, split_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
 from target.configuration.schema import Document
-from target.management.context import Arguments, Context
+from target.management.context import Arguments, Context, handles
 from target.management.host_rules import is_link_private
 from target.management.portals import list_portals
 from target.scsi.unit.lun_mask import Privilege
@@ -70,14 +72,19 @@ def _describe_array(context: Context) -> JsonObject:
     )
 
 
-async def set_portals(context: Context, arguments: Arguments) -> JsonObject:
+@handles(PORTAL_SET)
+async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetResult:
     """Make ``addresses`` the portals of the group ``tag``, or of the array's only group."""
     async with context.this_site():
         groups = _list_groups(context.array.config)
-        tag = arguments.take("tag", int, next(iter(groups)) if len(groups) == 1 else None)
-        if tag not in groups:
+        tag = next(iter(groups)) if request.tag is None and len(groups) == 1 else request.tag
+        if tag is None or tag not in groups:
             raise UserError(f"choose a portal group with --tag; this array has {', '.join(map(str, groups))}")
-        addresses = _parse(arguments.take("addresses", list, required=True), groups[tag][0].port)
+        addresses = _parse(request.addresses, groups[tag][0].port)
+        removed = tuple(str(address) for address in groups[tag] if address not in addresses)
+        actions = [f"accept logins at {address}" for address in addresses if address not in groups[tag]]
+        actions += [f"stop accepting logins at {address}; its sessions stay open" for address in removed]
+        await context.present(Plan(tuple(actions)))
         name = "portals" if context.drop_ins.read("site") is None else "site"
         before = context.drop_ins.read(name)
         await context.apply({name: _with_portals(before or {}, tag, list(map(str, addresses)))})
@@ -86,21 +93,16 @@ async def set_portals(context: Context, arguments: Arguments) -> JsonObject:
             raise UserError(
                 "the array runs with --portal, which overrides the portals", fix="restart it without that option"
             )
-    return {
-        "site": context.array.config.site_name,
-        "tag": tag,
-        "portals": list(map(str, addresses)),
-        "removed": [str(address) for address in groups[tag] if address not in addresses],
-    }
+    return PortalSetResult(context.site, tag, tuple(map(str, addresses)), removed)
 
 
 def _list_groups(config: ArrayConfig) -> dict[int, tuple[Address, ...]]:
     return {group.tag: group.portals for group in all_portal_groups(config.portals, config.portal_groups)}
 
 
-def _parse(texts: list[object], default_port: int) -> tuple[Address, ...]:
+def _parse(texts: tuple[str, ...], default_port: int) -> tuple[Address, ...]:
     try:
-        addresses = tuple(dict.fromkeys(split_address(str(text), default_port, brackets=True) for text in texts))
+        addresses = tuple(dict.fromkeys(split_address(text, default_port, brackets=True) for text in texts))
     except ValueError as error:
         raise UserError(f"ADDRESS: {error}") from None
     if not addresses:

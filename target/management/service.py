@@ -30,8 +30,9 @@ from target.array.reload import Reloader
 from target.events.command_log import describe_command
 from target.iscsi.session import SessionKey
 from target.iscsi.transport import PortalConnection
-from target.management.context import LOCK, UNLOCK, Arguments, Command, Context, require_trusted_link
+from target.management.context import LOCK, UNLOCK, Context, Operation, require_trusted_link
 from target.management.monitoring import keep_peer_events, record_health_changes
+from target.management.space import SpaceLedger
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.machine_identity import is_this_machine
@@ -82,6 +83,7 @@ class ManagementService:
         self._array = array
         self._reloader = reloader
         self._lock = asyncio.Lock()
+        self._space = SpaceLedger()
         self._peer_locks: dict[str, _PeerLock] = {}
         self._jobs: WeakKeyDictionary[PortalConnection, _Job] = WeakKeyDictionary()
         self._tasks = RunningTasks()
@@ -101,9 +103,9 @@ class ManagementService:
         await self._tasks.stop()
 
     def new_context(
-        self, origin: str, *, is_local: bool = False, progress: Callable[[str], None] | None = None
+        self, origin: str, *, is_local: bool = False, progress: Callable[[str], None] = lambda line: None
     ) -> Context:
-        return Context(self._array, self._reloader, origin, is_local, progress or (lambda line: None), self._lock)
+        return Context(self._array, self._reloader, origin, is_local, progress, self._lock, self._space)
 
     def _spawn(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         task = asyncio.create_task(coroutine)
@@ -173,7 +175,7 @@ class ManagementService:
             raise UserError("the admin socket is not available to this session")
         return {"state_dir": os.path.abspath(state_dir)}
 
-    def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Command:
+    def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Operation:
         """Return the requested command if the session may run it. Otherwise log the attempt and raise UserError."""
         commands, _ = _load_tables()
         name, command = request.command, commands.get(request.command)
@@ -194,7 +196,7 @@ class ManagementService:
         )
         raise UserError(f"{name} {reason}", fix=fix)
 
-    async def _run(self, name: str, command: Command, context: Context, arguments: JsonObject) -> JsonObject:
+    async def _run(self, name: str, command: Operation, context: Context, arguments: JsonObject) -> JsonObject:
         """Run a command or a step, and log its outcome unless it is read-only. Raises only UserError."""
         await self._is_started.wait()
         level = logging.DEBUG if command.is_read_only else logging.INFO
@@ -203,7 +205,7 @@ class ManagementService:
         if name not in commands:
             label = f"step {label} of a command"
         try:
-            result = await command.handler(context, Arguments(name, arguments))
+            result = await command.execute(context, arguments)
         except (PairvolError, VolumeError, OSError) as error:
             log.log(level, "%s by %s: failed: %s", label, context.origin, error)
             raise UserError.of(error) from None
@@ -261,7 +263,7 @@ class ManagementService:
                 end.cancel()
 
 
-def _load_tables() -> tuple[Mapping[str, Command], Mapping[str, Command]]:
+def _load_tables() -> tuple[Mapping[str, Operation], Mapping[str, Operation]]:
     """Return the commands, and the steps that the peer may run, by name."""
     from target.management.table import COMMANDS, PEER_STEPS  # see import_deferred_modules
 

@@ -2,7 +2,8 @@
 
 import argparse
 
-from initiator_shim.pairctl.commands.registry import management_command
+from initiator_shim.pairctl.commands.registry import array_command, management_command
+from storage_model.management.configuration import PORTAL_SET, PortalSetResult
 from storage_model.protocol.management import JsonObject
 
 
@@ -37,11 +38,11 @@ def _add_portal_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--tag", type=int, metavar="N", help="the portal group, if the array has several")
 
 
-def _format_portals(result: JsonObject) -> str:
-    text = f"{result['site']} accepts iSCSI logins at {', '.join(result['portals'])}"
-    if not result["removed"]:
+def _format_portals(result: PortalSetResult) -> str:
+    text = f"{result.site} accepts iSCSI logins at {', '.join(result.portals)}"
+    if not result.removed:
         return text
-    return f"{text}\nSessions at {', '.join(result['removed'])} stay open, but their hosts cannot log in there again."
+    return f"{text}\nSessions at {', '.join(result.removed)} stay open, but their hosts cannot log in there again."
 
 
 COMMANDS = [
@@ -58,11 +59,5 @@ COMMANDS = [
         "replace the connection by one with the current settings; hosts pause briefly",
         _format_reconnect,
     ),
-    management_command(
-        "portal set",
-        "change the iSCSI addresses of this site",
-        _format_portals,
-        _add_portal_arguments,
-        lambda args: {"addresses": args.addresses, "tag": args.tag},
-    ),
+    array_command(PORTAL_SET, "change the iSCSI addresses of this site", _format_portals, _add_portal_arguments),
 ]

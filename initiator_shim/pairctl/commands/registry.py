@@ -12,6 +12,10 @@ from functools import partial
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from initiator_shim.pairctl.exit_codes import OK, USER_ERROR
+from storage_model.errors import UserError
+from storage_model.formats import from_json_value
+from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, RequestT, ResultT
+from storage_model.management.plan import Plan
 from storage_model.protocol.management import JsonObject, ManagementRequest
 
 Runner = Callable[[IscsiSession, argparse.Namespace], Awaitable[int]]
@@ -57,6 +61,70 @@ class CliCommand:
     """Returns True for arguments with which the command goes to --peer instead of --array."""
 
 
+def array_command(
+    spec: CommandSpec[RequestT, ResultT],
+    help_text: str,
+    format_result: Callable[[ResultT], str],
+    add_arguments: Callable[[argparse.ArgumentParser], object] = lambda parser: None,
+    build_request: Callable[[argparse.Namespace], RequestT] | None = None,
+    exit_status: Callable[[ResultT], int] = lambda result: OK,
+    *,
+    epilog: str | None = None,
+    sites: SiteRule = SiteRule.FIRST,
+    follow: Callable[[IscsiSession, argparse.Namespace, ResultT], Awaitable[None]] | None = None,
+) -> CliCommand:
+    """Return the row of a command that the array executes, with --json and, unless read-only, --dry-run and --force.
+
+    ``build_request`` may raise UserError. By default, each field of the request is the option of the same name.
+    ``format_result`` returns the text to print without --json. ``follow`` runs after the result is printed.
+    """
+
+    def add_all_arguments(parser: argparse.ArgumentParser) -> None:
+        add_arguments(parser)
+        if not spec.is_read_only:
+            add_plan_arguments(parser)
+        parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
+
+    def prepare(args: argparse.Namespace) -> None:
+        if build_request is None:
+            request = spec.request(**{name: getattr(args, name) for name in spec.request.__struct_fields__})
+        else:
+            request = build_request(args)
+        options = {name: True for name in (DRY_RUN, FORCE) if not spec.is_read_only and getattr(args, name)}
+        args.request = ManagementRequest(spec.name, request.as_json() | options)
+
+    async def run(session: IscsiSession, args: argparse.Namespace) -> int:
+        try:  # progress goes to standard error, so that standard output has only the result
+            reply = await run_command(session, args.request, args.timeout_seconds, partial(print, file=sys.stderr))
+        except asyncio.CancelledError:  # Ctrl-C
+            print_error(f"interrupted; {spec.name} continues in the array, and pairctl events shows its outcome")
+            raise
+        if DRY_RUN in args.request.arguments:
+            print_result(args, reply, lambda plan: decode_result(Plan, plan).format())
+            return OK
+        result = decode_result(spec.result, reply)
+        print_result(args, reply, lambda _: format_result(result))
+        if follow is not None:
+            await follow(session, args, result)
+        return exit_status(result)
+
+    return CliCommand(spec.name, help_text, run, add_all_arguments, prepare, epilog=epilog, sites=sites)
+
+
+def add_plan_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add --dry-run and --force."""
+    parser.add_argument("--dry-run", action="store_true", help="print what the command would do, and change nothing")
+    parser.add_argument("--force", action="store_true", help="accept the losses that --dry-run lists")
+
+
+def decode_result(kind: type[ResultT], reply: JsonObject) -> ResultT:
+    """Convert the array's reply to the type ``kind``. Raises UserError."""
+    try:
+        return from_json_value(kind, reply)
+    except ValueError as error:
+        raise UserError(f"the array's reply is malformed: {error}", fix="use the pairctl of its version") from None
+
+
 def management_command(
     name: str,
     help_text: str,
@@ -69,7 +137,7 @@ def management_command(
     sites: SiteRule = SiteRule.FIRST,
     follow: Callable[[IscsiSession, argparse.Namespace, JsonObject], Awaitable[None]] | None = None,
 ) -> CliCommand:
-    """Return the row of a command such as ``volume add``, which the array executes under the same ``name``.
+    """Return the row of a command that has no CommandSpec yet, which the array executes under the same ``name``.
 
     ``build_request`` returns the arguments to send, or raises UserError. ``format_result`` returns the text to print
     without --json, and ``exit_status`` the exit status for a result. ``follow`` runs after the result is printed.

@@ -8,8 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from storage_model.errors import UserError
+from storage_model.management.command import Request
 from storage_model.protocol.link_frames import Frame
-from target.management.context import LOCK, STEP, UNLOCK, Command
+from target.management.context import LOCK, STEP, UNLOCK, Step
 from target.management.service import ManagementService
 from target.management.table import PEER_STEPS
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection, reject_call
@@ -53,7 +54,7 @@ async def test_error_of_a_step_arrives_with_its_site_problem_and_fix(
 ) -> None:
     bench.array.config.site_name = "paris"
     handler = Mock(side_effect=UserError("db is busy; very busy", fix="wait"))
-    monkeypatch.setitem(PEER_STEPS, "read", Command(handler, is_read_only=True))
+    monkeypatch.setitem(PEER_STEPS, "read", Step("read", Request, int, handler, is_read_only=True))
     with pytest.raises(UserError) as raised:
         await bench.peer.call(STEP, {"step": "read", "arguments": {}})
     assert (raised.value.problem, raised.value.fix) == ("at paris: db is busy; very busy", "wait")
@@ -61,9 +62,9 @@ async def test_error_of_a_step_arrives_with_its_site_problem_and_fix(
 
 async def test_untrusted_link_carries_only_read_only_steps(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     bench.array.peer.link.is_trusted = False
-    monkeypatch.setitem(PEER_STEPS, "read", Command(lambda *_: asyncio.sleep(0, {"read": 1}), is_read_only=True))
+    monkeypatch.setitem(PEER_STEPS, "read", Step("read", Request, int, lambda *_: asyncio.sleep(0, 1), True))
     await bench.peer.call(LOCK, {"lock": "1"})
-    assert await bench.peer.call(STEP, {"step": "read", "arguments": {}}) == {"read": 1}
+    assert await bench.peer.call(STEP, {"step": "read", "arguments": {}}) == {"value": 1}
     for name in (name for name, step in PEER_STEPS.items() if not step.is_read_only):
         with pytest.raises(UserError, match="is not authenticated"):
             await bench.peer.call(STEP, {"step": name, "arguments": {}, "lock": "1"})

@@ -18,7 +18,6 @@ from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document
 from target.configuration.drop_ins import merge_drop_ins
 from target.configuration.schema import Document
-from target.management.context import Arguments
 from target.management.service import ManagementService
 from target.management.table import COMMANDS
 from target.state.drop_in_store import DropInStore
@@ -50,7 +49,7 @@ class Site:
         await self._running.aclose()
 
     async def run(self, command: str, /, **arguments: Any) -> JsonObject:
-        return await COMMANDS[command].handler(self.context, Arguments(command, arguments))
+        return await COMMANDS[command].execute(self.context, arguments)
 
 
 @pytest.fixture
