@@ -43,15 +43,14 @@ from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
 from target.array.volumes import ServedVolumes
-from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.replication.data_path.status_report import build_pair_status, get_host_service
 from target.replication.link.tls import list_expiry_dates
 from target.runtime.background_tasks import BackgroundTasks
-from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import StoreUnresponsive, access_store
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
@@ -251,19 +250,29 @@ class HealthMonitor:
             await asyncio.sleep(SAMPLE_SECONDS * max(1, len(facts.volumes) / _VOLUMES_PER_SECOND))
 
     async def _measure_space_forever(self) -> None:
-        thread = WorkerThreads(1, "free-space")
-        try:
-            while True:
-                config = self._volumes.config
-                state_dir = None if config.state_dir is None else Path(config.state_dir)
-                base = base_directory(config)
-                files = [base / volume.file for volume in config.volumes if volume.file is not None]
-                side_files = self._volumes.list_side_file_directories()
-                if state_dir is not None or files:
-                    self._file_systems = await thread.run(partial(measure_file_systems, state_dir, files, side_files))
-                await asyncio.sleep(SPACE_CHECK_SECONDS)
-        finally:
-            thread.abandon()
+        while True:
+            self._file_systems = await self._measure_space()
+            await asyncio.sleep(SPACE_CHECK_SECONDS)
+
+    async def _measure_space(self) -> tuple[FileSystemFacts, ...]:
+        """Measure each file system on its own, and leave out those that do not respond."""
+        state_dirs: dict[int, Path] = {}  # like the other two, by disk
+        if self._volumes.config.state_dir is not None:
+            with suppress(OSError, StoreUnresponsive):
+                path = Path(self._volumes.config.state_dir)
+                state_dirs[(await access_store(path, path.stat)).st_dev] = path
+        stores, side_files = self._volumes.group_files_by_disk(), dict[int, list[Path]]()
+        for each in self._volumes.list_side_files():
+            if each.device is not None:
+                side_files.setdefault(each.device, []).append(each.directory)
+        found: list[FileSystemFacts] = []
+        for disk in {**state_dirs, **stores, **side_files}:
+            files = [store.path for store in stores.get(disk, {}).values() if not store.is_device]
+            state_dir, directories = state_dirs.get(disk), side_files.get(disk, [])
+            if paths := [*files, *directories, *filter(None, [state_dir])]:
+                with suppress(StoreUnresponsive):
+                    found += await access_store(paths[0], partial(measure_file_systems, state_dir, files, directories))
+        return tuple(found)
 
     def _gather(self) -> SiteFacts:
         served, now = self._volumes, time.time()

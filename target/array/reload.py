@@ -23,7 +23,6 @@ from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.backends import backing_size_bytes
 from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
@@ -35,14 +34,12 @@ from target.configuration.reload import (
     PairChanges,
     access_state_changes,
     changed_copy_rates,
-    check_new_size,
     describe_changes,
     pair_changes,
     volume_changes,
 )
 from target.configuration.schema import Document
-from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
-from target.configuration.volumes import VolumeConfig
+from target.configuration.volume_files import keep_equivalent_paths
 from target.replication.link.tls import LinkTls
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
@@ -133,6 +130,7 @@ class Reloader:
         """
         async with self._lock:
             before, digests = self.config, self._array.secrets.digests
+            was_offline = self._array.volumes.offline.volume_names
             try:
                 await self._apply(changes, prepare)
             except (UserError, VolumeError, OSError) as error:
@@ -146,6 +144,7 @@ class Reloader:
                 f"{key}: the contents have changed" for key in changed_secrets(digests, self._array.secrets.digests)
             ]
             lines = await self._threads.run(partial(describe_changes, before, self.config)) + reread
+            lines += [f"volume {name}: offline -> online" for name in self._array.volumes if name in was_offline]
             logged = lines if len(lines) <= MAX_LOGGED_CHANGES else [*lines[:MAX_LOGGED_CHANGES], "and more"]
             log.info("configuration reloaded%s", f": {'; '.join(logged)}" if logged else "")
             return lines
@@ -196,14 +195,13 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
     """
     old, volumes = array.config, array.volumes
     config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
-    config = keep_equivalent_paths(old, config)
-    check_no_misplaced_files(config)
+    config = await keep_equivalent_paths(old, config)
     volumes.exports.check_luns_free(config.volumes)
     secrets = load_secrets(config)
     offline = await volumes.probe_offline(config)
     config = offline.remove_from(config)
     changes = volume_changes(old, config)
-    sizes = {each.name: _new_size_bytes(volumes[each.name], each, config.source) for each in changes.retained}
+    sizes = await volumes.find_new_sizes(changes.retained, config.source)
     pairs = pair_changes(old, config)
     async with _changing_connections(array, config, secrets), volumes.staging(config, changes.added, sizes):
         await _change_pairs(array, config, pairs, sizes)
@@ -219,11 +217,6 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
     _apply_settings(array, old, {each.lun for each in changes.retained})
     await volumes.record_files()
     array.restores.resume()
-
-
-def _new_size_bytes(volume: ServedVolume, config: VolumeConfig, source: str) -> int:
-    """Return the size that a volume has under its new ``config``. Raises UserError if it cannot change to that size."""
-    return check_new_size(config, volume.size_bytes, backing_size_bytes(volume.store, config), source)
 
 
 def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> None:

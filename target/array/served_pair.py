@@ -39,7 +39,6 @@ from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import MetadataStore
 from target.volumes.file_volume import FileVolume
-from target.volumes.volume_identity import PairMarker
 
 log = logging.getLogger("pairvol.array")
 
@@ -135,7 +134,7 @@ class ServedPair:
         self.peer = peer
         self._store = backend.store
         self._on_changed = on_changed
-        self._marker = None if backend.path is None else PairMarker(backend.path)
+        self._marker = backend.marker
         identity = _make_identity(array, volume_config, config, unit.identity.serial, volume, peer.sites)
         record = self._load_record(storage.metadata, identity, backend, volume_config)
         parameters = configured_parameters(

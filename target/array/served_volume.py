@@ -36,7 +36,7 @@ from target.array.storage import Storage
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair, check_backing_store
 from target.configuration.pairs import PairConfig
-from target.configuration.volume_files import base_directory
+from target.configuration.volume_files import base_directory, check_not_misplaced
 from target.configuration.volumes import VolumeConfig
 from target.faults.write_cache import add_write_cache
 from target.replication.replica.throttle import Throttle
@@ -49,6 +49,7 @@ from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import VolumeReservationStore
 from target.volumes.block_device import is_missing_device
 from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import access_store
 from target.volumes.volume_identity import read_volume_id
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("pairvol.array")
 
 DRAIN_TIMEOUT_SECONDS = 5.0  # how long a change of a volume waits for the commands in flight on its LU
+OPEN_TIMEOUT_SECONDS = 10.0  # how long a disk may take to spin up, or a file system to be mounted on demand
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +124,8 @@ class ServedVolume:
         ``stored`` is the metadata of its ``pair``, if that has been created. The volume owns ``backend`` once
         this returns. Call ``ClosedVolumes.clear`` before its first write.
         """
-        has_changed = context.storage.closed_volumes.has_changed(backend.volume_id, backend.regular_file)
+        compare = partial(context.storage.closed_volumes.has_changed, backend.volume_id, backend.regular_file)
+        has_changed = backend.regular_file is not None and await access_store(backend.regular_file, compare)
         if has_changed and pair and stored and _save_rolled_back(context.storage, pair, stored):
             log.error(
                 "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
@@ -349,14 +352,11 @@ async def open_store(
     ``served`` lists the volumes of the configuration in effect. If the file is preallocated or grows, call this inside
     ``ClosedVolumes.opening``. Raises UserError, VolumeError or OSError.
     """
-    storage, pair = context.storage, array.find_pair(config)
-    path = None if config.file is None else base_directory(array) / config.file
-    if path is not None and pair is not None and pair.name in stored:
-        _check_replica_file(storage, path, pair, stored[pair.name], array)
-    storage.served_files.check(config, served)
-    if path is not None and not storage.is_durable and not config.write_protected:
-        check_has_no_side_files(config.name, path)
-    old_size_bytes = storage.served_files.size_before_growth(config)
+    storage, old_size_bytes = context.storage, None
+    if config.file is not None:
+        path = base_directory(array) / config.file
+        check = partial(_check_file, storage, path, config, array, stored, served)
+        old_size_bytes = await access_store(path, check, OPEN_TIMEOUT_SECONDS)
     backend = await storage.open_backend(config, array, old_size_bytes, context.free_space)
     try:
         check_backing_store(array, config, backend.persistent_id, backend.store.size_bytes, stored)
@@ -370,6 +370,25 @@ async def close_unused_store(storage: Storage, backend: Backend) -> None:
     """Close a result of :func:`open_store` that no volume owns."""
     with suppress(VolumeError):  # the storage remembers lost writes for the next open
         await storage.close_backend(backend)
+
+
+def _check_file(
+    storage: Storage,
+    path: Path,
+    config: VolumeConfig,
+    array: ArrayConfig,
+    stored: Mapping[str, StoredPair],
+    served: tuple[VolumeConfig, ...],
+) -> int | None:
+    """Raise UserError if the file ``path`` must not be opened or created. Return its size if it must grow. Blocks."""
+    pair = array.find_pair(config)
+    if pair is not None and pair.name in stored:
+        _check_replica_file(storage, path, pair, stored[pair.name], array)
+    storage.served_files.check_file(config, served)
+    check_not_misplaced(array, config)
+    if not storage.is_durable and not config.write_protected:
+        check_has_no_side_files(config.name, path)
+    return storage.served_files.size_before_growth(config)
 
 
 def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: StoredPair, array: ArrayConfig) -> None:

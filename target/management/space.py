@@ -1,17 +1,16 @@
 """The free space that running commands have reserved for their plans. [IO]"""
 
-import asyncio
 import os
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.management.plan import SpaceNeed
 from storage_model.options.sizes import format_bytes
-
-_MEASURE_TIMEOUT_SECONDS = 2.0
+from target.volumes.store_access import access_store
 
 
 class SpaceLedger:
@@ -25,11 +24,7 @@ class SpaceLedger:
         for need in needs:
             if not need.size_bytes:
                 continue
-            try:
-                async with asyncio.timeout(_MEASURE_TIMEOUT_SECONDS):
-                    device, free_bytes = await asyncio.to_thread(_measure, Path(need.path))
-            except TimeoutError:
-                raise UserError(f"the file system of {need.path} does not respond") from None
+            device, free_bytes = await access_store(Path(need.path), partial(_measure, Path(need.path)))
             free_bytes = max(0, free_bytes - self._reserved_bytes[device])
             if need.size_bytes > free_bytes:
                 raise UserError(

@@ -12,6 +12,7 @@ import secrets
 import tempfile
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from threading import Lock, Thread
@@ -20,6 +21,7 @@ from storage_model.errors import UserError
 from target.runtime.machine_identity import machine_identity
 from target.volumes.block_device import device_volume_id, is_block_device
 from target.volumes.file_system import sync_parent_directory
+from target.volumes.store_access import access_store
 
 VOLUME_ID_XATTR = "user.pairvol.identity"
 _VOLUME_ID_PATTERN = re.compile(rb"[0-9a-f]{32}")
@@ -65,18 +67,22 @@ def read_volume_id(path: Path, descriptor: int | None = None) -> str | None:
     return _read_xattr(path if descriptor is None else descriptor, path) or _read_sidecar(sidecar_path(path), path)
 
 
-def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
+async def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
     """Raise UserError if two files have the same ID, because hosts would treat them as two paths to one disk."""
     found: dict[str, Path] = {}
     for path, volume_id in files:
         other = found.setdefault(volume_id, path)
         if other is not path:
-            if is_block_device(path) or path.samefile(other):
-                raise UserError(f"volume files {other} and {path} are the same disk", fix="configure it only once")
-            raise UserError(
-                f"volume files {other} and {path} have the same volume ID because one is a copy",
-                fix=f"if {path} is the copy: {_reset_id_command(path)}",
-            )
+            raise await access_store(path, partial(_describe_duplicate, path, other))
+
+
+def _describe_duplicate(path: Path, other: Path) -> UserError:
+    if is_block_device(path) or path.samefile(other):
+        return UserError(f"volume files {other} and {path} are the same disk", fix="configure it only once")
+    return UserError(
+        f"volume files {other} and {path} have the same volume ID because one is a copy",
+        fix=f"if {path} is the copy: {_reset_id_command(path)}",
+    )
 
 
 def _reset_id_command(path: Path) -> str:
@@ -151,7 +157,8 @@ class PairMarker:
     """The marker of one file. ``is_set`` is its state when the object is created, and then the last requested state.
 
     The state directory can be lost while the file survives. The file may then hold old data under the pair's WWID, and
-    only the marker shows that. It is best effort, because not every file system has extended attributes.
+    only the marker shows that. It is best effort, because not every file system has extended attributes. The
+    constructor blocks.
     """
 
     def __init__(self, path: Path) -> None:

@@ -7,6 +7,7 @@ raises the size where that is still missing.
 
 import asyncio
 import shutil
+from functools import partial
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
@@ -23,9 +24,9 @@ from target.management.volume.steps import find_control, find_pair, find_volume,
 from target.replication.control.control import PairControl
 from target.replication.control.growth import RETRY_SECONDS
 from target.replication.data_path.status_report import build_pair_status
-from target.volumes.block_device import is_block_device
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
+from target.volumes.store_access import access_store
 
 POLL_SECONDS = 0.05
 PROGRESS_SECONDS = 2.0
@@ -156,7 +157,7 @@ def _require_volume(context: Context, name: str) -> VolumeConfig:
 async def _measure(context: Context, volume: VolumeConfig) -> SizeFacts:
     array = context.array
     store, control = array.volumes[volume.name].store, find_control(array, volume.name)
-    backing_bytes, is_extendable = await asyncio.to_thread(_inspect_store, store)
+    backing_bytes, is_extendable = await _inspect_store(store)
     return SizeFacts(
         array.config.site_name,
         volume.name,
@@ -171,10 +172,10 @@ async def _measure(context: Context, volume: VolumeConfig) -> SizeFacts:
     )
 
 
-def _inspect_store(store: BackingStore) -> tuple[int, bool]:
-    """Return the size of a backing store, and whether the array can extend it. Blocks."""
+async def _inspect_store(store: BackingStore) -> tuple[int, bool]:
+    """Return the size of a backing store, and whether the array can extend it."""
     if isinstance(store, FileVolume):
-        return store.file_bytes(), not (store.read_only or is_block_device(store.path))
+        return await access_store(store.path, store.file_bytes), not (store.read_only or store.is_device)
     return (store.backing_bytes, False) if isinstance(store, NetworkVolume) else (store.size_bytes, True)
 
 
@@ -203,7 +204,8 @@ async def check_size(context: Context, arguments: Arguments) -> JsonObject:
     )
     store = array.volumes[volume.name].store
     if isinstance(store, FileVolume) and facts.is_extendable and not volume.thin:
-        free, needed = (await asyncio.to_thread(shutil.disk_usage, store.path)).free, size_bytes - facts.backing_bytes
+        free = (await access_store(store.path, partial(shutil.disk_usage, store.path))).free
+        needed = size_bytes - facts.backing_bytes
         if free < needed:
             raise UserError(
                 f"{facts.location} at {facts.site} is fully provisioned and needs {format_bytes(needed)} more, but its"

@@ -9,11 +9,10 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from storage_model.errors import UserError
 from storage_model.pair.record import PairRefused, with_rolled_back
@@ -41,17 +40,13 @@ from target.replication.control.store_change import (
 )
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.resync.data_scan import has_data
-from target.runtime.worker_threads import WorkerThreads
 from target.volumes.block_device import is_block_device, is_missing_device
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import generate_volume_id, read_volume_id
 
-OLD_DISK_TIMEOUT_SECONDS = 3.0
-NEW_DISK_TIMEOUT_SECONDS = 30.0
 MAX_GENERATED_NAMES = 1000
-
-T = TypeVar("T")
 
 log = logging.getLogger("pairvol.management")
 
@@ -73,7 +68,9 @@ async def is_store_intact(store: BackingStore) -> bool:
         return False
     path, volume_id = store.path, store.volume_id
     with suppress(OSError, UserError):
-        return await _run(lambda: is_block_device(path) or (path.exists() and read_volume_id(path) == volume_id))
+        return await access_store(
+            path, lambda: is_block_device(path) or (path.exists() and read_volume_id(path) == volume_id)
+        )
     return False
 
 
@@ -81,18 +78,16 @@ async def choose_new_file(state_dir: Path, volume: VolumeConfig, old: Path | Non
     """Return an unused path: beside the old file if that is missing, or else in the state directory. Raises UserError.
 
     An empty file that an interrupted command has left behind is used again.
-
-    The old store's disk may hang, so every system call that could reach it runs on a daemon thread, with a timeout.
     """
     directory, needed_bytes = state_dir, size_bytes
-    with suppress(OSError):
-        if old is not None and await _run(partial(_is_missing_file, old)):
+    with suppress(OSError, StoreUnresponsive):
+        if old is not None and await access_store(old, partial(_is_missing_file, old)):
             directory = old.parent
     is_moving = old is None or old.parent != directory
-    with suppress(OSError):
-        if is_moving and volume.thin and old is not None and await _run(old.is_file):
-            needed_bytes = (await _run(old.stat)).st_blocks * 512
-    if is_moving and (await _run(partial(shutil.disk_usage, state_dir))).free < needed_bytes:
+    with suppress(OSError, StoreUnresponsive):
+        if is_moving and volume.thin and old is not None and await access_store(old, old.is_file):
+            needed_bytes = (await access_store(old, old.stat)).st_blocks * 512
+    if is_moving and (await access_store(state_dir, partial(shutil.disk_usage, state_dir))).free < needed_bytes:
         raise UserError(
             f"{state_dir} has no space for volume {volume.name}", fix="run the command at that site with --file"
         )
@@ -116,11 +111,9 @@ async def prepare_new_file(path: Path, volume: VolumeConfig, size_bytes: int, *,
     if await _is_in_use(path, volume, size_bytes) and not overwrite:
         raise UserError(f"--file {path} has data", fix="choose another file, or add --overwrite to discard it")
     try:
-        await _run(partial(_create_if_empty, path, size_bytes), NEW_DISK_TIMEOUT_SECONDS)
+        await access_store(path, partial(_create_if_empty, path, size_bytes), CHANGE_TIMEOUT_SECONDS)
     except OSError as error:
-        raise UserError(
-            f"{path}: {error.strerror or 'the disk does not respond'}", fix="choose another --file"
-        ) from None
+        raise UserError(f"{path}: {error.strerror}", fix="choose another --file") from None
 
 
 async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
@@ -140,7 +133,8 @@ async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
         return FileVolume.open(path, size_bytes, volume.block_length, read_only=True)
 
     try:
-        if (store := await _run(open_existing, NEW_DISK_TIMEOUT_SECONDS)) is None:
+        store = await access_store(path, open_existing, discard=lambda late: late.close_now() if late else None)
+        if store is None:
             return False
         try:
             return await has_data(store)
@@ -160,16 +154,6 @@ def _create_if_empty(path: Path, size_bytes: int) -> None:
     finally:
         os.close(descriptor)
     sync_parent_directory(path)
-
-
-async def _run(work: Callable[[], T], seconds: float = OLD_DISK_TIMEOUT_SECONDS) -> T:
-    """Run ``work`` on its own thread. Raises its exception, or TimeoutError (an OSError) after ``seconds``."""
-    thread = WorkerThreads(1, "new-store")
-    try:
-        async with asyncio.timeout(seconds):
-            return await thread.run(work)
-    finally:
-        thread.abandon()
 
 
 @asynccontextmanager

@@ -4,7 +4,6 @@ A volume is marked as ``pending`` in its drop-in while a command works on it. Ho
 lets a repeated command continue after a crash.
 """
 
-import asyncio
 import os
 from contextlib import suppress
 from dataclasses import dataclass
@@ -35,6 +34,7 @@ from target.replication.resync.data_scan import has_data
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.atomic_write_log import log_path
 from target.volumes.file_opening import probe_file
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import sidecar_path
 
 LOCAL, REPLICATED, STRETCHED = "local", "replicated", "stretched"
@@ -163,7 +163,7 @@ def describe_volume(context: Context, volume: VolumeConfig) -> VolumeFacts:
         volume.lun,
         volume.ldev,
         location=volume.remote_url or "memory" if path is None else os.path.abspath(path),
-        is_file=path is not None and path.is_file(),
+        is_file=volume.name in array.volumes and array.volumes[volume.name].backend.regular_file is not None,
         wwid=unit.identity.linux_wwid,
         urls=[f"iscsi://{portal['address']}/{config.iqn}/{volume.lun}" for portal in list_portals(array)],
         pending="" if volume.pending is None else volume.pending.value,
@@ -222,12 +222,12 @@ async def configure(context: Context, arguments: Arguments) -> JsonObject:
             {"name": name, "volume": name, "group": group, "fence": fence, "stretched": mode == STRETCHED}
         ]
     if find_volume(config, name) is None:
-        file = await asyncio.to_thread(_choose_file, context, name, arguments.take("file", str))
+        file = await _choose_file(context, name, arguments.take("file", str))
         path = base_directory(config) / file
         for other in config.volumes:
             if other.file is not None and base_directory(config) / other.file == path:
                 raise UserError(f"{path} is the file of volume {other.name}", fix="choose another file")
-        new_file = None if await asyncio.to_thread(os.path.lexists, path) else path
+        new_file = None if await _exists(path) else path
         pending = None if mode == LOCAL else Pending.IMPORT if new_file is None else Pending.CREATE
         entry = {
             "name": name,
@@ -241,7 +241,7 @@ async def configure(context: Context, arguments: Arguments) -> JsonObject:
         await _apply(context, name, drop_in, partial(_check_can_start, context, name))
     except UserError:
         if new_file is not None:
-            await asyncio.to_thread(_delete_file, new_file)
+            await _delete_file(new_file)
         raise
     return {"has_created_file": new_file is not None}
 
@@ -259,21 +259,31 @@ async def _check_can_start(context: Context, name: str, config: ArrayConfig) -> 
     check_sizes(config, sizes)
     if volume is not None and volume.file is not None and find_volume(context.reloader.config, name) is None:
         path, size_bytes, block = base_directory(config) / volume.file, volume.size_bytes, volume.block_length
-        await asyncio.to_thread(probe_file, path, size_bytes, block, read_only=False, thin=volume.thin, is_served=False)
+        await access_store(
+            path, partial(probe_file, path, size_bytes, block, read_only=False, thin=volume.thin, is_served=False)
+        )
 
 
-def _choose_file(context: Context, name: str, requested: str | None) -> str:
+async def _exists(path: Path) -> bool:
+    return await access_store(path, partial(os.path.lexists, path))
+
+
+async def _choose_file(context: Context, name: str, requested: str | None) -> str:
     """Return the file for a new volume. The default is never an existing one, which would hold old data."""
     config = context.reloader.config
     base = base_directory(config)
     files = {base / volume.file for volume in config.volumes if volume.file is not None}
     if requested is None:
-        candidates = (f"{name}.img" if number == 1 else f"{name}.{number}.img" for number in count(1))
-        return next(file for file in candidates if base / file not in files and not os.path.lexists(base / file))
+        for number in count(1):
+            file = f"{name}.img" if number == 1 else f"{name}.{number}.img"
+            if base / file not in files and not await _exists(base / file):
+                return file
+    assert requested is not None
     path = Path(requested)
     # The peer must not be able to read or overwrite arbitrary files of this machine.
-    directories = {base, *(file.parent for file in files if file.is_file())}
-    is_harmless = path.parent in directories and path.suffix == ".img" and not os.path.lexists(path)
+    served = (each.backend.regular_file for each in context.array.volumes.values())
+    directories = {base, *(each.parent for each in served if each is not None)}
+    is_harmless = path.parent in directories and path.suffix == ".img" and not await _exists(path)
     if not (context.is_local or is_harmless):
         raise UserError(
             f"--peer-file {requested} must be a new *.img file in a directory that already holds volumes",
@@ -335,14 +345,14 @@ async def drop(context: Context, arguments: Arguments) -> JsonObject:
         if name in context.array.volumes:
             await context.array.snapshots.erase(name, "the volume was removed")
         if erase:  # first, because no record of the file remains for a repeated command once the drop-in is gone
-            await asyncio.to_thread(os.truncate, path, 0)
+            await access_store(path, partial(os.truncate, path, 0), CHANGE_TIMEOUT_SECONDS)
 
     await context.reloader.apply({**_without_grants(context, name), _drop_in_name(name): None}, prepare)
     await context.array.snapshots.forget(name)
     if control is not None:
-        await asyncio.to_thread(_delete_file, base_directory(config) / f"{control.replica.identity.name}.bitmap")
+        await _delete_file(base_directory(config) / f"{control.replica.identity.name}.bitmap")
     if erase:
-        await asyncio.to_thread(_delete_file, path)
+        await _delete_file(path)
         await context.array.storage.served_files.forget(volume)
     return {}
 
@@ -359,10 +369,13 @@ def _without_grants(context: Context, name: str) -> dict[str, Document]:
     return changed
 
 
-def _delete_file(path: Path) -> None:
-    for each in (sidecar_path(path), log_path(path), path):
-        with suppress(OSError):
-            each.unlink()
+async def _delete_file(path: Path) -> None:
+    def delete() -> None:
+        for each in (sidecar_path(path), log_path(path), path):
+            with suppress(OSError):
+                each.unlink()
+
+    await access_store(path, delete, CHANGE_TIMEOUT_SECONDS)
 
 
 def _require_volume(context: Context, name: str) -> VolumeConfig:
