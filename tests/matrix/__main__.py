@@ -1,0 +1,111 @@
+"""The runner of the matrix: every changing command of pairctl in every adverse state. See tests/README.md."""
+
+import argparse
+import asyncio
+import random
+import shutil
+import sys
+import tempfile
+import time
+import traceback
+from collections import Counter
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from scripts.harness import processes
+from tests.matrix.cell import Cell, list_cells, run_cell
+from tests.matrix.installation import Property
+from tests.matrix.pairctl_threads import pairctl_in_threads
+from tests.support.fork_server import ForkServer
+
+
+def _parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="scripts/matrix", description=__doc__)
+    parser.add_argument(
+        "patterns",
+        nargs="*",
+        metavar="COMMAND/STATE/KIND/SITE",
+        help="the cells to run, such as 'snapshot-*/store-full,peer-down'; an omitted part matches all (default: all)",
+    )
+    parser.add_argument("--list", action="store_true", help="print the selected cells instead of running them")
+    parser.add_argument("--sample", type=int, metavar="N", help="run N cells, spread evenly over commands and states")
+    parser.add_argument("--seed", type=int, default=0, help="the seed of --sample (default: %(default)s)")
+    parser.add_argument("--minutes", type=float, default=float("inf"), help="start no cell after this time")
+    parser.add_argument("--jobs", type=int, default=6, help="the number of concurrent cells (default: %(default)s)")
+    return parser.parse_args()
+
+
+def _matches(cell: Cell, pattern: str) -> bool:
+    parts = zip(str(cell).split("/"), pattern.split("/"), strict=False)
+    return all(any(fnmatchcase(name, choice) for choice in choices.split(",")) for name, choices in parts)
+
+
+def _sample(cells: list[Cell], count: int, seed: int) -> list[Cell]:
+    """Return random cells. No combination of a command and a state is repeated until all have been used."""
+    uses: Counter[tuple[str, str]] = Counter()
+    rounds: dict[Cell, int] = {}
+    for cell in random.Random(seed).sample(cells, len(cells)):
+        uses[cell.invocation.name, cell.state.name] += 1
+        rounds[cell] = uses[cell.invocation.name, cell.state.name]
+    return sorted(rounds, key=rounds.__getitem__)[:count]
+
+
+async def _run_and_report(cell: Cell, root: Path) -> set[Property | None]:
+    """Run a cell and print its result. Return the violated properties, or None for a cell that is broken."""
+    directory = Path(tempfile.mkdtemp(prefix="", dir=root))
+    try:
+        violations = await run_cell(cell, directory)
+    except Exception as error:
+        (directory / "traceback").write_text(traceback.format_exc())
+        print(f"BROKEN {cell}  {directory}\n    {' '.join(repr(error).split())[:400]}", flush=True)
+        return {None}
+    lines = [f"    {violated.value} {violated.name}: {' '.join(text.split())[:600]}" for violated, text in violations]
+    print(f"FAILED {cell}  {directory}" if lines else f"ok     {cell}", *dict.fromkeys(lines), sep="\n", flush=True)
+    if not violations:
+        shutil.rmtree(directory)
+    return {violated for violated, _ in violations}
+
+
+async def _run_all(cells: list[Cell], jobs: int, seconds: float, root: Path) -> list[set[Property | None]]:
+    pending, results, deadline = iter(cells), [], time.monotonic() + seconds
+
+    async def work() -> None:
+        while time.monotonic() < deadline and (cell := next(pending, None)):
+            results.append(await _run_and_report(cell, root))
+
+    await asyncio.gather(*(work() for _ in range(jobs)))
+    return results
+
+
+def main() -> int:
+    """Run the selected cells. Return 0 if all pass, 1 if any fails or is broken, and 2 if a pattern matches nothing."""
+    args, cells = _parse_arguments(), list(list_cells())
+    total = len(cells)
+    for pattern in args.patterns:
+        if not any(_matches(cell, pattern) for cell in cells):
+            print(f"no cell matches {pattern}; see --list", file=sys.stderr)
+            return 2
+    cells = [cell for cell in cells if any(_matches(cell, pattern) for pattern in args.patterns or ["*"])]
+    cells = cells if args.sample is None else _sample(cells, args.sample, args.seed)
+    if args.list:
+        print(*cells, sep="\n")
+        return 0
+    server, root = ForkServer(), Path(tempfile.mkdtemp(prefix="matrix-"))
+    processes.spawn = server.spawn
+    try:
+        with pairctl_in_threads():
+            results = asyncio.run(_run_all(cells, args.jobs, args.minutes * 60, root))
+    finally:
+        server.close()
+    counts, passed = Counter(each for result in results for each in result), results.count(set())
+    failed = len(results) - passed - counts[None]
+    print(f"{len(results)} of {total} cells run: {passed} passed, {failed} failed, {counts[None]} broken")
+    for each in Property:
+        print(f"  property {each.value} {each.name:8} is violated in {counts[each]}")
+    if passed == len(results):
+        root.rmdir()
+    return int(passed < len(results))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
