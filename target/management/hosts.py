@@ -41,6 +41,7 @@ def _describe(context: Context, name: str) -> JsonObject:
         "target": config.iqn,
         "portals": list_portals(context.array),
         "luns": {volume.name: volume.lun for volume in config.volumes},
+        "wwids": {volume.name: context.array.units[volume.lun].identity.linux_wwid for volume in config.volumes},
         "pairs": {volume: pair.name for volume, pair in pairs.items()},
         "groups": {volume: pair.group for volume, pair in pairs.items()},
         "has_rules": bool(config.access),
@@ -279,7 +280,8 @@ async def add_host(context: Context, arguments: Arguments) -> JsonObject:
 
 def _describe_paths(site: _Site, host: Host) -> JsonObject:
     state = site.state
-    volumes = [{"name": name, "lun": lun} for name, lun in state["luns"].items() if name in host.volumes]
+    luns = {name: lun for name, lun in state["luns"].items() if name in host.volumes}
+    volumes = [{"name": name, "lun": lun, "wwid": state["wwids"][name]} for name, lun in luns.items()]
     paths = {key: state[key] for key in ("site", "target", "portals")}
     return paths | {"volumes": volumes, "logged_in": host.name in state["logged_in"]}
 

@@ -19,6 +19,11 @@ devices {
     failback immediate
     no_path_retry queue
   }
+  device {
+    vendor "PAIRVOL"
+    product "SNAPSHOT"
+    no_path_retry fail
+  }
 }"""
 
 _ADD_EPILOG = """\
@@ -75,11 +80,18 @@ def _format_added(host: JsonObject) -> str:
         f"{name} was logged in, so it keeps all volumes without CHAP; see pairctl host list"
         for name in host["kept_hosts"]
     ]
-    lines += ["", "# On the host, add this to /etc/multipath.conf, then run multipathd reconfigure:", MULTIPATH_CONF]
-    lines += ["", "# Then log in, as root:", *_format_logins(host)]
+    return "\n".join((*lines, *_format_setup(host)))
+
+
+def _format_setup(host: JsonObject) -> Iterator[str]:
+    """Yield the steps for a Linux host. With its default settings, multipath makes maps only for listed WWIDs."""
+    yield from ("", "# On the host, add this to /etc/multipath.conf:", MULTIPATH_CONF)
+    yield from ("", "# Then set up multipath, as root. Without these commands, the host has no failover:")
+    wwids = dict.fromkeys(volume["wwid"] for site in host["sites"] for volume in site["volumes"])
+    yield from (f"multipath -a {wwid}" for wwid in wwids)
+    yield from ("multipathd reconfigure", "", "# Then log in:", *_format_logins(host))
     if any(site["logged_in"] for site in host["sites"]):
-        lines += ["", "# The host is already logged in. To find new volumes, it needs only:", "iscsiadm -m session -R"]
-    return "\n".join(lines)
+        yield from ("", "# The host is already logged in. To find new volumes, rescan:", "iscsiadm -m session --rescan")
 
 
 def _format_logins(host: JsonObject) -> Iterator[str]:

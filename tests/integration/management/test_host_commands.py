@@ -143,6 +143,8 @@ async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_n
 async def test_printed_account_works_at_every_printed_portal(sites: Sites, require_tool: Any) -> None:
     added = await local_pairctl(sites.a.state, "host", "add", NODE, "--volume", "db", "log", "--mutual")
     assert added.status == 0 and MULTIPATH_CONF in added.output
+    wwids = [volume["wwid"] for volume in (await manage(sites.a.state, "volume list"))["volumes"]]
+    assert set(wwids) <= set(re.findall(r"^multipath -a (\S+)$", added.output, re.MULTILINE))
     settings = dict(re.findall(r"-n node.session.auth.(\S+) -v (\S+)", added.output))
     paths = re.findall(r"-T (\S+) -p (\S+),1 -o new", added.output)
     assert len(paths) == 2
