@@ -53,10 +53,12 @@ class Plan(Message, frozen=True):
                 fix="to accept that, repeat it with --force",
             )
 
-    def format(self) -> str:
-        """Return the output of ``--dry-run``."""
+    def format(self, *, is_confirmed: bool) -> str:
+        """Return the output of ``--dry-run``. ``is_confirmed`` is whether the command line accepts the losses."""
         lines = [f"would {action}" for action in self.actions]
         lines += [f"needs {format_bytes(need.size_bytes)} for {need.path} at {need.site}" for need in self.space]
         lines += [f"LOSS: {loss.text}" for loss in self.losses]
-        outcome = "dry run: nothing was changed" + ("; the command needs --force" if self.losses else "")
+        outcome = "dry run: nothing was changed" + (
+            "; the command needs --force" if self.losses and not is_confirmed else ""
+        )
         return "\n".join((*(lines or ["nothing to do"]), outcome))

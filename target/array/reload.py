@@ -114,10 +114,10 @@ class Reloader:
             with suppress(UserError):  # it has been logged
                 await self.reload()
 
-    async def reload(self) -> list[str]:
+    async def reload(self, prepare: Preparation | None = None) -> list[str]:
         """Read the configuration again, and return the result of :meth:`apply`. Logs and raises UserError."""
         try:
-            return await self.apply({})
+            return await self.apply({}, prepare)
         except UserError as error:
             log.error("%s", error)
             raise

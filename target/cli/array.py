@@ -35,6 +35,7 @@ from target.configuration.options import apply_options, parse_volume_option
 from target.configuration.schema import Document, parse_address, write_table
 from target.configuration.volume_files import make_paths_absolute
 from target.management.context import Context
+from target.management.monitoring import fetch_peer_report
 from target.management.service import ManagementService
 from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import tune_gc, tune_malloc
@@ -441,7 +442,7 @@ async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIter
         raise UserError(
             f"the web UI ([http], --http) needs {error.name}", fix="run pip install '.[web]' in the checkout"
         ) from None
-    server = WebServer(context.array, config.peer_url, partial(context.query_peer, "array.read"))
+    server = WebServer(context.array, config.peer_url, partial(fetch_peer_report, context))
     try:
         log.info("web UI: listening at %s", await server.start(config.address))
         yield

@@ -1,45 +1,82 @@
 """The commands ``reload``, ``config show``, ``profile`` and ``portal set``. [IO]"""
 
+import asyncio
+from dataclasses import replace
+
 from storage_model.errors import UserError
-from storage_model.management.configuration import PORTAL_SET, PortalSetRequest, PortalSetResult
-from storage_model.management.plan import Plan
+from storage_model.management.command import Request
+from storage_model.management.configuration import (
+    CONFIG_SHOW,
+    PORTAL_SET,
+    PROFILE,
+    RELOAD,
+    PortalSetRequest,
+    PortalSetResult,
+    Profile,
+    ProfileEntry,
+    ReloadResult,
+)
+from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.address import Address, split_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
+from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.schema import Document
-from target.management.context import Arguments, Context, handles
+from target.configuration.volume_files import keep_equivalent_paths
+from target.management.context import Context, handles, step
 from target.management.host_rules import is_link_private
 from target.management.portals import list_portals
 from target.scsi.unit.lun_mask import Privilege
 
 
-async def reload(context: Context, arguments: Arguments) -> JsonObject:
+@handles(RELOAD)
+async def reload(context: Context, request: Request) -> ReloadResult:
     """Read the configuration files again, and apply them.
 
-    Like SIGHUP, this does not take the command lock, which the peer can hold for any time.
+    Like SIGHUP, this does not take the command lock, so it works while another command is stuck.
     """
-    return {"site": context.array.config.site_name, "changes": await context.reloader.reload()}
+
+    async def present(config: ArrayConfig) -> None:
+        await context.present(await _plan_reload(context, config))
+
+    return ReloadResult(context.site, tuple(await context.reloader.reload(present)))
 
 
-async def show_config(context: Context, arguments: Arguments) -> JsonObject:
+async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
+    array, old = context.array, context.reloader.config
+    new = replace(new, iqn=new.iqn or old.iqn, serial=new.serial or old.serial)
+    removed = volume_changes(array.config, keep_equivalent_paths(array.config, new)).removed
+    losses = tuple(
+        Loss(LossKind.HOST_DISK, f"host {host} loses volume {volume.name} at {context.site}")
+        for volume in removed
+        for host in sorted(set(array.list_initiators(volume.lun)) - {PAIRCTL_INITIATOR_NAME})
+    )
+    changes = await asyncio.to_thread(describe_changes, old, new)
+    return Plan((*(f"apply: {change}" for change in changes), "read the secrets and certificates again"), losses)
+
+
+@handles(CONFIG_SHOW)
+async def show_config(context: Context, request: Request) -> JsonObject:
     """Return the configuration in effect, including offline volumes."""
     return config_document(context.reloader.config)
 
 
-async def build_profile(context: Context, arguments: Arguments) -> JsonObject:
+@handles(PROFILE)
+async def build_profile(context: Context, request: Request) -> Profile:
     """Return a profile of ``pairctl``. The peer is omitted, with a progress line, if its account is unavailable."""
     arrays = [_describe_array(context)]
     if context.array.peer is not None:
         try:
-            arrays.append(await context.query_peer("profile.read"))
+            arrays.append(await context.peer.run(read_account, Request()))
         except UserError as error:
             context.progress(f"warning: the profile lacks {context.array.config.peer_site_name}: {error}")
-    return {"arrays": arrays}
+    return Profile(tuple(arrays))
 
 
-async def read_account(context: Context, arguments: Arguments) -> JsonObject:
+@step("profile.read", is_read_only=True)
+async def read_account(context: Context, request: Request) -> ProfileEntry:
     """Return this site's part of the peer's profile."""
     if not is_link_private(context):
         raise UserError(
@@ -48,7 +85,7 @@ async def read_account(context: Context, arguments: Arguments) -> JsonObject:
     return _describe_array(context)
 
 
-def _describe_array(context: Context) -> JsonObject:
+def _describe_array(context: Context) -> ProfileEntry:
     config = context.array.config
     for rule in context.array.portal.access.rules:
         if (
@@ -64,7 +101,7 @@ def _describe_array(context: Context) -> JsonObject:
                     f"the secret of {rule.chap.user} is not text", fix="use chap_secret_file in a profile"
                 ) from None
             url = f"iscsi://{list_portals(context.array)[0]['address']}/{config.iqn}"
-            return {"site": config.site_name, "url": url, "chap_user": rule.chap.user, "chap_secret": secret}
+            return ProfileEntry(config.site_name, url, rule.chap.user, secret)
     raise UserError(
         "no administrator account exists",
         fix=f"add an [[access]] rule for {PAIRCTL_INITIATOR_NAME} with admin = true, chap_user and chap_secret_file,"

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Generic, Protocol, TypeAlias, get_type_hints
 
 from storage_model.errors import UserError, did_you_mean
-from storage_model.formats import from_json_value, to_json_value
+from storage_model.formats import Message, from_json_value, to_json_value
 from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, Request, RequestT, ResultT
 from storage_model.management.plan import Plan, SpaceNeed
 from storage_model.protocol.management import JsonObject
@@ -320,12 +320,13 @@ class CommandHandler(Generic[RequestT, ResultT]):
         request, context = _decode(self.name, self.spec.request, arguments), replace(context, _approval=approval)
         try:
             with approval.reservations:
-                result: JsonObject = to_json_value(await self.function(context, request))
+                result = await self.function(context, request)
         except _DryRunEnded as ended:
             return ended.plan.as_json()
         if not self.is_read_only:
             context.require_plan()
-        return result
+        document: JsonObject = result.as_json() if isinstance(result, Message) else to_json_value(result)
+        return document
 
 
 @dataclass(frozen=True, slots=True)

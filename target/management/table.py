@@ -27,14 +27,9 @@ _MODULES = (
 """The modules that define functions with ``@handles`` or ``@step``."""
 
 UNTYPED_COMMANDS: dict[str, Command] = {
-    "config show": Command(configuration.show_config, is_read_only=True),
-    "events": Command(monitoring.list_events, is_read_only=True),
-    "health": Command(monitoring.report_health, is_read_only=True),
     "link move": Command(link.move),
     "link reconnect": Command(link.reconnect),
     "link rekey": Command(link.rekey),
-    "profile": Command(configuration.build_profile, local_only=True, is_read_only=True),
-    "reload": Command(configuration.reload),
     "site replace": Command(site.replace_site, local_only=True),
     **snapshots.COMMANDS,
     "volume add": Command(add.add_volume),
@@ -48,15 +43,12 @@ UNTYPED_COMMANDS: dict[str, Command] = {
 """The commands that have no CommandSpec yet. They present no plan, so they refuse a dry run. Add none."""
 
 _UNTYPED_STEPS: dict[str, Command] = {
-    "array.read": Command(monitoring.read_report, is_read_only=True),
-    "events.read": Command(monitoring.read_events, is_read_only=True),
     **link.STEPS,
     **snapshots.STEPS,
     "volume.check_source": Command(replace.check_source, is_read_only=True),
     "volume.replace": Command(replace.replace_for_peer),
     **steps.STEPS,
     **grow.STEPS,
-    "profile.read": Command(configuration.read_account, is_read_only=True),
     **hosts.PEER_STEPS,
     **witness.STEPS,
 }

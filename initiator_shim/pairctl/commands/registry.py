@@ -100,10 +100,10 @@ def array_command(
             print_error(f"interrupted; {spec.name} continues in the array, and pairctl events shows its outcome")
             raise
         if DRY_RUN in args.request.arguments:
-            print_result(args, reply, lambda plan: decode_result(Plan, plan).format())
+            print_result(args, reply, _decode_result(Plan, reply).format(is_confirmed=args.force))
             return OK
-        result = decode_result(spec.result, reply)
-        print_result(args, reply, lambda _: format_result(result))
+        result = _decode_result(spec.result, reply)
+        print_result(args, reply, format_result(result))
         if follow is not None:
             await follow(session, args, result)
         return exit_status(result)
@@ -117,7 +117,15 @@ def add_plan_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--force", action="store_true", help="accept the losses that --dry-run lists")
 
 
-def decode_result(kind: type[ResultT], reply: JsonObject) -> ResultT:
+async def call_array(
+    session: IscsiSession, spec: CommandSpec[RequestT, ResultT], request: RequestT, timeout: float
+) -> ResultT:
+    """Run a read-only command in the array, and return its result. Raises UserError or SessionError."""
+    reply = await run_command(session, ManagementRequest(spec.name, request.as_json()), timeout)
+    return _decode_result(spec.result, reply)
+
+
+def _decode_result(kind: type[ResultT], reply: JsonObject) -> ResultT:
     """Convert the array's reply to the type ``kind``. Raises UserError."""
     try:
         return from_json_value(kind, reply)
@@ -156,7 +164,7 @@ def management_command(
         except asyncio.CancelledError:  # Ctrl-C
             print_error(f"interrupted; {name} continues in the array, and pairctl events shows its outcome")
             raise
-        print_result(args, result, format_result)
+        print_result(args, result, format_result(result))
         if follow is not None:
             await follow(session, args, result)
         return exit_status(result)
@@ -164,10 +172,10 @@ def management_command(
     return CliCommand(name, help_text, run, add_all_arguments, prepare, epilog=epilog, sites=sites)
 
 
-def print_result(args: argparse.Namespace, result: JsonObject, format_result: Formatter) -> None:
-    """Print the result of a management command, as JSON if the command line has --json."""
-    if text := json.dumps(result, indent=2) if args.json else format_result(result):
-        print(text, flush=True)
+def print_result(args: argparse.Namespace, result: JsonObject, text: str) -> None:
+    """Print ``result`` as JSON if the command line has --json, and otherwise ``text``."""
+    if output := json.dumps(result, indent=2) if args.json else text:
+        print(output, flush=True)
 
 
 def print_error(text: str) -> None:

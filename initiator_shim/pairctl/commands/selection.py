@@ -8,16 +8,16 @@ from dataclasses import replace
 
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
-from initiator_shim.pairctl.commands.registry import Runner
+from initiator_shim.pairctl.commands.registry import Runner, call_array
 from initiator_shim.pairctl.display import PairUnit, as_json, select_by_name, select_group
 from initiator_shim.pairctl.operations import find_pairs
 from storage_model.errors import UserError
 from storage_model.health.evaluate import select_pairs
 from storage_model.health.report import Health
+from storage_model.management.command import Request
+from storage_model.management.configuration import HEALTH
 from storage_model.pair.states import PairState
-from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_status import StatusFlag
 
 POLL_SECONDS = 0.2
@@ -120,7 +120,7 @@ async def fetch_health(session: IscsiSession, args: argparse.Namespace) -> Healt
     if luns := await report_luns(session, args.timeout_seconds):
         health = (await report_array(session, min(luns), args.timeout_seconds)).health
     else:
-        health = Health.from_json(await run_command(session, ManagementRequest("health", {})))
+        health = await call_array(session, HEALTH, Request(), args.timeout_seconds)
     if not has_selection(args):
         return health
     return select_pairs(health, (unit.status.pair_name for unit in await find_selected(session, args)))
