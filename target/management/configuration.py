@@ -41,7 +41,8 @@ async def reload(context: Context, request: Request) -> ReloadResult:
     async def present(config: ArrayConfig) -> None:
         await context.present(await _plan_reload(context, config))
 
-    return ReloadResult(context.site, tuple(await context.reloader.reload(present)))
+    with context.job.protected():
+        return ReloadResult(context.site, tuple(await context.reloader.reload(present)))
 
 
 async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:

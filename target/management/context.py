@@ -16,12 +16,14 @@ from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import DropIns, Reloader
 from target.configuration.schema import TYPE_NAMES
+from target.management.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
 from target.management.space import SpaceLedger
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 from target.state.drop_in_store import DropInChanges
 
 QUERY_TIMEOUT_SECONDS = 3.0
+STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds the locks
 FIRST_CONNECTION_SECONDS = 5.0
 PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
 LOCK, UNLOCK, STEP = "lock", "unlock", "step"
@@ -69,9 +71,14 @@ class PeerUnavailable(UserError):
     """The peer is not connected, or the link was lost during a command."""
 
 
+def is_link_trusted(array: Array) -> bool:
+    """Return True if the peer may change this array. Without authentication, any client can be the peer."""
+    return array.peer is not None and array.peer.link.is_trusted
+
+
 def require_trusted_link(array: Array) -> None:
-    """Raise UserError unless the peer may change this array. Without authentication, any client can be the peer."""
-    if array.peer is None or not array.peer.link.is_trusted:
+    """Raise UserError unless the peer may change or lock this array."""
+    if not is_link_trusted(array):
         raise UserError(
             f"the link to {array.config.peer_site_name} is not authenticated, so it carries no configuration changes",
             fix="at both sites, set remote_copy.certificate_file, private_key_file and ca_file and run pairctl reload,"
@@ -87,6 +94,7 @@ class PeerSession:
     _connection: RpcConnection
     _lock_id: str | None
     _context: "Context"
+    timeout_seconds: float = QUERY_TIMEOUT_SECONDS
 
     async def run(self, step: "Step[RequestT, ResultT]", request: RequestT) -> ResultT:
         """Run a step at the peer. Raises its UserError, or PeerUnavailable."""
@@ -101,14 +109,18 @@ class PeerSession:
 
     async def call(self, step: str, /, **arguments: Any) -> JsonObject:
         """Run an untyped row of ``PEER_STEPS`` at the peer. Raises its UserError, or PeerUnavailable."""
-        origin = f"{self._context.origin} at {self._context.site}"
+        origin = self._context.origin_for_peer
         message = {"step": step, "arguments": arguments, "origin": origin, "lock": self._lock_id}
         try:
-            async with asyncio.timeout(QUERY_TIMEOUT_SECONDS if self._lock_id is None else None):
-                return await self._connection.call(STEP, message)
-        except (LinkDown, TimeoutError):
+            with self._context.job.waiting_for_peer():
+                async with asyncio.timeout(self.timeout_seconds):
+                    return await self._connection.call(STEP, message)
+        except (LinkDown, TimeoutError) as error:
             if self._lock_id is None:
                 raise PeerUnavailable(f"{self.site} does not respond") from None
+            if isinstance(error, TimeoutError):
+                problem = f"{self.site} has not finished step {step} in {self.timeout_seconds:.0f} s"
+                raise PeerUnavailable(problem, fix="repeat the command when its job there has ended") from None
             raise PeerUnavailable(
                 f"the link to {self.site} was lost during the command", fix="repeat the command when the link is up"
             ) from None
@@ -145,7 +157,8 @@ class Context:
     origin: str
     is_local: bool
     progress: Callable[[str], None]
-    _lock: asyncio.Lock
+    job: Job
+    jobs: Jobs
     _space: SpaceLedger
     _approval: _Approval | None = None  # None in a step, which the plan of its command covers
 
@@ -158,6 +171,10 @@ class Context:
     def peer(self) -> PeerSession:
         """The peer without its lock, for read-only steps. Raises PeerUnavailable."""
         return PeerSession(self.array.config.peer_site_name, self._require_peer(), None, self)
+
+    @property
+    def origin_for_peer(self) -> str:
+        return f"{self.origin} at {self.site}"
 
     @property
     def is_forced(self) -> bool:
@@ -189,7 +206,8 @@ class Context:
         """Run a step at this array. Raises its UserError."""
         if not step.is_read_only:
             self.require_plan()
-        return await step.function(self, request)
+        with self.job.protected():
+            return await step.function(self, request)
 
     @property
     def drop_ins(self) -> DropIns:
@@ -199,28 +217,26 @@ class Context:
     async def apply(self, changes: DropInChanges) -> list[str]:
         """Change drop-ins and reload. Return a description of the changes, or raise UserError and change nothing."""
         self.require_plan()
-        return await self.reloader.apply(changes)
+        with self.job.protected():
+            return await self.reloader.apply(changes)
 
     @asynccontextmanager
     async def this_site(self) -> AsyncIterator[None]:
-        """Exclude other commands at this array for the duration of the block."""
-        await self._wait_for_lock(self._lock.acquire())
-        try:
+        """Exclude other commands at this array for the duration of the block. Raises UserError after a long wait."""
+        async with AsyncExitStack() as lock:
+            await self._wait_for_lock(lock.enter_async_context(self.jobs.locked(self.job)))
             yield
-        finally:
-            self._lock.release()
 
     @asynccontextmanager
-    async def both_sites(self, *, changes_peer: bool = True) -> AsyncIterator[PeerSession]:
+    async def both_sites(self) -> AsyncIterator[PeerSession]:
         """Exclude other commands at both arrays for the duration of the block. Raises PeerUnavailable.
 
-        The array with the lower serial number is locked first, which prevents a deadlock. If ``changes_peer`` is set,
-        an untrusted link raises UserError before the block changes anything here.
+        The array with the lower serial number is locked first, which prevents a deadlock. An untrusted link raises
+        UserError before the block changes anything here.
         """
         await self._wait_for_first_connection()
         connection, config, lock_id = self._require_peer(), self.array.config, uuid.uuid4().hex
-        if changes_peer:
-            require_trusted_link(self.array)
+        require_trusted_link(self.array)
         assert config.remote_copy is not None
         is_first = config.serial < config.remote_copy.peer_serial
         async with AsyncExitStack() as locks:
@@ -228,16 +244,30 @@ class Context:
                 await locks.enter_async_context(self.this_site())
             locks.callback(connection.notify, UNLOCK, {"lock": lock_id})
             try:
-                await self._wait_for_lock(connection.call(LOCK, {"lock": lock_id}))
-            except LinkDown:
+                with self.job.waiting_for_peer():
+                    async with asyncio.timeout(LOCK_TIMEOUT_SECONDS + QUERY_TIMEOUT_SECONDS):
+                        request = {"lock": lock_id, "command": self.job.command, "origin": self.origin_for_peer}
+                        await self._wait_for_lock(connection.call(LOCK, request))
+            except (LinkDown, TimeoutError):
                 raise self._not_connected() from None
             if not is_first:
                 await locks.enter_async_context(self.this_site())
-            yield PeerSession(config.peer_site_name, connection, lock_id, self)
+            yield PeerSession(config.peer_site_name, connection, lock_id, self, STEP_TIMEOUT_SECONDS)
 
     async def query_peer(self, step: str, /, **arguments: Any) -> JsonObject:
         """Run an untyped read-only step at the peer, without a lock. Raises UserError or PeerUnavailable."""
         return await self.peer.call(step, **arguments)
+
+    @asynccontextmanager
+    async def observing_peer(self) -> AsyncIterator[PeerSession]:
+        """Like :meth:`both_sites`, for a block with only read-only steps. An untrusted peer is not locked."""
+        await self._wait_for_first_connection()
+        if is_link_trusted(self.array):
+            async with self.both_sites() as peer:
+                yield peer
+        else:
+            async with self.this_site():
+                yield replace(self.peer, timeout_seconds=LOCK_TIMEOUT_SECONDS)
 
     async def _wait_for_first_connection(self) -> None:
         """Give sites that have just been set up and started a moment to connect, so that a script need not poll."""

@@ -230,7 +230,7 @@ async def set_peer(context: Context, arguments: Arguments) -> JsonObject:
 async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
     """Replace the established connection by one with the current settings, if a test connection succeeds."""
     peer, _ = require_link(context)
-    async with context.both_sites(changes_peer=False) as session:
+    async with context.observing_peer() as session:
         mirroring = [replica for replica in peer.replicas if replica.state is PairState.PAIR]
         for replica in mirroring:
             name, fence = replica.identity.name, replica.record.committed.fence

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from storage_model.errors import UserError
 from storage_model.management.command import DRY_RUN
 from storage_model.protocol.management import JsonObject
-from target.management import configuration, context, hosts, link, monitoring, site, snapshots, witness
+from target.management import configuration, context, hosts, job_commands, link, monitoring, site, snapshots, witness
 from target.management.context import Arguments, Command, CommandHandler, Context, Operation, Step
 from target.management.volume import add, grow, remove, replace, steps
 
@@ -15,6 +15,7 @@ _MODULES = (
     context,
     grow,
     hosts,
+    job_commands,
     link,
     monitoring,
     remove,

@@ -8,6 +8,7 @@ from initiator_shim.pairctl.commands import (
     faults,
     health,
     hosts,
+    jobs,
     link,
     pairs,
     site,
@@ -22,6 +23,7 @@ from initiator_shim.pairctl.commands import (
 COMMANDS = [
     *health.COMMANDS,
     *events.COMMANDS,
+    *jobs.COMMANDS,
     *volumes.COMMANDS,
     *snapshots.COMMANDS,
     *hosts.COMMANDS,
@@ -40,6 +42,7 @@ COMMANDS = [
 NOUNS = {
     "config": "show the configuration",
     "host": "add, remove and list hosts",
+    "job": "list and cancel running commands",
     "link": "change the replication link",
     "portal": "change the iSCSI addresses",
     "site": "replace a lost site",
