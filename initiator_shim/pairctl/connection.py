@@ -30,7 +30,7 @@ class _ArrayFailed(SessionError):
     """A session error whose message includes the array's address."""
 
 
-class _AnonymousSession(IscsiSession):
+class AnonymousSession(IscsiSession):
     """A session without an account. If it lacks the administrator role, it tries the array's admin socket instead.
 
     The socket exists only on the array's machine, and its file mode decides who may use it.
@@ -45,11 +45,16 @@ class _AnonymousSession(IscsiSession):
             outcome = await super().execute(lun, cdb, data_out, data_in_length, timeout)
             sense = parse_sense(outcome)
             if sense is not None and sense.asc_ascq == Refusal.NOT_ADMIN.asc_ascq:
-                with suppress(PairvolError, ValueError):  # ValueError: the path is malformed
-                    await self._open_admin_socket(timeout)
+                await self.try_admin_socket(timeout)
             if self._local is None:
                 return outcome
         return await self._local.execute(lun, cdb, data_out, data_in_length, timeout)
+
+    async def try_admin_socket(self, timeout: float) -> None:
+        """Use the admin socket from now on, if that is possible."""
+        if self._local is None:
+            with suppress(PairvolError, ValueError):  # ValueError: the path is malformed
+                await self._open_admin_socket(timeout)
 
     async def _open_admin_socket(self, timeout: float) -> None:
         """Log in on the socket that the target names, if its array confirms that this TCP connection ends there.
@@ -84,7 +89,7 @@ async def open_session(array: str, flag: str, args: argparse.Namespace) -> Async
     for endpoint in endpoints:
         is_url = "://" in endpoint.url
         unit = parse_unit_url(endpoint.url, flag) if is_url else _find_admin_socket(endpoint.url, flag)
-        kind = IscsiSession if chap or endpoint.site or not is_url else _AnonymousSession
+        kind = IscsiSession if chap or endpoint.site or not is_url else AnonymousSession
         session = None
         try:
             session = await _log_in(kind, unit, replace(endpoint, chap=chap or endpoint.chap), args.timeout_seconds)

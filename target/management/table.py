@@ -5,7 +5,18 @@ from dataclasses import dataclass
 from storage_model.errors import UserError
 from storage_model.management.command import DRY_RUN
 from storage_model.protocol.management import JsonObject
-from target.management import configuration, context, hosts, job_commands, link, monitoring, site, snapshots, witness
+from target.management import (
+    configuration,
+    context,
+    hosts,
+    job_commands,
+    link,
+    monitoring,
+    pairs,
+    site,
+    snapshots,
+    witness,
+)
 from target.management.context import Arguments, Command, CommandHandler, Context, Operation, Step
 from target.management.volume import add, grow, remove, replace, steps
 
@@ -18,6 +29,7 @@ _MODULES = (
     job_commands,
     link,
     monitoring,
+    pairs,
     remove,
     replace,
     site,

@@ -50,6 +50,8 @@ class CliCommand:
     description: str | None = None
     """The paragraph at the top of the command's --help, instead of the line ``help``."""
     epilog: str | None = None
+    dry_run: Runner | None = None
+    """The function that replaces ``run`` for --dry-run, if the command changes something without ``array_command``."""
     cci_name: str | None = None
     """The command's name in Hitachi's CCI. It is an alias, and also works as the name of a symbolic link to pairctl."""
     error_status: int = USER_ERROR
@@ -82,7 +84,8 @@ def array_command(
     def add_all_arguments(parser: argparse.ArgumentParser) -> None:
         add_arguments(parser)
         if not spec.is_read_only:
-            add_plan_arguments(parser)
+            add_dry_run(parser)
+            parser.add_argument("--force", action="store_true", help="accept the losses that --dry-run lists")
         parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
 
     def prepare(args: argparse.Namespace) -> None:
@@ -100,8 +103,7 @@ def array_command(
             print_error(f"interrupted; {spec.name} continues in the array, and pairctl events shows its outcome")
             raise
         if DRY_RUN in args.request.arguments:
-            print_result(args, reply, _decode_result(Plan, reply).format(is_confirmed=args.force))
-            return OK
+            return print_plan(args, _decode_result(Plan, reply), is_confirmed=args.force)
         result = _decode_result(spec.result, reply)
         print_result(args, reply, format_result(result))
         if follow is not None:
@@ -111,10 +113,14 @@ def array_command(
     return CliCommand(spec.name, help_text, run, add_all_arguments, prepare, epilog=epilog, sites=sites)
 
 
-def add_plan_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add --dry-run and --force."""
+def add_dry_run(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--dry-run", action="store_true", help="print what the command would do, and change nothing")
-    parser.add_argument("--force", action="store_true", help="accept the losses that --dry-run lists")
+
+
+def print_plan(args: argparse.Namespace, plan: Plan, *, is_confirmed: bool = True) -> int:
+    """Print the output of --dry-run, and return its exit status."""
+    print_result(args, plan.as_json(), plan.format(is_confirmed=is_confirmed))
+    return OK
 
 
 async def call_array(

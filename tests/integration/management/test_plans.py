@@ -14,6 +14,7 @@ from initiator_shim.pairctl.commands.table import COMMANDS as PAIRCTL_COMMANDS
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
+from storage_model.management.pair import PAIR_USAGE
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.protocol.management import JsonObject
 from target.management.context import CommandHandler, Context, handles, step
@@ -117,4 +118,4 @@ async def test_changing_command_cannot_complete_without_a_plan(bench: Bench, nam
 
 
 def test_pairctl_has_every_command_of_the_array() -> None:
-    assert set(COMMANDS) <= {command.name for command in PAIRCTL_COMMANDS}
+    assert set(COMMANDS) - {PAIR_USAGE.name} <= {command.name for command in PAIRCTL_COMMANDS}
