@@ -117,8 +117,9 @@ async def change_pairs(
         damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
         if len({good_side(status) for status in damaged}) > 1:
             text += "; its pairs need different resync sources, so resync them one by one"
-            name = damaged[0].pair_name
-        return _report_refusal(report, verb, name, refused.refusal, text, damaged[0] if damaged else addressed.status)
+            name, group = damaged[0].pair_name, ""
+        status = damaged[0] if damaged else addressed.status
+        return _report_refusal(report, verb, name, refused.refusal, text, status, is_group=bool(group))
     return OK
 
 
@@ -214,9 +215,11 @@ def _report_refusal(
     text: str,
     status: PairStatus,
     rest: str = "",
+    *,
+    is_group: bool = False,
 ) -> int:
     exit_code = refusal_exit_code(refusal)
-    hint = refusal_hint(verb, refusal, status, name)
+    hint = refusal_hint(verb, refusal, status, name if is_group else "")
     report(f"{verb} {name}: {exit_code} {exit_code_text(exit_code)}: {text}{hint}{rest}")
     return exit_code
 
@@ -300,8 +303,8 @@ async def _take_over_group(
     """Take over all pairs of a consistency group atomically, with a single command.
 
     The command is a forced takeover if any pair needs one, and otherwise a swap resync (from PSUS or PAIR). Pairs that
-    need no takeover are skipped. The array omits a stretched pair that is still joining the group, so a pair whose epoch
-    has not changed is then taken over by itself. Returns the exit status of each pair by name.
+    need no takeover are skipped. The array omits a stretched pair that is still joining the group, so a pair whose
+    epoch has not changed is then taken over by itself. Returns the exit status of each pair by name.
     """
     results = {unit.status.pair_name: int(plan.result) for unit, plan in plans}
     pending = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
@@ -432,5 +435,6 @@ def verify_outcome(status: PairStatus) -> tuple[int, str]:
     return (
         EX_VOLCUR,
         f"{name}: {compared} compared, {differing} in regions that differ{busy};"
-        f" to repair, run pairctl split {name}, then pairctl resync --good p {name} (or --good s)",
+        f" to repair, run pairctl split {status.selector},"
+        f" then pairctl resync --good p {status.selector} (or --good s)",
     )

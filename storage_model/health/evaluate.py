@@ -1,5 +1,6 @@
 """The health function, from which ``pairctl``, the web UI and the metrics take their verdicts."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -68,12 +69,15 @@ def _command_names(volumes: Iterable[VolumeSummary]) -> set[str]:
 
 def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
     remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
-    return [
-        VolumeView(local, volume)
-        if local.link is None
-        else VolumeView(local, volume, pairs.get(volume.pair), local.link, remote.get(volume.pair))
-        for volume in local.volumes
-    ]
+    if local.link is None:
+        return [VolumeView(local, volume) for volume in local.volumes]
+    sizes = Counter(status.group_name for status in pairs.values())
+    views = []
+    for volume in local.volumes:
+        status = pairs.get(volume.pair)
+        is_alone = status is None or sizes[status.group_name] == 1
+        views.append(VolumeView(local, volume, status, local.link, remote.get(volume.pair), is_alone))
+    return views
 
 
 def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:

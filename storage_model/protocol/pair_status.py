@@ -231,6 +231,11 @@ class PairStatus:
         """The name of the peer's site, or else ``array SERIAL``."""
         return self.sites.of(self.peer_serial)
 
+    @property
+    def selector(self) -> str:
+        """The arguments of ``pairctl`` that select this pair, and not a group that is named after it."""
+        return f"-d {self.pair_name}" if self.pair_name == self.group_name else self.pair_name
+
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""
         owner = self.owner or ITNexus("", bytes(6), 0)

@@ -48,7 +48,7 @@ async def reload(context: Context, request: Request) -> ReloadResult:
 async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
     array, old = context.array, context.reloader.config
     new = replace(new, iqn=new.iqn or old.iqn, serial=new.serial or old.serial)
-    removed = volume_changes(array.config, keep_equivalent_paths(array.config, new)).removed
+    removed = volume_changes(array.config, await keep_equivalent_paths(array.config, new)).removed
     losses = tuple(
         Loss(LossKind.HOST_DISK, f"host {host} loses volume {volume.name} at {context.site}")
         for volume in removed

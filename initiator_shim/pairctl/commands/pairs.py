@@ -52,8 +52,8 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 
 _FORCE_DELETE_HELP = (
     "delete even if the pair has an owner or registered hosts, a host uses only its S-VOL, or only that is complete;"
-    " if the peer is unreachable, delete the pair on this array only. Drops the owner and all reservations, so that fenced hosts can"
-    " write again; after the loss of a site or disk, use site replace or volume replace instead"
+    " if the peer is unreachable, delete the pair on this array only. Drops the owner and all reservations, so that"
+    " fenced hosts can write again; after the loss of a site or disk, use site replace or volume replace instead"
 )
 
 

@@ -230,6 +230,13 @@ def test_name_selects_a_pair_or_a_group() -> None:
         select_by_name(units, "other")
 
 
+def test_group_that_is_named_after_its_pair_is_selected_whole_and_advice_selects_the_pair() -> None:
+    units = [PairUnit(lun, replace(P_VOL, pair_name=name, group_name="db")) for lun, name in enumerate(("db", "log"))]
+    assert select_by_name(units, "db") == units
+    assert refusal_hint("split", Refusal.ALREADY_SUSPENDED, units[0].status).endswith("pairctl resync -d db")
+    assert refusal_hint("split", Refusal.ALREADY_SUSPENDED, units[0].status, "db").endswith("pairctl resync db")
+
+
 def test_state_names_are_parsed_and_unknown_ones_rejected() -> None:
     assert parse_state("pair") is PairState.PAIR
     assert parse_state("SSUS") is PairState.PSUS
@@ -553,7 +560,7 @@ def test_every_flag_has_help(capsys: pytest.CaptureFixture[str]) -> None:
         (["resync", "p", "-swapp"], "--peer must name the S-VOL's array"),
         (["split", "p", "--force"], "split: --force requires -S"),
         (["pairsplit", "-g", "g", "-rw", "--force"], "split: --force requires -S"),
-        (["resync", "p", "--force"], "resync: --force requires --good"),
+        (["resync", "p", "-swaps", "--force"], "resync: with a swap, --force requires --good"),
         (
             ["takeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x10000"],
             "or IQN,i,0xISID,t,",
