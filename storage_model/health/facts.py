@@ -73,6 +73,23 @@ class VolumeFacts(Message, frozen=True):
     """``add`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
     image_problem: str = ""
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
+    hosts: tuple[str, ...] = ()
+    """For a stretched pair, the logged-in initiators that have identified or used the LU at this site."""
+    single_site_hosts: tuple[str, ...] = ()
+    """Those ``hosts`` that the connected peer has lacked for longer than a login or a reconnection takes."""
+
+
+class AccessFacts(Message, frozen=True):
+    """One access rule. ``initiator`` is a normalised name or a shell pattern, and ``luns`` None allows all LUNs."""
+
+    initiator: str
+    luns: tuple[int, ...] | None = None
+    has_addresses: bool = False
+    is_admin: bool = False
+
+    @property
+    def is_pattern(self) -> bool:
+        return "*" in self.initiator or "?" in self.initiator or "[" in self.initiator
 
 
 class LinkFacts(Message, frozen=True):
@@ -183,6 +200,8 @@ class SiteFacts(Message, frozen=True):
     join_problem: str = ""
     """The reason why the array has not completed the join that ``pairvol join`` has left to it."""
     snapshots: tuple[SnapshotFacts, ...] = ()
+    access: tuple[AccessFacts, ...] | None = None
+    """The access rules. None just after a change, which the peer may not have applied or reported yet."""
 
     @property
     def name(self) -> str:
@@ -202,15 +221,17 @@ class SiteFacts(Message, frozen=True):
     def restrict_to(self, volumes: Collection[VolumeFacts]) -> "SiteFacts":
         """Return the facts that an initiator may see if LUN masking limits it to ``volumes``.
 
-        They contain no path, no address and no name of another volume.
+        They contain no path, no address, and no name of another volume or of a host.
         """
         pairs, link = {volume.pair for volume in volumes}, self.link
         if link is not None:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_site, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
         witness = replace(self.witness, reason="", endpoints=())
+        without_hosts = (replace(each, hosts=(), single_site_hosts=()) for each in volumes)
         visible = tuple(
-            replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="") for each in volumes
+            replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")
+            for each in without_hosts
         )
         isolation = self.isolation and "its state directory has failed"
         return SiteFacts(

@@ -66,6 +66,8 @@ class Kind(StrEnum):
     WITNESS_ENDPOINT = "witness_endpoint"
     NOT_PROTECTED = "not_protected"
     ONLY_REPLICA = "only_replica"
+    HOST_NOT_ADMITTED = "host_not_admitted"
+    HOST_AT_ONE_SITE = "host_at_one_site"
     STALE_LUN_MAPPING = "stale_lun_mapping"
     DISK_SLOW = "disk_slow"
     LOW_SPACE = "low_space"

@@ -113,7 +113,7 @@ class Array:
             target, self.server, access=access, trace=config.trace, faults=self.server.faults
         )
         self.server.transports.append(self.portal)
-        self._health = HealthMonitor(self.volumes, self.remote)
+        self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators)
         self._management: ManagementHandlers = NO_MANAGEMENT
         self._started_at = time.time()
         self._has_crashed = False
