@@ -631,6 +631,14 @@ class DeviceServer:
         )
         self._masks.pop(nexus, None)
         self.lun_identities.on_nexus_lost(nexus, logged_out=logged_out)
+        for lu in units:
+            if lu.write_through_nexuses:
+                lu.write_through_nexuses = frozenset(filter(self._may_continue, lu.write_through_nexuses))
+                lu.apply_mode_pages()
+
+    def _may_continue(self, nexus: ITNexus) -> bool:
+        """Return True if the nexus is logged in, or may reconnect and continue with the disks that it knows."""
+        return self.is_logged_in(nexus) or bool(self.lun_identities.get_wwids(nexus))
 
     def on_inventory_changed(self, lun: int) -> None:
         """Notify the nexuses that may see ``lun`` after its LU was added to or removed from ``logical_units``.

@@ -289,6 +289,12 @@ class LogicalUnit:
     may be replaced by a filter over the same blocks.
     """
 
+    write_through_nexuses: frozenset[ITNexus] = frozenset()
+    """The nexuses that have read WCE = 0. The LU writes through until they have logged out, whatever WCE is.
+
+    Such a host sends no flushes, and a dm-multipath map never starts to, even after a rescan and a reload.
+    """
+
     def __init__(
         self,
         lun: int,
@@ -411,7 +417,8 @@ class LogicalUnit:
     def apply_mode_pages(self) -> None:
         """Cache the mode page settings in plain attributes for the data path."""
         caching, control = self.mode_pages[ModePage.CACHING], self.mode_pages[ModePage.CONTROL]
-        self.is_write_through = not caching[CACHING_WCE[0]] & CACHING_WCE[1]
+        self.has_write_cache = bool(caching[CACHING_WCE[0]] & CACHING_WCE[1])
+        self.is_write_through = not self.has_write_cache or bool(self.write_through_nexuses)
         self.uses_descriptor_sense = bool(control[CONTROL_D_SENSE[0]] & CONTROL_D_SENSE[1])
         self.is_software_write_protected = bool(control[CONTROL_SWP[0]] & CONTROL_SWP[1])
         self.is_write_protected = self._is_read_only or self.is_software_write_protected
