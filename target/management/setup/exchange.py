@@ -10,13 +10,13 @@ import os
 import socket
 import ssl
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from storage_model.errors import PairvolError, UserError
 from storage_model.formats import Message, decode_json, encode_json
 from storage_model.options.address import Address
+from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.process.tcp import listen
 from storage_model.protocol.management import JsonObject
@@ -32,6 +32,7 @@ from target.management.setup.site_directory import (
 )
 from target.management.setup.token import JoinToken, certificate_fingerprint, renewal_hint
 from target.replication.link.tls import SiteCertificate
+from target.runtime.background_tasks import RunningTasks
 from target.volumes.block_device import is_block_device
 
 log = logging.getLogger("pairvol.join")
@@ -99,7 +100,8 @@ class JoinServer:
         self._handle = handle
         self._listener: asyncio.Server | None = None
         self._address: Address | None = None
-        self._clients: dict[asyncio.Task[None], str] = {}  # task -> remote address, oldest first
+        self._clients = EvictingPool[asyncio.Task[None]](MAX_CLIENTS, MAX_CLIENTS)
+        self._tasks = RunningTasks()
         self._last_refusal = ("", "")  # a joining array repeats its request
         self._log_limit = LogRateLimit(10, 0.1)
 
@@ -121,23 +123,18 @@ class JoinServer:
             connection.close()
             return
         task = asyncio.create_task(self._serve(connection, host))
-        self._clients[task] = host
-        task.add_done_callback(lambda _: self._on_done(task, connection))
-        if len(self._clients) > MAX_CLIENTS:
-            (busiest, _), *_ = Counter(self._clients.values()).most_common(1)
-            oldest = next(task for task, host in self._clients.items() if host == busiest)
-            del self._clients[oldest]
-            oldest.cancel()
+        self._tasks.add(task)
+        task.add_done_callback(lambda _: self._on_done(task, connection, host))
+        if (evicted := self._clients.add(host, task)) is not None:
+            evicted.cancel()
 
     async def stop(self) -> None:
         """Stop listening and disconnect all clients."""
         await self.listen_on(None)
-        for task in self._clients:
-            task.cancel()
-        await asyncio.gather(*self._clients, return_exceptions=True)
+        await self._tasks.stop()
 
-    def _on_done(self, task: asyncio.Task[None], connection: socket.socket) -> None:
-        self._clients.pop(task, None)
+    def _on_done(self, task: asyncio.Task[None], connection: socket.socket, host: str) -> None:
+        self._clients.discard(host, task)
         connection.close()
 
     async def _serve(self, connection: socket.socket, host: str) -> None:
