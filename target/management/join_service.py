@@ -52,6 +52,7 @@ log = logging.getLogger("pairvol.join")
 
 RETRY_SECONDS = 0.5
 REFUSED_RETRY_SECONDS = 5.0  # a refusal can end too, for example when the operator forces a takeover
+MAX_CLOCK_SKEW_SECONDS = 3600
 
 
 class JoinService:
@@ -159,6 +160,7 @@ class JoinService:
         """Authenticate a request, and then admit its sender in a task that outlives the connection."""
         request = _parse_request(message)
         await self._check_token(request)
+        _check_clock(request, self._context.array.config.site)
         task = asyncio.create_task(self._admit(request))
         self._tasks.add(task)
         task.add_done_callback(self._on_admit_done)
@@ -254,6 +256,17 @@ class JoinService:
         bundle = await asyncio.to_thread(build_bundle, context.reloader.config, context.drop_ins.documents, sizes)
         certificate = await asyncio.to_thread(read_file, self._own_files[0])
         return JoinReply(bundle.drop_ins, bundle.secrets, certificate.decode()).as_json()
+
+
+def _check_clock(request: JoinRequest, site: str) -> None:
+    """Raise UserError unless the sites agree on the time, by which their certificates and tokens expire."""
+    skew_seconds = request.sent_at - int(time.time())
+    if abs(skew_seconds) > MAX_CLOCK_SKEW_SECONDS:
+        relation = "ahead of" if skew_seconds > 0 else "behind"
+        raise UserError(
+            f"the clock of the joining machine is {abs(skew_seconds) // 3600} h {relation} that of {site}",
+            fix="compare the output of date -u on both machines, and set the wrong clock",
+        )
 
 
 def _check_stores(context: Context, request: JoinRequest) -> None:

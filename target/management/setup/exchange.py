@@ -239,6 +239,8 @@ class JoinRequest(Message, frozen=True):
     """The volumes whose chosen store is a block device, which may be larger than the volume."""
     has_joined: bool
     """True if the site has completed a join before, and so may hold pair records."""
+    sent_at: int
+    """The time on the site's clock, in seconds since the epoch."""
 
     def validate(self) -> None:
         bytes.fromhex(self.secret)
@@ -263,8 +265,9 @@ async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: Setu
     retry_secret = digest(own.private_key.encode())
     sizes = {name: await asyncio.to_thread(_measure, path) for name, path in record.files.items()}
     devices = [name for name, path in record.files.items() if is_block_device(Path(path))]
+    has_joined, now = bool(record.joined_with), int(time.time())
     request = JoinRequest(
-        token.secret.hex(), retry_secret, site, record.listen, own.certificate, sizes, devices, bool(record.joined_with)
+        token.secret.hex(), retry_secret, site, record.listen, own.certificate, sizes, devices, has_joined, now
     )
     try:
         reply = JoinReply.from_json(await send_request(token, request.as_json()))

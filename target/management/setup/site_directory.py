@@ -20,7 +20,7 @@ from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.portals import DEFAULT_GROUP_TAG
 from target.configuration.schema import Document
 from target.management.setup.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
-from target.replication.link.tls import ARRAY_URI_PREFIX, SiteCertificate, generate_certificate
+from target.replication.link.tls import SiteCertificate, generate_certificate, names_array
 from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
 from target.state.state_directory import LOCK_FILE
 
@@ -149,7 +149,7 @@ def is_certificate_for(certificate: str, serial: str) -> bool:
         der = ssl.PEM_cert_to_DER_cert(certificate)
     except (ValueError, TypeError, ssl.SSLError):
         return False
-    return certificate.count("-----BEGIN") == 1 and (ARRAY_URI_PREFIX + serial).encode() in der
+    return certificate.count("-----BEGIN") == 1 and names_array(der, serial)
 
 
 def _try_flock(descriptor: int) -> bool:

@@ -2,9 +2,11 @@
 
 import asyncio
 import stat
+import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +14,7 @@ from initiator_shim.initiator.session_errors import LoginRefused
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
-from target.management.setup import commands
+from target.management.setup import commands, exchange
 from target.management.setup.exchange import MAX_CLIENTS, PREAMBLE, send_request
 from target.management.setup.site_directory import SiteDirectory
 from target.management.setup.token import JoinToken
@@ -73,6 +75,17 @@ async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp
     assert {stat.S_IMODE(file.stat().st_mode) for file in paris.state.glob("secrets/*")} == {0o600}
     with pytest.raises(LoginRefused):
         await berlin.connect("iqn.2026-11.org.example:stranger")
+
+
+@pytest.mark.slow
+async def test_join_with_a_wrong_clock_is_refused(sites: ManagedSites, monkeypatch: pytest.MonkeyPatch) -> None:
+    token = sites.berlin.init()
+    await sites.berlin.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(exchange, "time", SimpleNamespace(time=lambda: time.time() - 72.5 * 3600))
+        with pytest.raises(UserError, match="the clock of the joining machine is 72 h behind that of berlin"):
+            await sites.paris.join(token)
+    assert (await sites.paris.join(token))["status"] == "joined"
 
 
 @pytest.mark.slow
