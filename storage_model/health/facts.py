@@ -92,6 +92,17 @@ class AccessFacts(Message, frozen=True):
         return "*" in self.initiator or "?" in self.initiator or "[" in self.initiator
 
 
+class GreetingFacts(Message, frozen=True):
+    """The reason why a running peer does not connect. Without a fingerprint, no exchange of certificates can help."""
+
+    is_outdated: bool
+    """True if the peer has seen a later state of this array, or has retired it."""
+    unknown_fingerprint: str = ""
+    """That of the peer's certificate, if this array does not accept it."""
+    refused_fingerprint: str = ""
+    """That of this array's certificate, if the peer does not accept it."""
+
+
 class LinkFacts(Message, frozen=True):
     """The replication link. ``since`` is the time at which it went up or down, or the array started."""
 
@@ -111,6 +122,7 @@ class LinkFacts(Message, frozen=True):
     """True from the join of a replacement for the peer until its array has connected."""
     settings_problem: str = ""
     """A message for the operator if the link is up, but a new connection with the current settings would fail."""
+    greeting: GreetingFacts | None = None
 
     @property
     def peer_name(self) -> str:

@@ -43,6 +43,7 @@ class Kind(StrEnum):
     RETIRED = "retired"
     PEER_LOST_STATE = "peer_lost_state"
     NOT_JOINED = "not_joined"
+    LINK_REFUSED = "link_refused"
     LINK_DOWN = "link_down"
     DISK_FAILED = "disk_failed"
     DISK_STALLED = "disk_stalled"
@@ -83,6 +84,7 @@ _CAUSES = frozenset(
         Kind.RETIRED,
         Kind.PEER_LOST_STATE,
         Kind.NOT_JOINED,
+        Kind.LINK_REFUSED,
         Kind.LINK_DOWN,
         Kind.LINK_SETTINGS,
         Kind.ONE_SITE_ONLY,

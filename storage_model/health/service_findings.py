@@ -80,7 +80,7 @@ def _suggest_takeover(view: VolumeView) -> tuple[Fix, ...]:
     status = view.status
     if status is None or status.role is PairRole.SMPL or not _is_peer_missing(view):
         return ()
-    if view.link.rebuild_commands or view.link.retirement or status.is_isolated:
+    if view.link.rebuild_commands or view.link.retirement or view.link.greeting or status.is_isolated:
         return ()  # a takeover is not needed, or would be wrong
     command = f"pairctl takeover {status.group_name or status.pair_name} --force"
     condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"

@@ -2,7 +2,14 @@
 
 from collections.abc import Iterator, Sequence
 
-from storage_model.health.facts import CertificateFacts, EndpointFacts, FileSystemFacts, Service, SiteFacts
+from storage_model.health.facts import (
+    CertificateFacts,
+    EndpointFacts,
+    FileSystemFacts,
+    GreetingFacts,
+    Service,
+    SiteFacts,
+)
 from storage_model.health.report import Finding, Fix, Kind, list_names
 from storage_model.health.snapshot_findings import suggest_freeing_space
 from storage_model.options.sizes import format_bytes
@@ -75,6 +82,9 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     if link.retirement:
         yield Finding(Kind.RETIRED, local.name, link.retirement, site=local.name)
         return
+    if link.greeting is not None:
+        yield _report_refusal(local, peer, link.greeting)
+        return
     if link.rebuild_commands:
         text = "its state directory was lost or replaced"
         detail, condition = "a rebuild keeps the WWIDs and reservations", f"To rebuild it from {local.name}"
@@ -94,6 +104,25 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     replace_site = Fix(f"If {peer} is lost for good", f"pairctl site replace {link.peer_argument}")
     fixes = (replace_site,) if is_serving else ()
     yield Finding(Kind.LINK_DOWN, peer, "no answer", detail, link.since, site=peer, fixes=fixes)
+
+
+def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Finding:
+    """Return the finding for a running peer that refuses this site, or whose certificate this site refuses.
+
+    The outdated site must trust its peer first. That replaces its own certificate, which may have been revoked.
+    """
+    unknown, refused = greeting.unknown_fingerprint, greeting.refused_fingerprint
+    if unknown and (greeting.is_outdated or not refused):
+        text = "is running, but its certificate is unknown here"
+        fix = Fix(f"If pairctl grant list at {peer} shows this fingerprint", f"pairctl link trust {unknown}")
+    elif refused:
+        text = f"is running, but does not accept the certificate of {local.name}"
+        fix = Fix(f"At {peer}", f"pairctl link trust {refused}")
+    else:
+        text = f"is running, but no longer shares its pairs with this state of {local.name}"
+        fix = Fix(f"Stop this array. To rebuild it, at {peer}", f"pairctl site replace {local.argument}")
+    detail = f"the state of {local.name} is outdated, as after the restore of a backup" if greeting.is_outdated else ""
+    return Finding(Kind.LINK_REFUSED, peer, text, detail, site=peer, fixes=(fix,))
 
 
 def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:

@@ -404,6 +404,7 @@ class HealthMonitor:
             is_replacement_awaited=peer.replacement.is_awaited,
             retirement=peer.replacement.retirement,
             settings_problem=link.probe.problem,
+            greeting=peer.greeting,
         )
 
     def _observe_witness(self, peer: Peer, now: float) -> WitnessFacts:

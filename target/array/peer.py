@@ -9,6 +9,8 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from storage_model.errors import UserError
+from storage_model.health.facts import GreetingFacts
+from storage_model.pair.generation import Generation
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
 from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT_PERIOD_SECONDS
@@ -32,7 +34,7 @@ from target.replication.link.rpc import RpcConnection, RpcHandler
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
-from target.replication.witness.registers import KeyValueStore, WitnessRegisters
+from target.replication.witness.registers import KeyValueStore, StoreUnreachable, WitnessRegisters
 from target.runtime.machine_identity import read_boot_id
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
@@ -102,6 +104,8 @@ class Peer:
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
         self.first_contact = FirstContact(witness, sites, store.identity, asyncio.sleep, on_hold_changed)
+        self.greeting: GreetingFacts | None = None
+        """The reason why the peer does not connect although it is running, if the management service has found one."""
         self._has_crashed = False
         self._delayed_start: asyncio.Task[None] | None = None
         self._intent_timer: asyncio.Task[None] | None = None
@@ -164,6 +168,11 @@ class Peer:
     def identity(self) -> str | None:
         """The peer's identity; None before the first contact, and ``ANY_BLANK_ARRAY`` while it is being replaced."""
         return self._peer_identity
+
+    @property
+    def generation(self) -> Generation:
+        """The stored generation numbers. This array's increases with every connection."""
+        return self._generations.generation
 
     @property
     def is_witness_responding(self) -> bool:
@@ -306,6 +315,15 @@ class Peer:
         """True if both arrays can use the witness, so that it becomes the arbiter of a pair that reaches PAIR."""
         return self._registers.is_usable and self._registers.is_usable_by_peer
 
+    async def exchange_retirements(self) -> None:
+        """Learn of this array's retirement at the witness, and publish those of its peers. Raises VolumeError.
+
+        The polls of the witness do so too, but only an array with stretched pairs runs them.
+        """
+        if self.replacement.retired_peers or not self.link.is_up:
+            with suppress(StoreUnreachable):
+                await self._registers.exchange_retirements()
+
     def poll_witness_now(self) -> None:
         """Start the next poll of the witness and send the next heartbeat without waiting for their intervals.
 
@@ -389,10 +407,10 @@ class Peer:
 
     async def _handle_refusal(self, hello: Hello) -> None:
         """Stop serving the volumes that the peer's refusal of this array shows to be empty or stale."""
-        await self._detect_lost_records(hello)
         if hello.identity == self._peer_identity and self._store.identity in hello.retired_peers:
             with suppress(VolumeError):  # the next refusal retries
                 await self.replacement.on_retired()
+        await self._detect_lost_records(hello)
 
     async def _detect_lost_records(self, hello: Hello) -> None:
         """Stop serving each volume that has no record of a pair that the peer has created. Ends the initial hold."""
@@ -444,6 +462,8 @@ class Peer:
         self._start_handshakes(hello)
 
     def _start_handshakes(self, hello: Hello) -> None:
+        self.greeting = None
+        self.first_contact.on_contact()
         self.rpc = RpcConnection(self.link.send, self._rpc_handler)
         self._peer_pairs = {pair.name: pair for pair in hello.pairs}
         for group in self.groups:

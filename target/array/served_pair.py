@@ -208,13 +208,13 @@ class ServedPair:
         ``was_served`` is True if hosts could use the volume before the array had a peer.
         """
         contact, replica = self.peer.first_contact, self.control.replica
-        if not replica.record.is_blank or replica.is_rolled_back or (was_served and contact.hold is Hold.STARTING):
+        hold = contact.hold
+        is_affected = replica.role is not PairRole.SMPL if hold.is_for_replicas else replica.record.is_blank
+        if hold is Hold.NONE or not is_affected or replica.is_rolled_back or (was_served and hold is Hold.STARTING):
             return None
-        return {
-            Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
-            Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
-            Hold.REQUIRED: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
-        }.get(contact.hold)
+        if hold.is_brief:
+            return Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait)
+        return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED)
 
     async def grow(self, size_bytes: int) -> None:
         """Extend the bitmap file, and then the local store, to ``size_bytes``. Raises UserError."""

@@ -216,7 +216,7 @@ class ServedVolume:
         self._emulate_write_cache()
 
     def apply_hold(self) -> None:
-        """If this array has no saved state for the pair, keep the LU offline until the peer first answers.
+        """If the saved state of the pair may be missing or outdated, keep the LU offline until the peer first answers.
 
         Call this again when that has happened, to bring the LU online.
         """

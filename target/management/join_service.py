@@ -20,6 +20,7 @@ from storage_model.volume import VolumeError
 from target.configuration.schema import parse_address
 from target.configuration.volumes import check_name
 from target.management.context import Context
+from target.management.greeting import build_greeting, watch_peer
 from target.management.setup.bundle import build_bundle
 from target.management.setup.exchange import (
     IssuerUnavailable,
@@ -77,6 +78,7 @@ class JoinService:
             self._record = self._directory.load_record()
             await self._follow_link()
             self._tasks.add(asyncio.create_task(self._run()))
+            self._tasks.add(asyncio.create_task(watch_peer(self._context.array)))
 
     async def stop(self) -> None:
         """Stop listening, and cancel the joins in progress."""
@@ -157,7 +159,9 @@ class JoinService:
         return await asyncio.to_thread(server_context, *self._own_files)
 
     async def _handle(self, message: JsonObject) -> JsonObject:
-        """Authenticate a request, and then admit its sender in a task that outlives the connection."""
+        """Return the greeting, or authenticate a request and admit its sender in a task that outlives the socket."""
+        if not message:
+            return (await build_greeting(self._context.array)).as_json()
         request = _parse_request(message)
         await self._check_token(request)
         _check_clock(request, self._context.array.config.site)

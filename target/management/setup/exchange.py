@@ -1,7 +1,8 @@
 """The join protocol: one JSON request and one JSON reply over TLS 1.3, on the issuer's link port. [IO]
 
 The client starts with a plain-text preamble, which distinguishes it from a replication link. It sends its request only
-if the server's certificate has the fingerprint in the token. The token's secret authenticates the client.
+if the server's certificate has the fingerprint in the token. The token's secret authenticates the client. An
+empty request needs no token, and gets the array's greeting (``target.management.greeting``).
 """
 
 import asyncio
@@ -56,31 +57,40 @@ async def send_request(token: JoinToken, request: JsonObject) -> JsonObject:
 
     Raises UserError if the issuer refuses or is an impostor, and IssuerUnavailable.
     """
-    writer = None
     try:
-        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-            reader, writer = await asyncio.open_connection(*token.address, limit=MAX_REPLY_BYTES)
-        async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
-            writer.write(PREAMBLE)
-            await writer.start_tls(_client_context(), ssl_handshake_timeout=REQUEST_TIMEOUT_SECONDS)
-            certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-            if certificate_fingerprint(certificate) != token.fingerprint:
-                raise UserError(f"the array at {token.address} is not the one that issued this token")
-            writer.write(_encode(request))
-            reply = await _read_message(reader)
+        reply, _ = await call_join_listener(token.address, request, token.fingerprint)
     except (OSError, ValueError) as error:  # TimeoutError and ssl.SSLError are OSErrors
-        cause = "closed the connection" if writer is not None else "does not answer"
         raise IssuerUnavailable(
-            f"{token.issuer} at {token.address} {cause} ({_describe(error)}); its array must run, and that port be open"
+            f"{token.issuer} at {token.address} does not answer ({_describe(error)}); its array must run, and that port"
+            " be open"
         ) from None
-    finally:
-        if writer is not None:
-            writer.transport.abort()
     if "retry" in reply:
         raise IssuerUnavailable(f"{token.issuer} cannot accept the join yet: {reply['retry']}")
     if "error" in reply:
         raise UserError(reply["error"])
     return reply
+
+
+async def call_join_listener(
+    address: Address, request: JsonObject, fingerprint: bytes | None = None
+) -> tuple[JsonObject, bytes]:
+    """Send ``request`` to ``address``, and return the reply and the server's certificate in DER format.
+
+    Raises OSError or ValueError. With ``fingerprint``, a server with another certificate gets no request (UserError).
+    """
+    async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+        reader, writer = await asyncio.open_connection(*address, limit=MAX_REPLY_BYTES)
+    try:
+        async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
+            writer.write(PREAMBLE)
+            await writer.start_tls(_client_context(), ssl_handshake_timeout=REQUEST_TIMEOUT_SECONDS)
+            certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            if fingerprint not in (None, certificate_fingerprint(certificate)):
+                raise UserError(f"the array at {address} is not the one that issued this token")
+            writer.write(_encode(request))
+            return await _read_message(reader), certificate
+    finally:
+        writer.transport.abort()
 
 
 class JoinServer:
