@@ -254,6 +254,16 @@ class Context:
                 await locks.enter_async_context(self.this_site())
             yield PeerSession(config.peer_site_name, connection, lock_id, self, STEP_TIMEOUT_SECONDS)
 
+    @asynccontextmanager
+    async def all_sites(self) -> AsyncIterator[tuple["Site", ...]]:
+        """Enter :meth:`both_sites` or, if the array has no peer, :meth:`this_site`. Yield the sites, this one first."""
+        if self.array.peer is None:
+            async with self.this_site():
+                yield (self,)
+        else:
+            async with self.both_sites() as peer:
+                yield self, peer
+
     async def query_peer(self, step: str, /, **arguments: Any) -> JsonObject:
         """Run an untyped read-only step at the peer, without a lock. Raises UserError or PeerUnavailable."""
         return await self.peer.call(step, **arguments)

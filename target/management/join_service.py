@@ -20,6 +20,7 @@ from storage_model.volume import VolumeError
 from target.configuration.schema import parse_address
 from target.configuration.volumes import check_name
 from target.management.context import Context
+from target.management.grants import replace_admin_secret
 from target.management.greeting import build_greeting, watch_peer
 from target.management.setup.bundle import build_bundle
 from target.management.setup.exchange import (
@@ -36,6 +37,7 @@ from target.management.setup.site_directory import (
     PEER_CERTIFICATE,
     PRIVATE_KEY,
     IssuedToken,
+    Outage,
     SetupRecord,
     SiteDirectory,
     digest,
@@ -194,12 +196,6 @@ class JoinService:
         async with context.this_site():
             record, token = await self._check_token(request)  # again, because another join may have used it
             is_trusted = await self._is_trusted(request.certificate)
-            peer = context.array.peer
-            if token.is_replacement and not is_trusted and peer is not None and peer.link.is_up:
-                # Otherwise an array that retries its join would retire the peer at a link flap.
-                issued = [replace(each, expires_at=0) if each is token else each for each in record.issued]
-                record = replace(record, issued=issued)
-                await asyncio.to_thread(self._directory.save_record, record)
             await self._check_request(context, request, token, is_trusted=is_trusted)
             used_by = digest(request.retry_secret.encode())
             record = replace(record, issued=[replace(each, used_by=used_by) for each in record.issued])
@@ -207,7 +203,7 @@ class JoinService:
                 await asyncio.to_thread(self._directory.save_record, record)
                 if not request.has_joined:
                     await self._adopt_peer(context, request, is_trusted=is_trusted)
-                elif token.is_replacement:
+                elif token.outage is not None:
                     log.info("site %s: not replaced; it has used the token with its existing state", request.site)
                 return await self._build_reply(context)
             except (UserError, VolumeError, OSError) as error:  # not a refusal: the token is now bound to the sender
@@ -228,7 +224,7 @@ class JoinService:
         parse_address(request.listen, "--address")
         if not is_certificate_for(request.certificate, peer_serial_of(config.serial)) or request.site == config.site:
             raise UserError(f"the join request is not for the peer of {config.site}", fix="repeat pairvol join")
-        if link is not None and not (token.is_replacement or is_trusted):
+        if link is not None and token.outage is None and not is_trusted:
             raise UserError("the join token has already been used", fix=renewal_hint(config.site, link.peer_site))
         if link is not None and request.site != link.peer_site:
             raise UserError(f"this token is for site {link.peer_site}", fix=f"run pairvol join {link.peer_site}")
@@ -238,14 +234,15 @@ class JoinService:
                 fix="choose an empty directory with --state-dir",
             )
         _check_stores(context, request)
-        if link is not None and not is_trusted:
-            await check_can_rebuild(context)
+        if token.outage is not None and not is_trusted:
+            await _check_outage(context, token, token.outage)
 
     async def _adopt_peer(self, context: Context, request: JoinRequest, *, is_trusted: bool) -> None:
         """Make the sender of ``request`` this array's peer, in place of any predecessor."""
         config = context.array.config
         if config.remote_copy is not None and not is_trusted:
             await accept_replacement(context)
+            await replace_admin_secret(context)  # the lost machine has it
         serial = peer_serial_of(config.serial)
         link = self._link_table or link_document(self._record.listen, "", request.site, serial)["remote_copy"]
         link.pop("second_peer", None)  # left by an interrupted move
@@ -271,6 +268,22 @@ def _check_clock(request: JoinRequest, site: str) -> None:
             f"the clock of the joining machine is {abs(skew_seconds) // 3600} h {relation} that of {site}",
             fix="compare the output of date -u on both machines, and set the wrong clock",
         )
+
+
+async def _check_outage(context: Context, token: IssuedToken, outage: Outage) -> None:
+    """Raise UserError unless the use of a replacement token has only the effects that the operator has confirmed."""
+    config, peer = context.array.config, context.array.peer
+    if peer is None:
+        raise UserError(f"{config.site} no longer has a site to replace", fix=renewal_hint(config.site, ""))
+    lost = config.peer_site_name
+    if token.has_outage_ended(peer.generation.own):
+        raise UserError(
+            f"the token is void, because {lost} has returned since it was issued",
+            fix=f"if {lost} is lost again, run at {config.site}: pairctl site replace {lost}",
+        )
+    unusable = await check_can_rebuild(context)
+    for name in sorted(unusable.keys() - outage.abandoned_pairs):
+        raise UserError(f"the replica of {name} at {config.site} {unusable[name]}", fix=renewal_hint(config.site, lost))
 
 
 def _check_stores(context: Context, request: JoinRequest) -> None:

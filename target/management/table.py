@@ -8,6 +8,7 @@ from storage_model.protocol.management import JsonObject
 from target.management import (
     configuration,
     context,
+    grants,
     hosts,
     job_commands,
     link,
@@ -24,6 +25,7 @@ _MODULES = (
     add,
     configuration,
     context,
+    grants,
     grow,
     hosts,
     job_commands,
@@ -40,10 +42,6 @@ _MODULES = (
 """The modules that define functions with ``@handles`` or ``@step``."""
 
 UNTYPED_COMMANDS: dict[str, Command] = {
-    "link move": Command(link.move),
-    "link reconnect": Command(link.reconnect),
-    "link rekey": Command(link.rekey),
-    "site replace": Command(site.replace_site, local_only=True),
     **snapshots.COMMANDS,
     "volume add": Command(add.add_volume),
     "volume grow": Command(grow.grow_volume),
@@ -51,19 +49,16 @@ UNTYPED_COMMANDS: dict[str, Command] = {
     "volume remove": Command(remove.remove_volume),
     "volume replace": Command(replace.replace_volume),
     **hosts.COMMANDS,
-    "witness set": Command(witness.set_witness, local_only=True),
 }
 """The commands that have no CommandSpec yet. They present no plan, so they refuse a dry run. Add none."""
 
 _UNTYPED_STEPS: dict[str, Command] = {
-    **link.STEPS,
     **snapshots.STEPS,
     "volume.check_source": Command(replace.check_source, is_read_only=True),
     "volume.replace": Command(replace.replace_for_peer),
     **steps.STEPS,
     **grow.STEPS,
     **hosts.PEER_STEPS,
-    **witness.STEPS,
 }
 
 

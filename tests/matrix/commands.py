@@ -14,7 +14,7 @@ from tests.matrix.installation import ACTIVE_ACTIVE, PAIRED, Installation, Kind,
 READ_ONLY_COMMANDS = frozenset(
     {
         *("array", "config show", "curchk", "display", "events", "evtwait", "health", "host list", "profile"),
-        *("snapshot list", "status", "volchk", "volume list", "wait", "watch"),
+        *("grant list", "snapshot list", "status", "volchk", "volume list", "wait", "watch"),
     }
 )
 """The commands that need no invocation."""
@@ -262,6 +262,10 @@ INVOCATIONS = [
     Invocation("link-reconnect", "link reconnect", kinds=PAIRED),
     Invocation("portal-set", "portal set 127.0.0.1 127.0.0.2", kinds=_ONE_KIND),
     Invocation("witness-set", "witness set {witness}", kinds=ACTIVE_ACTIVE),
+    Invocation("witness-remove", "witness remove", kinds=ACTIVE_ACTIVE),
+    Invocation("link-trust", "link trust 0123456789abcdef0123456789abcdef", kinds=_ONE_KIND, needed_in=()),
+    Invocation("grant-rotate", "grant rotate admin", kinds=_ONE_KIND),
+    Invocation("grant-revoke", "grant revoke 01234567", kinds=_ONE_KIND, needed_in=()),
     Invocation("reload", "reload"),
     Invocation(
         "create",

@@ -6,6 +6,7 @@ from initiator_shim.pairctl.commands import (
     copies,
     events,
     faults,
+    grants,
     health,
     hosts,
     jobs,
@@ -30,6 +31,7 @@ COMMANDS = [
     *site.COMMANDS,
     *link.COMMANDS,
     *witness.COMMANDS,
+    *grants.COMMANDS,
     *configuration.COMMANDS,
     *pairs.COMMANDS,
     *takeover.COMMANDS,
@@ -41,6 +43,7 @@ COMMANDS = [
 ]
 NOUNS = {
     "config": "show the configuration",
+    "grant": "list, rotate and revoke tokens, secrets and certificates",
     "host": "add, remove and list hosts",
     "job": "list and cancel running commands",
     "link": "change the replication link",
@@ -48,6 +51,6 @@ NOUNS = {
     "site": "replace a lost site",
     "snapshot": "create, list, export, restore and delete snapshots",
     "volume": "add, grow, replace, remove and list volumes",
-    "witness": "change the witness",
+    "witness": "change or remove the witness",
 }
 """The help text of the first word of each two-word command."""

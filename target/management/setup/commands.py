@@ -5,7 +5,6 @@ Each can be repeated after a crash. ``site.toml`` is the commit point: a directo
 
 import asyncio
 import errno
-import secrets
 import socket
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -29,6 +28,7 @@ from target.management.setup.site_directory import (
     SiteDirectory,
     admin_document,
     digest,
+    generate_secret,
     portal_of,
     site_document,
 )
@@ -102,7 +102,7 @@ class _Site:
         """Write the site's own settings. An array can start afterwards, and lets only the administrator log in."""
         for name in (ADMIN_SECRET, *([WEB_PASSWORD] if "token_file" in self.document.get("http", {}) else [])):
             if self.directory.read_secret(name) is None:
-                self.directory.write_secret(name, secrets.token_urlsafe(24).encode())
+                self.directory.write_secret(name, generate_secret().encode())
         self.directory.save_record(self.record)
         self.directory.write({"admin": self.drop_ins.get("admin", admin_document()), "site": self.document})
 
@@ -151,7 +151,7 @@ def issue_token(state_dir: Path) -> JsonObject:
     own = site and directory.load_certificate(site["array"]["serial"])
     if not site or not own or record.pending_token:
         raise UserError(f"{state_dir} has no first site", fix="run pairvol token where you ran pairvol init")
-    token = directory.issue_token(site, split_address(record.listen), own.certificate, is_replacement=False)
+    token = directory.issue_token(site, split_address(record.listen), own.certificate)
     return {"token": token.encode(), "expires_at": token.expires_at}
 
 

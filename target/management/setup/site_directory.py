@@ -36,14 +36,32 @@ ADMIN_SECRET = "admin.chap"  # noqa: S105 - a file name
 WEB_PASSWORD = "http.token"  # noqa: S105 - a file name
 
 
+class Outage(Stored, frozen=True):
+    """The outage of the peer for which a replacement token is valid."""
+
+    generation: int
+    """The issuer's generation number, which increases as soon as the peer connects again."""
+    abandoned_pairs: tuple[str, ...] = ()
+    """The pairs for which the operator has accepted that the issuer has no usable replica."""
+
+
 class IssuedToken(Stored, frozen=True):
-    """The issuer's record of a token. ``digest`` is the hash of its secret."""
+    """The issuer's record of a token. ``digest`` is the hash of its secret, and ``outage`` None for a first join."""
 
     digest: str
     expires_at: int
-    is_replacement: bool
+    outage: Outage | None = None
     used_by: str = ""
     """The hash of the retry secret of the site that has used the token. Only that site may use it again."""
+
+    @property
+    def name(self) -> str:
+        """The token's name in ``grant list``."""
+        return self.digest[:8]
+
+    def has_outage_ended(self, generation: int) -> bool:
+        """Return True if a peer has connected since a replacement token was issued. ``generation`` is the issuer's."""
+        return self.outage is not None and self.outage.generation != generation
 
 
 class SetupRecord(Stored, frozen=True):
@@ -58,6 +76,11 @@ class SetupRecord(Stored, frozen=True):
     """The backing stores that the pending join uses instead of the default files, by volume name."""
     joined_with: str = ""
     """The hash of the secret of the token with which this site has joined."""
+
+
+def generate_secret() -> str:
+    """Return a random secret for the administrator or the web UI."""
+    return secrets.token_urlsafe(24)
 
 
 def digest(secret: bytes) -> str:
@@ -114,15 +137,15 @@ class SiteDirectory(DropInStore):
         self.write_secret(CERTIFICATE, made.certificate.encode())
         return made
 
-    def issue_token(self, site: Document, listen: Address, certificate: str, *, is_replacement: bool) -> JoinToken:
+    def issue_token(self, site: Document, listen: Address, certificate: str, outage: Outage | None = None) -> JoinToken:
         """Record and return a new token. ``site`` is ``site.toml``, and ``certificate`` this array's, in PEM format."""
         secret, expires_at = secrets.token_bytes(SECRET_BYTES), int(time.time()) + LIFETIME_SECONDS
         record = self.load_record()
-        issued = [*record.issued, IssuedToken(digest(secret), expires_at, is_replacement)][-MAX_TOKENS:]
+        issued = [*record.issued, IssuedToken(digest(secret), expires_at, outage)][-MAX_TOKENS:]
         self.save_record(replace(record, issued=issued))
         fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(certificate))
         name, serial = site["array"]["site"], peer_serial_of(site["array"]["serial"])
-        return JoinToken(name, listen, fingerprint, serial, expires_at, is_replacement, secret)
+        return JoinToken(name, listen, fingerprint, serial, expires_at, outage is not None, secret)
 
     @contextmanager
     def try_lock(self) -> Iterator[bool]:
