@@ -18,6 +18,7 @@ from storage_model.protocol.hello_frames import AdvertisedPair, Hello, PairsUpda
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
+from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.control.alua_sync import AluaSync
 from target.replication.control.control import PairControl
@@ -83,6 +84,7 @@ class Peer:
         tls: LinkTls | None,
         ports: TargetPortGroups,
         peer_ports: TargetPortGroups,
+        shared_target: SharedTarget,
         witness: KeyValueStore,
         rpc_handler: RpcHandler,
         on_hold_changed: Callable[[], None],
@@ -99,7 +101,9 @@ class Peer:
         self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
         """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
         self._barrier = EventBarrier()
-        self.link = self._create_link(Hello(sites.serial, config.peer_serial, (), identity=store.identity), tls)
+        self.shared_target = shared_target
+        hello = Hello(sites.serial, config.peer_serial, (), identity=store.identity, target_name=shared_target.name)
+        self.link = self._create_link(hello, tls)
         self.replacement = Replacement(self, store, sites, time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
@@ -469,6 +473,8 @@ class Peer:
         for group in self.groups:
             group.on_link_up(self._peer_pairs)
         self._alua_sync.send_states()
+        self.shared_target.on_link_up(hello)
+        self.shared_target.announce(self.link.send)
         self._failover.send_heartbeat()
         self._generations.on_link_up(hello)
         self.publish_facts(self._published_facts)
@@ -522,6 +528,8 @@ class Peer:
         await self._barrier.admit()
         if frame.type is FrameType.PORT_GROUPS:
             self._alua_sync.receive(frame)
+        elif frame.type is FrameType.PORTALS:
+            self.shared_target.receive(frame)
         elif frame.type is FrameType.HEARTBEAT:
             self._failover.on_heartbeat(frame)
         elif frame.type is FrameType.RPC:

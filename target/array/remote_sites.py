@@ -41,11 +41,15 @@ class RemoteSites:
     def create_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> Peer:
         """Set ``peer``, which the caller prepares and starts."""
         from target.array.peer import Peer  # see import_deferred_modules
+        from target.array.shared_target import SharedTarget
 
         ports = self._server.port_groups, self._server.peer_port_groups
         sites, metadata = self._server.sites, self._metadata
         sites.peer_serial, sites.peer_site = config.peer_serial, config.peer_site  # a reload sets them only at its end
-        self.peer = Peer(sites, config, metadata, tls, *ports, self.witness, self._execute_call, self._apply_holds)
+        target = SharedTarget(lambda: self._volumes.config, self._server.peer_portals)
+        self.peer = Peer(
+            sites, config, metadata, tls, *ports, target, self.witness, self._execute_call, self._apply_holds
+        )
         return self.peer
 
     def _apply_holds(self) -> None:

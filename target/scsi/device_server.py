@@ -121,6 +121,8 @@ class DeviceServer:
         self.peer_port_groups = TargetPortGroups(())
         """The target port groups that the peer array has reported."""
         self.peer_port_groups.on_change = self._announce_access_changes
+        self.peer_portals: dict[str, int] = {}
+        """The group tags of the peer's portals, by address, if it has the same target name."""
         self.target_iqn = target_iqn
         self.sites = sites or SiteNames()
         self._masks: dict[ITNexus, LunMask] = {}  # a nexus without an entry has full access

@@ -28,6 +28,7 @@ from target.management.setup.site_directory import (
     SiteDirectory,
     admin_document,
     digest,
+    find_shared_target_name,
     generate_secret,
     portal_of,
     site_document,
@@ -48,6 +49,7 @@ class SiteOptions:
     iscsi_port: int | None = None
     link_port: int | None = None
     http: Address | None = None
+    target_name: str | None = None
 
 
 class _Site:
@@ -63,10 +65,16 @@ class _Site:
         self.listen = Address(options.host, options.link_port or _port_of(old and old_listen, LINK_PORT))
         portal = Address(options.host, options.iscsi_port or _port_of(old and portal_of(old), ISCSI_PORT))
         http = options.http or (split_address(old["http"]["listen"]) if old and "http" in old else None)
-        self.document = site_document(options.name, self.serial, portal, http)
+        old_target = find_shared_target_name(old) if old else ""
+        target = old_target if options.target_name is None else options.target_name
+        self.document = site_document(options.name, self.serial, portal, http, target)
         if old and self.link and not self.record.pending_token:  # pairctl may have changed the portals
             if options.iscsi_port not in (None, split_address(portal_of(old)).port):
                 raise UserError(f"{options.name} serves hosts at {portal_of(old)}", fix="see pairctl portal set")
+            if target != old_target:
+                raise UserError(
+                    f"{options.name} has the target name {old['array']['iqn']}, which cannot change any more"
+                )
             self.document = old | {key: value for key, value in self.document.items() if key == "http"}
         if self.link and str(self.listen) != old_listen:
             raise UserError(f"{options.name} has its link at {old_listen}", fix="to change that, run pairctl link move")
@@ -165,7 +173,7 @@ async def join(state_dir: Path, options: SiteOptions, token: JoinToken, files: d
     directory = SiteDirectory(state_dir)
     _check_is_local(options.host)
     with directory.try_lock() as is_stopped:
-        site = _Site(directory, options, token.serial, is_stopped=is_stopped)
+        site = _Site(directory, replace(options, target_name=token.target_name), token.serial, is_stopped=is_stopped)
         if site.listen == token.address:
             raise UserError(
                 f"{token.issuer} has its link at {token.address}", fix="choose another --address or --link-port"

@@ -145,7 +145,9 @@ class SiteDirectory(DropInStore):
         self.save_record(replace(record, issued=issued))
         fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(certificate))
         name, serial = site["array"]["site"], peer_serial_of(site["array"]["serial"])
-        return JoinToken(name, listen, fingerprint, serial, expires_at, outage is not None, secret)
+        return JoinToken(
+            name, listen, fingerprint, serial, expires_at, outage is not None, secret, find_shared_target_name(site)
+        )
 
     @contextmanager
     def try_lock(self) -> Iterator[bool]:
@@ -196,14 +198,13 @@ def peer_serial_of(serial: str) -> str:
     return str(int(serial) ^ 1)
 
 
-def site_document(site: str, serial: str, portal: Address, http: Address | None) -> Document:
+def site_document(site: str, serial: str, portal: Address, http: Address | None, target_name: str) -> Document:
     """Return ``site.toml``. The sites get different portal group tags, because ALUA identifies them by their tags.
 
     The first site has an even serial number and the second site the next one. The serial number also determines the
-    portal group tag, so a token tells a joining site its whole identity.
+    portal group tag, so a token tells a joining site its whole identity. An empty ``target_name`` selects the default.
     """
-    name = site.lower().replace("_", "-")
-    array = {"site": site, "serial": serial, "iqn": f"iqn.2026-11.org.pairvol:{name}-{serial}"}
+    array = {"site": site, "serial": serial, "iqn": target_name or _default_target_name(site, serial)}
     document: Document = {"array": array | {"portals": [str(portal)]}}
     if int(serial) % 2:
         groups = [{"tag": DEFAULT_GROUP_TAG + 1, "portals": [str(portal)]}]
@@ -212,6 +213,16 @@ def site_document(site: str, serial: str, portal: Address, http: Address | None)
         password = {} if is_loopback(http.host) else {"token_file": f"secrets/{WEB_PASSWORD}"}
         document["http"] = {"listen": str(http), **password}
     return document
+
+
+def _default_target_name(site: str, serial: str) -> str:
+    return f"iqn.2026-11.org.pairvol:{site.lower().replace('_', '-')}-{serial}"
+
+
+def find_shared_target_name(site: Document) -> str:
+    """Return the target name in ``site.toml`` if it was chosen for both sites, and otherwise ""."""
+    array = site["array"]
+    return "" if array["iqn"] == _default_target_name(array["site"], array["serial"]) else str(array["iqn"])
 
 
 def portal_of(site: Document) -> str:
