@@ -112,7 +112,8 @@ def _add_command(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]", c
         add_dry_run(parser)
     # No defaults here: they would override options given before the verb.
     _add_session_options(parser, argparse.SUPPRESS, argparse.SUPPRESS)
-    add_chap_arguments(parser, argparse.SUPPRESS)
+    if not command.has_own_chap_options:
+        add_chap_arguments(parser, argparse.SUPPRESS)
     parser.set_defaults(verb=command.name, command=command)
 
 

@@ -70,7 +70,7 @@ class VolumeFacts(Message, frozen=True):
     """The reason why the pair cannot grow, although both of its volumes have."""
     stale_lun_sessions: int = 0
     unfinished_command: str = ""
-    """``add`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
+    """``add``, ``set`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
     image_problem: str = ""
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
     hosts: tuple[str, ...] = ()
@@ -191,6 +191,13 @@ class SnapshotFacts(Message, frozen=True):
     """True if it became invalid during its restore. Its volumes are not ready until it is deleted."""
 
 
+class CatalogProblem(Message, frozen=True):
+    """A change of the catalog that an array has failed to apply. ``subject`` is "hosts" or "volume NAME"."""
+
+    subject: str
+    text: str
+
+
 class SiteFacts(Message, frozen=True):
     """One array. ``site`` is its configured name, or "". ``link`` is None if the array has no peer."""
 
@@ -214,6 +221,7 @@ class SiteFacts(Message, frozen=True):
     snapshots: tuple[SnapshotFacts, ...] = ()
     access: tuple[AccessFacts, ...] | None = None
     """The access rules. None just after a change, which the peer may not have applied or reported yet."""
+    catalog_problems: tuple[CatalogProblem, ...] = ()
 
     @property
     def name(self) -> str:

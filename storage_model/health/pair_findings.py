@@ -65,8 +65,7 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
 
 def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
     if verb := view.volume.unfinished_command or (view.remote and view.remote.unfinished_command):
-        condition = "If it was interrupted" + ("" if verb == "remove" else ", repeat it, or run")
-        fix = Fix(condition, f"pairctl volume remove {view.volume.name}")
+        fix = Fix("If that lasts, repeat it, or run", f"pairctl volume remove {view.volume.name}")
         yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairctl volume {verb} has not finished", "", fix)
 
 

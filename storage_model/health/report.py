@@ -54,6 +54,7 @@ class Kind(StrEnum):
     IMAGE_RESTORE_FAILED = "image_restore_failed"
     RESYNC_IMAGE = "resync_image"
     STALE = "stale"
+    NOT_APPLIED = "not_applied"
     ONE_SITE_ONLY = "one_site_only"
     SETTINGS_DIFFER = "settings_differ"
     SIZES_DIFFER = "sizes_differ"
@@ -87,6 +88,7 @@ _CAUSES = frozenset(
         Kind.LINK_REFUSED,
         Kind.LINK_DOWN,
         Kind.LINK_SETTINGS,
+        Kind.NOT_APPLIED,
         Kind.ONE_SITE_ONLY,
         Kind.SETTINGS_DIFFER,
         Kind.WITNESS_UNUSABLE,

@@ -33,6 +33,8 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.ISOLATED, name, "self-fenced", detail, site.isolation_since, site=name)
     if site.join_problem:
         yield Finding(Kind.NOT_JOINED, name, "has not joined the other site", site.join_problem, site=name)
+    for problem in site.catalog_problems:
+        yield Finding(Kind.NOT_APPLIED, problem.subject, f"a change is pending at {name}", problem.text, site=name)
     for message in site.orphans:
         yield Finding(Kind.OFFLINE, name, message, site=name)
     for each in site.file_systems:
@@ -182,7 +184,7 @@ def check_pair_lists(local: SiteFacts, peer: SiteFacts | None) -> Iterator[Findi
         offline = {each.pair for each in other_facts.volumes if each.service is Service.OFFLINE} if other_facts else ()
         if missing := [name for name in names if name not in offline]:
             is_misnamed = link.pairs_only_here and link.pairs_only_at_peer
-            advice = "repeat the interrupted pairctl volume add or remove, or add the [[pairs]] section there"
+            advice = "if the pair is hand-written, add its [[pairs]] section there"
             yield Finding(
                 Kind.ONE_SITE_ONLY,
                 list_names(missing),

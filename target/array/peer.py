@@ -87,12 +87,14 @@ class Peer:
         shared_target: SharedTarget,
         witness: KeyValueStore,
         rpc_handler: RpcHandler,
+        on_rpc_opened: Callable[[], None],
         on_hold_changed: Callable[[], None],
     ) -> None:
         self.sites = sites
         self.rpc: RpcConnection | None = None
         """The channel for management commands; None while the link is down."""
         self._rpc_handler = rpc_handler
+        self._on_rpc_opened = on_rpc_opened
         self.controls: dict[str, PairControl] = {}
         self._by_ldev: dict[int, PairControl] = {}
         self._config = config
@@ -469,6 +471,7 @@ class Peer:
         self.greeting = None
         self.first_contact.on_contact()
         self.rpc = RpcConnection(self.link.send, self._rpc_handler)
+        self._on_rpc_opened()
         self._peer_pairs = {pair.name: pair for pair in hello.pairs}
         for group in self.groups:
             group.on_link_up(self._peer_pairs)

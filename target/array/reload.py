@@ -35,6 +35,7 @@ from target.configuration.reload import (
     access_state_changes,
     changed_copy_rates,
     describe_changes,
+    omit_moved_volumes,
     pair_changes,
     volume_changes,
 )
@@ -55,8 +56,8 @@ log = logging.getLogger("pairvol.array")
 MAX_LOGGED_CHANGES = 8
 
 
-ConfigReader = Callable[[Mapping[str, Document]], ArrayConfig]
-"""A function that reads the configuration file, and merges the given drop-ins and the options. Raises UserError."""
+ConfigBuilder = Callable[[Document, Mapping[str, Document]], ArrayConfig]
+"""A function that merges the parsed configuration file, the drop-ins and the options. Raises UserError."""
 Preparation = Callable[[ArrayConfig], Awaitable[None]]
 
 
@@ -84,11 +85,15 @@ class Reloader:
     """The only path for changes of the configuration: SIGHUP and the management commands call :meth:`apply`.
 
     It runs one reload at a time. ``config`` is the latest accepted configuration, which includes offline volumes.
+    ``read_file`` returns the parsed configuration file. Only :meth:`reload` reads the files again, so that no command
+    applies an operator's unfinished edit.
     """
 
-    def __init__(self, array: Array, read_config: ConfigReader) -> None:
+    def __init__(self, array: Array, build_config: ConfigBuilder, read_file: Callable[[], Document] = dict) -> None:
         self._array = array
-        self._read_config = read_config
+        self._build_config = build_config
+        self._read_file = read_file
+        self._file = read_file()
         self._lock = asyncio.Lock()
         self._threads = WorkerThreads(1, "pairvol-config")
         self._config = array.config
@@ -117,12 +122,14 @@ class Reloader:
     async def reload(self, prepare: Preparation | None = None) -> list[str]:
         """Read the configuration again, and return the result of :meth:`apply`. Logs and raises UserError."""
         try:
-            return await self.apply({}, prepare)
+            return await self.apply({}, prepare, should_reread=True)
         except UserError as error:
             log.error("%s", error)
             raise
 
-    async def apply(self, changes: DropInChanges, prepare: Preparation | None = None) -> list[str]:
+    async def apply(
+        self, changes: DropInChanges, prepare: Preparation | None = None, *, should_reread: bool = False
+    ) -> list[str]:
         """Make ``changes`` to the drop-ins and reload. Return one line for each setting that has changed.
 
         The drop-ins are written before they take effect, so a restart after a crash completes the change. If the reload
@@ -132,7 +139,7 @@ class Reloader:
             before, digests = self.config, self._array.secrets.digests
             was_offline = self._array.volumes.offline.volume_names
             try:
-                await self._apply(changes, prepare)
+                await self._apply(changes, prepare, should_reread=should_reread)
             except (UserError, VolumeError, OSError) as error:
                 cause, context = UserError.of(error), "configuration not reloaded (the old one remains in effect)"
                 raise cause if changes else cause.within(context) from None
@@ -149,16 +156,22 @@ class Reloader:
             log.info("configuration reloaded%s", f": {'; '.join(logged)}" if logged else "")
             return lines
 
-    async def _apply(self, changes: DropInChanges, prepare: Preparation | None) -> None:
+    async def _apply(self, changes: DropInChanges, prepare: Preparation | None, *, should_reread: bool) -> None:
         drop_ins = self.drop_ins if changes else self._drop_ins
-        old = {} if drop_ins is None else await self._threads.run(drop_ins.store.read_all)
+        file, old = self._file, {} if drop_ins is None else drop_ins.documents
+        if should_reread:
+            file = await self._threads.run(self._read_file)
+            old = {} if drop_ins is None else await self._threads.run(drop_ins.store.read_all)
         new = {name: document for name, document in {**old, **changes}.items() if document is not None}
-        config = await self._threads.run(partial(self._read_config, new))
+        config = await self._threads.run(partial(self._build_config, file, new))
         if prepare is not None:
             await prepare(config)
         sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
+        without_moved = omit_moved_volumes(self._array.config, config) if changes else config
         try:
             await self._write(changes)
+            if without_moved is not config:
+                await _reload_array(self._array, without_moved)
             await _reload_array(self._array, config)
         except Exception:
             # A volume that has grown keeps its drop-in, because it could not be opened again with the old size.
@@ -167,10 +180,12 @@ class Reloader:
             await self._write({name: old.get(name) for name in reversed(list(changes)) if name not in grown})
             if drop_ins is not None:
                 drop_ins.documents |= {name: new[name] for name in grown if name in new}
+            if without_moved is not config:
+                await _reload_array(self._array, self._config)
             raise
         if drop_ins is not None:
             drop_ins.documents = new
-        self._config = config
+        self._config, self._file = config, file
         await self.record_luns()
 
     async def record_luns(self) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
+from storage_model.health.facts import CatalogProblem
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
@@ -37,6 +39,10 @@ class RemoteSites:
         self.witness = ReplaceableWitness()
         self.join_problem = ""
         """The reason why a pending join has not completed."""
+        self.catalog_problems: tuple[CatalogProblem, ...] = ()
+        """The parts of the catalog that this array has failed to apply."""
+        self.has_connected = asyncio.Event()
+        """Set whenever ``peer.rpc`` has opened. Its one waiter clears it."""
 
     def create_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> Peer:
         """Set ``peer``, which the caller prepares and starts."""
@@ -48,7 +54,7 @@ class RemoteSites:
         sites.peer_serial, sites.peer_site = config.peer_serial, config.peer_site  # a reload sets them only at its end
         target = SharedTarget(lambda: self._volumes.config, self._server.peer_portals)
         self.peer = Peer(
-            sites, config, metadata, tls, *ports, target, self.witness, self._execute_call, self._apply_holds
+            sites, config, metadata, tls, *ports, target, self.witness, self._execute_call, self.has_connected.set, self._apply_holds
         )
         return self.peer
 

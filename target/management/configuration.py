@@ -17,7 +17,7 @@ from storage_model.management.configuration import (
     ReloadResult,
 )
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.options.address import Address, split_address
+from storage_model.options.address import Address, is_loopback, split_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.config import ArrayConfig, config_document
@@ -26,7 +26,6 @@ from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.schema import Document
 from target.configuration.volume_files import keep_equivalent_paths
 from target.management.context import Context, handles, step
-from target.management.host_rules import is_link_private
 from target.management.portals import list_portals
 from target.scsi.unit.lun_mask import Privilege
 
@@ -79,11 +78,19 @@ async def build_profile(context: Context, request: Request) -> Profile:
 @step("profile.read", is_read_only=True)
 async def read_account(context: Context, request: Request) -> ProfileEntry:
     """Return this site's part of the peer's profile."""
-    if not is_link_private(context):
+    if not _is_link_private(context):
         raise UserError(
             "the link has no TLS to protect the secret", fix="run pairctl profile there, and append its output"
         )
     return _describe_array(context)
+
+
+def _is_link_private(context: Context) -> bool:
+    """Return True if a secret may cross the replication link: its connection uses TLS, or stays on this machine."""
+    config, peer = context.array.config.remote_copy, context.array.peer
+    if config is None or peer is None or peer.link.is_encrypted:
+        return True
+    return is_loopback(config.listen.host) and is_loopback(config.peer.host)
 
 
 def _describe_array(context: Context) -> ProfileEntry:
@@ -101,7 +108,7 @@ def _describe_array(context: Context) -> ProfileEntry:
                 raise UserError(
                     f"the secret of {rule.chap.user} is not text", fix="use chap_secret_file in a profile"
                 ) from None
-            url = f"iscsi://{list_portals(context.array)[0]['address']}/{config.iqn}"
+            url = f"iscsi://{list_portals(context.array)[0].address}/{config.iqn}"
             return ProfileEntry(config.site_name, url, rule.chap.user, secret)
     raise UserError(
         "no administrator account exists",

@@ -16,6 +16,7 @@ from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import DropIns, Reloader
 from target.configuration.schema import TYPE_NAMES
+from target.management.catalog.shared import SharedCatalog
 from target.management.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
 from target.management.space import SpaceLedger
 from target.replication.link.interface import LinkDown
@@ -96,6 +97,11 @@ class PeerSession:
     _context: "Context"
     timeout_seconds: float = QUERY_TIMEOUT_SECONDS
 
+    @property
+    def is_closed(self) -> bool:
+        """True once the connection has ended, and with it the lock."""
+        return self._connection.closed.is_set()
+
     async def run(self, step: "Step[RequestT, ResultT]", request: RequestT) -> ResultT:
         """Run a step at the peer. Raises its UserError, or PeerUnavailable."""
         if not step.is_read_only:
@@ -160,6 +166,7 @@ class Context:
     job: Job
     jobs: Jobs
     _space: SpaceLedger
+    _catalog: SharedCatalog | None
     _approval: _Approval | None = None  # None in a step, which the plan of its command covers
 
     @property
@@ -213,6 +220,13 @@ class Context:
     def drop_ins(self) -> DropIns:
         """The array's drop-ins and secrets. Raises UserError if it has no state directory."""
         return self.reloader.drop_ins
+
+    @property
+    def catalog(self) -> SharedCatalog:
+        """The array's copy of the catalog. Raises UserError if it has no state directory."""
+        if self._catalog is None:
+            raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
+        return self._catalog
 
     async def apply(self, changes: DropInChanges) -> list[str]:
         """Change drop-ins and reload. Return a description of the changes, or raise UserError and change nothing."""

@@ -139,6 +139,7 @@ class JoinService:
         async with context.this_site():
             await asyncio.to_thread(self._directory.store_secrets, bundle.list_secrets())
             await context.apply(bundle.drop_ins)
+            await context.catalog.reread()
             await context.drop_ins.write_secret(PEER_CERTIFICATE, certificate)
             await context.apply({})
             self._record = await asyncio.to_thread(record_joined, self._directory, token)
@@ -254,7 +255,8 @@ class JoinService:
 
     async def _build_reply(self, context: Context) -> JsonObject:
         sizes = {name: volume.size_bytes for name, volume in context.array.volumes.items()}
-        bundle = await asyncio.to_thread(build_bundle, context.reloader.config, context.drop_ins.documents, sizes)
+        settings = context.reloader.config, context.drop_ins.documents, context.catalog.version
+        bundle = await asyncio.to_thread(build_bundle, *settings, sizes)
         certificate = await asyncio.to_thread(read_file, self._own_files[0])
         return JoinReply(bundle.drop_ins, bundle.secrets, certificate.decode()).as_json()
 

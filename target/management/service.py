@@ -31,6 +31,7 @@ from target.array.reload import Reloader
 from target.events.command_log import describe_command
 from target.iscsi.session import SessionKey
 from target.iscsi.transport import PortalConnection
+from target.management.catalog.shared import CATALOG, SharedCatalog
 from target.management.context import LOCK, UNLOCK, Context, Operation, require_trusted_link
 from target.management.jobs import Job, Jobs
 from target.management.monitoring import keep_peer_events, record_health_changes
@@ -86,6 +87,9 @@ class ManagementService:
         self._reloader = reloader
         self._jobs = Jobs()
         self._space = SpaceLedger()
+        self._catalog: SharedCatalog | None = None
+        if array.config.state_dir is not None:
+            self._catalog = SharedCatalog(array, reloader.drop_ins, lambda: require_trusted_link(array))
         self._peer_locks: dict[str, _PeerLock] = {}
         self._outboxes: WeakKeyDictionary[PortalConnection, _Outbox] = WeakKeyDictionary()
         self._tasks = RunningTasks()
@@ -98,6 +102,10 @@ class ManagementService:
         self._is_started.set()
         _ = self._spawn(record_health_changes(self._array))
         _ = self._spawn(keep_peer_events(self.new_context("the event history")))
+        if self._catalog is not None:
+            from target.management.catalog.reconciler import Reconciler  # see import_deferred_modules
+
+            _ = self._spawn(Reconciler(self._array, self._reloader, self._catalog).run())
 
     async def stop(self) -> None:
         """Cancel all commands and steps. Repeating a command after the next start completes it."""
@@ -108,7 +116,9 @@ class ManagementService:
         self, origin: str, *, is_local: bool = False, progress: Callable[[str], None] = lambda line: None
     ) -> Context:
         job = Job("a command", origin)
-        return Context(self._array, self._reloader, origin, is_local, progress, job, self._jobs, self._space)
+        return Context(
+            self._array, self._reloader, origin, is_local, progress, job, self._jobs, self._space, self._catalog
+        )
 
     def _spawn(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         task = asyncio.create_task(coroutine)
@@ -225,7 +235,9 @@ class ManagementService:
         return result
 
     async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
-        """Execute a call of the peer: take or release the command lock, or run a step."""
+        """Execute a call of the peer: exchange the catalog, take or release the command lock, or run a step."""
+        if method == CATALOG:
+            return await self.new_context("the peer").catalog.answer(connection, message)
         lock_id = str(message.get("lock"))
         lock = self._peer_locks.get(lock_id)
         origin, site = make_printable(str(message.get("origin"))), self._array.config.site_name

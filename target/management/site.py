@@ -133,6 +133,8 @@ async def accept_replacement(context: Context) -> None:
         if error.refusal is Refusal.PEER_REACHABLE:
             raise _connected_error(context.array.config) from None
         raise UserError("a failover is in progress", fix="repeat the command in a few seconds") from None
+    lost, replicas = context.array.sites.peer_serial, [pair.volume for pair in context.reloader.config.pairs]
+    await context.catalog.change(lambda catalog: catalog.without_local_volumes(lost, replicas))
 
 
 def _check_array_is_waiting(peer: Peer, site: str) -> None:

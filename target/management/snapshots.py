@@ -24,10 +24,9 @@ from target.array.snapshots.restore import Restore
 from target.configuration.config import check_iqn
 from target.configuration.volumes import check_name
 from target.iscsi.access import ALLOW_ALL, AccessRule
-from target.management import host_rules
+from target.management.catalog.host_drop_in import NOBODY
 from target.management.context import Arguments, Command, Context, Handler, PeerUnavailable
 from target.management.portals import list_portals
-from target.management.volume.steps import find_pair, is_this_site
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
 from target.scsi.unit.lun_mask import NO_RULES
@@ -92,7 +91,7 @@ def _find_records(context: Context, arguments: Arguments) -> list[SnapshotRecord
 
 def _find_host(context: Context, text: str) -> str:
     """Return the initiator name for ``text``, which may be the part of a known host's name after the colon."""
-    name, reserved = normalise_name(text[:1024]), {PAIRCTL_INITIATOR_NAME, host_rules.NOBODY}
+    name, reserved = normalise_name(text[:1024]), {PAIRCTL_INITIATOR_NAME, NOBODY}
     if name in reserved:
         raise UserError(f"--host {name}: the name is reserved", fix="give the initiator name of the host")
     if name.startswith(("iqn.", "eui.", "naa.")):
@@ -137,7 +136,7 @@ def _describe(context: Context, records: Sequence[SnapshotRecord]) -> JsonObject
             "volume": each.volume,
             "lun": each.export.lun,
             "wwid": make_export_identity(each.export).linux_wwid,
-            "urls": [f"iscsi://{portal['address']}/{config.iqn}/{each.export.lun}" for portal in portals],
+            "urls": [f"iscsi://{portal.address}/{config.iqn}/{each.export.lun}" for portal in portals],
         }
         for each in records
         if each.export is not None
@@ -186,7 +185,7 @@ async def report_while(context: Context, work: Awaitable[T], describe: Callable[
 def _name_for_peer(array: Array, name: str) -> str:
     """Return the name by which the peer knows ``name``. The volumes of a pair may have different names."""
     volumes = find_volumes(array, name)
-    pair = find_pair(array.config, name)
+    pair = next((each for each in array.config.pairs if each.volume == name), None)
     return pair.name if pair is not None and volumes == [name] else name
 
 
@@ -197,7 +196,7 @@ def _at_site(step: str, handler: Handler, activity: str, **option_types: type) -
         (name, snapshot), site = take_names(arguments), arguments.take("site", str)
         options = {key: arguments.take(key, kind) for key, kind in option_types.items()}
         line = f"{activity} snapshot {snapshot} of {name}"
-        if site is None or is_this_site(context.array.config, site):
+        if site is None or context.array.config.is_this_site(site):
             work = handler(context, Arguments(step, {"name": name, "snapshot": snapshot, **options}))
             return await report_while(context, work, lambda: line)
         async with context.both_sites() as peer:
@@ -272,7 +271,7 @@ async def list_snapshots(context: Context, arguments: Arguments) -> JsonObject:
 async def restore_snapshot(context: Context, arguments: Arguments) -> JsonObject:
     """Restore the volumes of ``name`` to ``snapshot``. ``notes`` lists the steps that are left to the operator."""
     array, (name, snapshot), site = context.array, take_names(arguments), arguments.take("site", str)
-    if site is not None and not is_this_site(array.config, site):
+    if site is not None and not array.config.is_this_site(site):
         raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix="run the command there, or use -a")
     records = find_snapshot(array, name, snapshot)
     volumes = [record.volume for record in records]

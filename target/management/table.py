@@ -19,12 +19,13 @@ from target.management import (
     witness,
 )
 from target.management.context import Arguments, Command, CommandHandler, Context, Operation, Step
-from target.management.volume import add, grow, remove, replace, steps
+from target.management.volume import add, facts, grow, remove, replace
 
 _MODULES = (
     add,
     configuration,
     context,
+    facts,
     grants,
     grow,
     hosts,
@@ -36,19 +37,13 @@ _MODULES = (
     replace,
     site,
     snapshots,
-    steps,
     witness,
 )
 """The modules that define functions with ``@handles`` or ``@step``."""
 
 UNTYPED_COMMANDS: dict[str, Command] = {
     **snapshots.COMMANDS,
-    "volume add": Command(add.add_volume),
-    "volume grow": Command(grow.grow_volume),
-    "volume list": Command(remove.list_volumes, is_read_only=True),
-    "volume remove": Command(remove.remove_volume),
     "volume replace": Command(replace.replace_volume),
-    **hosts.COMMANDS,
 }
 """The commands that have no CommandSpec yet. They present no plan, so they refuse a dry run. Add none."""
 
@@ -56,9 +51,6 @@ _UNTYPED_STEPS: dict[str, Command] = {
     **snapshots.STEPS,
     "volume.check_source": Command(replace.check_source, is_read_only=True),
     "volume.replace": Command(replace.replace_for_peer),
-    **steps.STEPS,
-    **grow.STEPS,
-    **hosts.PEER_STEPS,
 }
 
 

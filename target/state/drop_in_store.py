@@ -68,6 +68,16 @@ class DropInStore:
             data = None if document is None else (_HEADER + tomli_w.dumps(document)).encode()
             self._replace_file(self.directory, f"{name}.toml", data)
 
+    def read_secret(self, name: str) -> bytes | None:
+        """Return the contents of a file in ``secrets``, or None if it does not exist."""
+        path = self.state_dir / SECRETS_DIRECTORY / name
+        try:
+            return path.read_bytes()
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            raise UserError(f"{path}: {error.strerror}") from None
+
     def write_secret(self, name: str, data: bytes | None) -> str:
         """Write the secret file ``name``, or remove it if ``data`` is None. Return its path for use in a drop-in."""
         self._replace_file(self.state_dir / SECRETS_DIRECTORY, name, data)

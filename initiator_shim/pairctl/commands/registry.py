@@ -59,6 +59,8 @@ class CliCommand:
     sites: SiteRule = SiteRule.FIRST
     needs_chosen_site: Callable[[argparse.Namespace], bool] = lambda args: False
     """Returns True for arguments with which ``SiteRule.CHOSEN`` applies instead of ``sites``."""
+    has_own_chap_options: bool = False
+    """True if the CHAP options after the verb belong to the command, and only those before it to the login."""
     runs_at_peer: Callable[[argparse.Namespace], bool] = lambda args: False
     """Returns True for arguments with which the command goes to --peer instead of --array."""
 

@@ -50,7 +50,7 @@ NOUNS = {
     "portal": "change the iSCSI addresses",
     "site": "replace a lost site",
     "snapshot": "create, list, export, restore and delete snapshots",
-    "volume": "add, grow, replace, remove and list volumes",
+    "volume": "add, change, grow, replace, remove and list volumes",
     "witness": "change or remove the witness",
 }
 """The help text of the first word of each two-word command."""

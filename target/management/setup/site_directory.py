@@ -91,16 +91,6 @@ def digest(secret: bytes) -> str:
 class SiteDirectory(DropInStore):
     """A state directory with its setup record and its link certificate. Methods block, and raise UserError."""
 
-    def read_secret(self, name: str) -> bytes | None:
-        """Return the contents of a file in ``secrets``, or None if it does not exist."""
-        path = self.state_dir / SECRETS_DIRECTORY / name
-        try:
-            return path.read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
-            return None
-        except OSError as error:
-            raise UserError(f"{path}: {error.strerror}") from None
-
     def store_secrets(self, files: Iterable[tuple[str, bytes]]) -> None:
         """Write secret files, given as (name, contents)."""
         for name, data in files:

@@ -28,7 +28,6 @@ from target.configuration.schema import Document
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.context import Arguments, Context
-from target.management.volume.steps import is_this_site
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
     check_dispensable,
@@ -205,7 +204,7 @@ async def _renew_wwid(array: Array, name: str) -> None:
 async def replace_volume(context: Context, arguments: Arguments) -> JsonObject:
     """Replace the store of the volume ``name`` at ``site``, and wait for the resync unless ``no_wait`` is set."""
     _, pair = _find_replica(context.reloader.config, arguments.take("name", str, required=True))
-    is_here = is_this_site(context.array.config, arguments.take("site", str, required=True))
+    is_here = context.array.config.is_this_site(arguments.take("site", str, required=True))
     file, should_wait = arguments.take("file", str, None), not arguments.take("no_wait", bool, False)
     options = {key: arguments.take(key, bool, False) for key in ("overwrite", "force")}
     if file is not None and not (is_here and context.is_local):

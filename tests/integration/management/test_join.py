@@ -122,10 +122,10 @@ async def test_join_that_crashes_at_any_write_is_completed_by_repeating_it(
 ) -> None:
     token, replace_file, allowed = sites.berlin.init(WITNESS), SiteDirectory._replace_file, 0
     await sites.berlin.start()
-    broken = sites.berlin.state / "config.d/broken.toml"
-    broken.write_text("[")
+    broken = sites.berlin.state / "config.d/.link.toml.new"
+    broken.mkdir()
     assert "berlin cannot accept the join yet" in (await sites.paris.join(token))["reason"]
-    broken.unlink()
+    broken.rmdir()
 
     def crash(*arguments) -> None:
         nonlocal allowed

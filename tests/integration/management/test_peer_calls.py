@@ -33,6 +33,7 @@ async def bench() -> AsyncIterator[Bench]:
 
     array = Mock()
     array.config.serial, array.config.remote_copy.peer_serial = "30095", "30096"
+    array.config.state_dir = None
     service = ManagementService(array, Mock())
     service._is_started.set()
     peer = RpcConnection(lambda frame: call_soon(array.peer.rpc.receive, frame), reject_call)

@@ -44,7 +44,7 @@ class Bench:
 
     def __init__(self) -> None:
         array, self.reloader = Mock(), AsyncMock()
-        array.config.site_name = "london"
+        array.config.site_name, array.config.state_dir = "london", None
         self.context = ManagementService(array, self.reloader).new_context("a test")
 
     async def run(

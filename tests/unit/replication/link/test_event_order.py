@@ -55,6 +55,7 @@ async def peer(store: HeldStore) -> AsyncIterator[Peer]:
         NoWitness(),
         reject_call,
         lambda: None,
+        lambda: None,
     )
     peer.link.on_connected(NEW_PEER)
     yield peer
