@@ -114,6 +114,16 @@ class Host(Stored, frozen=True):
     chap: Account | None = None
     mutual: Account | None = None
 
+    def list_revoked(self, after: "Host | None") -> tuple[str, ...] | None:
+        """Return the volumes that the host loses with the settings ``after``, or None if it may lose all access."""
+        if after is None or (after.is_read_only and not self.is_read_only):
+            return None
+        if after.chap not in (None, self.chap) or (
+            after.addresses and not {*(self.addresses or ["any"])} <= {*after.addresses}
+        ):
+            return None
+        return tuple(sorted({each.volume for each in self.mappings - after.mappings}))
+
 
 class Catalog(Stored, frozen=True):
     """The volumes and the hosts of an installation, by name. The ``with`` methods return a changed copy."""

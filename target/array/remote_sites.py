@@ -54,7 +54,16 @@ class RemoteSites:
         sites.peer_serial, sites.peer_site = config.peer_serial, config.peer_site  # a reload sets them only at its end
         target = SharedTarget(lambda: self._volumes.config, self._server.peer_portals)
         self.peer = Peer(
-            sites, config, metadata, tls, *ports, target, self.witness, self._execute_call, self.has_connected.set, self._apply_holds
+            sites,
+            config,
+            metadata,
+            tls,
+            *ports,
+            target,
+            self.witness,
+            self._execute_call,
+            self.has_connected.set,
+            self._apply_holds,
         )
         return self.peer
 

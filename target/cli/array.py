@@ -47,6 +47,7 @@ from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 DEFERRED_MODULES = (
     "target.ceph.gateway_unit",
     "target.ceph.rbd_snapshots",
+    "target.management.catalog.reconciler",
     "target.management.join_service",
     "target.management.table",
     "target.array.served_pair",

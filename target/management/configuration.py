@@ -17,7 +17,7 @@ from storage_model.management.configuration import (
     ReloadResult,
 )
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.options.address import Address, is_loopback, split_address
+from storage_model.options.address import Address, split_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.config import ArrayConfig, config_document
@@ -25,7 +25,7 @@ from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
 from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.schema import Document
 from target.configuration.volume_files import keep_equivalent_paths
-from target.management.context import Context, handles, step
+from target.management.context import Context, handles, is_link_trusted, step
 from target.management.portals import list_portals
 from target.scsi.unit.lun_mask import Privilege
 
@@ -78,19 +78,11 @@ async def build_profile(context: Context, request: Request) -> Profile:
 @step("profile.read", is_read_only=True)
 async def read_account(context: Context, request: Request) -> ProfileEntry:
     """Return this site's part of the peer's profile."""
-    if not _is_link_private(context):
+    if not is_link_trusted(context.array):
         raise UserError(
             "the link has no TLS to protect the secret", fix="run pairctl profile there, and append its output"
         )
     return _describe_array(context)
-
-
-def _is_link_private(context: Context) -> bool:
-    """Return True if a secret may cross the replication link: its connection uses TLS, or stays on this machine."""
-    config, peer = context.array.config.remote_copy, context.array.peer
-    if config is None or peer is None or peer.link.is_encrypted:
-        return True
-    return is_loopback(config.listen.host) and is_loopback(config.peer.host)
 
 
 def _describe_array(context: Context) -> ProfileEntry:

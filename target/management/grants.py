@@ -27,9 +27,9 @@ from storage_model.management.grants import (
 from storage_model.management.plan import Plan
 from storage_model.options.secret import SecretSource
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
-from target.management.context import Context, PeerUnavailable, handles, step
+from target.management.catalog.host_drop_in import NOBODY
+from target.management.context import Context, PeerUnavailable, handles, is_link_trusted, step
 from target.management.greeting import format_fingerprint
-from target.management.host_rules import NOBODY, is_link_private, list_host_names
 from target.management.setup.site_directory import ADMIN_SECRET, WEB_PASSWORD, SiteDirectory, generate_secret
 from target.replication.link.tls import is_self_signed, list_expiry_dates
 from target.state.drop_in_store import SECRETS_DIRECTORY
@@ -104,7 +104,7 @@ def _list_accounts(context: Context) -> Iterator[Grant]:
         if rule.admin:
             is_generated = rule.chap is not None and _is_generated(context, rule.chap.secret, ADMIN_SECRET)
             yield Grant(GrantKind.ADMIN, rule.initiator, detail, "pairctl grant rotate admin" if is_generated else "")
-        elif rule.initiator in list_host_names(context):
+        elif config.state_dir is not None and rule.initiator in context.catalog.version.catalog.hosts:
             rotate = f"pairctl host add {rule.initiator} --new-secret" if rule.chap else ""
             yield Grant(GrantKind.HOST, rule.initiator, detail, rotate, f"pairctl host remove {rule.initiator}")
         elif rule.initiator != NOBODY:
@@ -169,7 +169,7 @@ async def rotate(context: Context, request: GrantRotateRequest) -> GrantRotateRe
             await context.apply({})
         return GrantRotateResult((context.site,), str(_secret_path(context, WEB_PASSWORD)))
     async with context.all_sites() as sites:
-        if not is_link_private(context):
+        if not is_link_trusted(context.array):
             raise UserError("the link has no TLS to protect the secret", fix="set up TLS for the link first")
         await context.present(
             Plan(("replace the administrator's secret, and end the sessions of remote pairctl commands",))

@@ -39,7 +39,6 @@ from target.iscsi.access import AccessRule
 from target.iscsi.transport import PortalConnection
 from target.management.catalog.change import CatalogChange, changing_catalog
 from target.management.catalog.host_drop_in import NOBODY, check_rules_can_change
-from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, PeerUnavailable, handles, step
 from target.management.portals import list_portals
@@ -144,17 +143,13 @@ async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: s
         action = f"remove {name}" if host is None else f"give {name} {', '.join(volumes) or 'no volume'}"
         plan += Plan((f"{action} at {site.site}",))
         plan += await site.run(list_losses, _HostRequest(name, public, volumes, has_new_account))
-    if (absent := change.absent_site) and before is not None and _is_restriction(before, host):
-        text = f"{name} keeps its access at {absent}, which is not connected, and loses it when that site connects"
+    if (absent := change.absent_site) and before is not None and before.list_revoked(host) != ():
+        text = f"{name} may be using {absent}, which is not connected, and applies the change when it learns of it"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
     elif absent and not sites[0].rule_count:
         text = f"hosts that use {absent} without an access rule are locked out when that site connects"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
     return plan
-
-
-def _is_restriction(before: Host, after: Host | None) -> bool:
-    return after is None or replace(before, near=after.near, mappings=before.mappings | after.mappings) != after
 
 
 def _check_name(text: str) -> str:
@@ -256,7 +251,7 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         hosts = {**bystanders, name: host}
         _check_hosts(catalog.with_hosts(hosts), len(hosts.keys() - catalog.hosts.keys()), sites)
         await context.present(await _plan_host(change, sites, name, host) + plan)
-        await change.commit(lambda catalog: catalog.with_hosts(hosts), HOSTS)
+        await change.commit_hosts(hosts)
     paths = []
     for site in sites:
         granted = set(catalog.list_host_volumes(host, site.serial))
@@ -285,7 +280,7 @@ async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemov
             kept = (each for each in mappings - lost if each.volume not in request.volumes)
             host = replace(before, mappings=frozenset(kept))
         await context.present(await _plan_host(change, sites, name, host))
-        await change.commit(lambda catalog: catalog.with_hosts({name: host}), HOSTS)
+        await change.commit_hosts({name: host})
     rules = () if request.volumes else context.array.portal.access.rules
     other = next((rule.initiator for rule in rules if rule.matches_name(name)), None)
     changed = () if host == before else tuple(site.site for site in change.sites)

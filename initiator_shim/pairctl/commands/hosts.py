@@ -4,6 +4,7 @@ import argparse
 import shlex
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 from initiator_shim.chap_arguments import load_account
 from initiator_shim.pairctl.array_view import format_table
@@ -31,6 +32,11 @@ devices {
     path_checker tur
     failback immediate
     no_path_retry queue
+  }
+  device {
+    vendor "PAIRVOL"
+    product "SNAPSHOT"
+    no_path_retry fail
   }
 }"""
 
@@ -80,7 +86,7 @@ def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _build_add_request(args: argparse.Namespace) -> HostAddRequest:
     accounts = {f"{kind}_account": _read_account(args, kind) for kind in ("chap", "mutual")}
-    options = vars(args) | accounts
+    options: dict[str, Any] = vars(args) | accounts
     return HostAddRequest(**{key: options[key] for key in HostAddRequest.__struct_fields__})
 
 
@@ -154,7 +160,7 @@ def _format_removed(result: HostRemoveResult) -> str:
         subject = f"has no access to {volumes}" if volumes else "does not exist"
         text = f"host {name} {subject}, so nothing was changed; see pairctl host list"
     if result.sites and result.absent_site:
-        text += f"\nwarning: {result.absent_site} is not connected, and applies this change when it connects"
+        text += f"\nwarning: {result.absent_site} is not connected, so the host may keep its access there"
     if rule := result.still_admitted_by:
         text += f"\nwarning: the hand-written access rule for {rule} also matches this host"
     return text

@@ -1,15 +1,17 @@
 """A command's change of the catalog: lock the sites, merge, commit, and wait for the reconcilers. [IO]"""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import Catalog, VolumeEntry
-from target.management.catalog.shared import Progress, name_volume
+from storage_model.management.catalog import Catalog, Host, VolumeEntry
+from target.management.catalog.revocations import Revocation, record_revocation
+from target.management.catalog.shared import HOSTS, Progress, name_volume
 from target.management.context import Context, PeerSession, PeerUnavailable, Site
 from target.replication.link.interface import LinkDown
+from target.replication.witness.registers import StoreUnreachable
 
 POLL_SECONDS = 0.01
 PROGRESS_SECONDS = 2.0
@@ -51,6 +53,19 @@ class CatalogChange:
         self.context.require_plan()
         await self.context.catalog.change(compute)
         await self._wait(subjects)
+
+    async def commit_hosts(self, hosts: Mapping[str, Host | None]) -> None:
+        """Run :meth:`commit` for ``Catalog.with_hosts``, and record at the witness what the hosts lose."""
+        context, before = self.context, self.catalog.hosts
+        context.require_plan()
+        change = await context.catalog.change(lambda catalog: catalog.with_hosts(hosts))
+        for name in before.keys() & hosts.keys() if context.array.config.witness else ():
+            if (volumes := before[name].list_revoked(hosts[name])) != ():
+                try:
+                    await record_revocation(context.array, Revocation(change, name, volumes or ()))
+                except StoreUnreachable as error:
+                    context.progress(f"warning: the witness has no record of this change: {error}")
+        await self._wait((HOSTS,))
 
     async def remove_volume(self, name: str, entry: VolumeEntry) -> None:
         """Commit an ``entry`` that has a removal. If the peer is connected, wait until the name is free again."""

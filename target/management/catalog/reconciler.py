@@ -37,6 +37,7 @@ from target.array.array import Array
 from target.array.reload import Reloader
 from target.configuration.volumes import Pending
 from target.management.catalog.host_drop_in import apply_hosts
+from target.management.catalog.revocations import RevocationWatch
 from target.management.catalog.shared import HOSTS, Progress, SharedCatalog, name_volume
 from target.management.catalog.volume_drop_in import PREFIX, VolumeDropIn, read_origin
 from target.replication.control.control import PairControl
@@ -61,9 +62,13 @@ class Reconciler:
         self._array = array
         self._reloader = reloader
         self._catalog = catalog
+        self._revocations = RevocationWatch(array, catalog)
 
     async def run(self) -> None:
-        """Run passes until cancelled."""
+        """Run passes, and watch the witness for revocations, until cancelled."""
+        await asyncio.gather(self._run_passes(), self._revocations.run())
+
+    async def _run_passes(self) -> None:
         catalog, delay_seconds = self._catalog, MIN_RETRY_SECONDS
         while True:
             catalog.has_news.clear()
@@ -115,7 +120,7 @@ class Reconciler:
     def _list_work(self, version: CatalogVersion) -> Iterator[tuple[str, _Work]]:
         """Yield the hosts first, so that no slow disk delays a revocation, and removals before additions."""
         catalog = version.catalog
-        yield HOSTS, partial(apply_hosts, self._array, self._reloader, catalog)
+        yield HOSTS, partial(apply_hosts, self._array, self._reloader, self._revocations.restrict(version))
         for key, document in list(self._reloader.drop_ins.documents.items()):
             name, origin = key.removeprefix(PREFIX), read_origin(document)
             if origin is not None and origin != version.find_origin(name) and version.includes(origin):

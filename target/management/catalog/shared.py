@@ -16,7 +16,7 @@ from msgspec import field
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.management.catalog import Catalog
-from storage_model.management.catalog_version import CatalogVersion
+from storage_model.management.catalog_version import CatalogVersion, Change
 from storage_model.protocol.management import Failure, JsonObject
 from target.array.array import Array
 from target.array.reload import DropIns
@@ -92,9 +92,10 @@ class SharedCatalog:
         report = self._find_peer_report()
         return report.progress if report is not None and report.progress.digest == self.version.digest else None
 
-    async def change(self, compute: Callable[[Catalog], Catalog]) -> None:
+    async def change(self, compute: Callable[[Catalog], Catalog]) -> Change:
         """Durably replace the catalog with the result of ``compute``, which runs on a thread. Raises UserError."""
-        await self._save(lambda version: version.commit(compute(version.catalog), secrets.token_hex(6)))
+        version = await self._save(lambda version: version.commit(compute(version.catalog), secrets.token_hex(6)))
+        return max(version.history)
 
     async def reread(self) -> None:
         """Merge the stored version, which a join has written. Raises UserError."""
@@ -149,15 +150,16 @@ class SharedCatalog:
             if before is None or before.progress != report.progress:
                 self.has_news.set()
 
-    async def _save(self, compute: Callable[[CatalogVersion], CatalogVersion]) -> None:
+    async def _save(self, compute: Callable[[CatalogVersion], CatalogVersion]) -> CatalogVersion:
         def store() -> CatalogVersion:
             if (version := compute(self.version)).digest != self.version.digest:
                 self._drop_ins.store.write_secret(CATALOG_FILE, version.encode().encode())
             return version
 
-        async def save() -> None:
+        async def save() -> CatalogVersion:
             async with self._saving:
                 self.version = await asyncio.to_thread(store)
             self.has_news.set()
+            return self.version
 
-        await asyncio.shield(save())  # a cancelled command must not leave a stored version that is not in effect
+        return await asyncio.shield(save())  # a cancelled command must not leave a stored version that is not in effect

@@ -74,7 +74,9 @@ def _check_managed(site: InspectedSite, volume: VolumeFacts, name: str, *, shoul
         should_erase and not volume.is_managed
     ):
         first = "delete its pair with pairctl delete, " if volume.is_paired else ""
-        raise UserError(f"{where} is defined in {source}", fix=f"{first}edit that file, and run pairctl reload")
+        raise UserError(
+            f"{where} is defined in {source}", fix=f"{first}delete its sections there, and run pairctl reload"
+        )
     if volume.is_offline and volume.has_pair:
         raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairctl health")
 

@@ -146,3 +146,21 @@ async def test_failure_at_the_peer_takes_the_volume_back_and_health_reports_a_pe
         path.rmdir()
     await until_equal(sites)
     assert await list_hosts(paris) == {HOST: ["db"]} and await describe(paris) == {"db": ()}
+
+
+async def test_site_that_returns_without_its_peer_locks_out_removed_hosts_through_the_witness(
+    sites: ManagedSites,
+) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    for name in (HOST, RETIRED):
+        await berlin.manage("host add", name=name, volumes=["db"])
+    await paris.kill()
+    await berlin.manage("host remove", name=RETIRED, force=True)
+    await berlin.manage("host remove", name=HOST, volumes=["db"], force=True)
+    await berlin.kill()
+    await paris.start()
+
+    async def are_revoked() -> bool:
+        return await list_hosts(paris) == {HOST: []}
+
+    await wait_until(are_revoked, within=TIMEOUT_SECONDS)

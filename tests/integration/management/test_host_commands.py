@@ -133,7 +133,7 @@ async def test_hosts_change_at_each_site_alone_and_are_merged_when_it_returns(si
     for name in (NODE, OTHER):
         await manage(a.state, "host add", name=name, volumes=["db"])
     await b.kill()
-    with pytest.raises(UserError, match="keeps its access at array 30096, which is not connected"):
+    with pytest.raises(UserError, match="may be using array 30096, which is not connected"):
         await manage(a.state, "host remove", name=NODE)
     await manage(a.state, "host remove", name=NODE, force=True)
     added = await manage(a.state, "host add", name=spare, volumes=["db"])
