@@ -28,7 +28,7 @@ from storage_model.management.plan import Plan
 from storage_model.options.secret import SecretSource
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.management.catalog.host_drop_in import NOBODY
-from target.management.context import Context, PeerUnavailable, handles, is_link_trusted, step
+from target.management.context import Context, PeerUnavailable, handles, step
 from target.management.greeting import format_fingerprint
 from target.management.setup.site_directory import ADMIN_SECRET, WEB_PASSWORD, SiteDirectory, generate_secret
 from target.replication.link.tls import is_self_signed, list_expiry_dates
@@ -169,8 +169,6 @@ async def rotate(context: Context, request: GrantRotateRequest) -> GrantRotateRe
             await context.apply({})
         return GrantRotateResult((context.site,), str(_secret_path(context, WEB_PASSWORD)))
     async with context.all_sites() as sites:
-        if not is_link_trusted(context.array):
-            raise UserError("the link has no TLS to protect the secret", fix="set up TLS for the link first")
         await context.present(
             Plan(("replace the administrator's secret, and end the sessions of remote pairctl commands",))
         )
