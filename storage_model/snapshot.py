@@ -81,6 +81,11 @@ class SnapshotRecord(Stored, frozen=True):
     """True if the snapshot became INVALID while it was RESTORING."""
 
     @property
+    def is_usable(self) -> bool:
+        """True if the snapshot is complete, and neither invalid nor deleted."""
+        return self.state in (SnapshotState.VALID, SnapshotState.RESTORING)
+
+    @property
     def is_restore_unfinished(self) -> bool:
         """True if the volume is a mix of this snapshot and later data."""
         return self.state is SnapshotState.RESTORING or (self.state is SnapshotState.INVALID and self.is_restore_failed)

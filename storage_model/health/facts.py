@@ -32,6 +32,10 @@ class CauseKind(StrEnum):
     OTHER = "other"
     GROUP = "group"
     """The volume is intact, and is offline only because another member of its consistency group is."""
+    FOREIGN_STORE = "foreign_store"
+    """The path leads to a store that is not the recorded one."""
+    SIDE_FILES = "side_files"
+    """Serving the volume would destroy snapshots whose side files are unavailable."""
     RESTORE = "restore"
     """The restore of a snapshot has not finished."""
 
@@ -73,6 +77,8 @@ class VolumeFacts(Message, frozen=True):
     """``add``, ``set`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
     image_problem: str = ""
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
+    has_snapshots: bool = False
+    """True if an operator's snapshot of the volume is valid at this site."""
     hosts: tuple[str, ...] = ()
     """For a stretched pair, the logged-in initiators that have identified or used the LU at this site."""
     single_site_hosts: tuple[str, ...] = ()

@@ -50,7 +50,13 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
     kind, detail = Kind.NOT_SERVED, volume.cause
     if volume.service is Service.OFFLINE:
         kind, fixes = Kind.OFFLINE, (Fix(f"After fixing the cause, at {site}", "pairctl reload"),)
-        fixes += suggest_replacement(view, site) if volume.pair and volume.cause_kind is not CauseKind.GROUP else ()
+        accept = f"pairctl volume accept {volume.name} --force"
+        if volume.cause_kind is CauseKind.SIDE_FILES:
+            fixes += (Fix(f"If the side files are lost, and with them the snapshots, at {site}", accept),)
+        elif volume.pair and volume.cause_kind is not CauseKind.GROUP:
+            fixes += suggest_replacement(view, site)
+        elif volume.cause_kind is CauseKind.FOREIGN_STORE:
+            fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
     elif volume.cause_kind is CauseKind.RESTORE:
         fixes = (Fix("To see the state of the snapshot", "pairctl snapshot list"),)
     elif volume is view.volume:
@@ -98,6 +104,9 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     """Return the command that rebuilds the replica at ``site`` on a new disk."""
     argument = view.local.argument if site == view.site else view.link.peer_argument
     command = f"pairctl volume replace {view.volume.name} --site {argument}"
+    volume = view.volume if site == view.site else view.remote
+    if volume is not None and volume.has_snapshots:
+        return (Fix(f"If the disk at {site} is lost, and with it the snapshots there", f"{command} --force"),)
     return (Fix(f"If the disk at {site} is lost", command),)
 
 

@@ -15,6 +15,7 @@ from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.snapshots.interfaces import SideFileStore
 from target.volumes.block_device import is_block_device
 from target.volumes.encrypted_volume import EncryptableVolume, EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
 from target.volumes.file_volume import FileVolume
@@ -49,6 +50,8 @@ class Backend:
     """The key of an encrypted volume."""
     gateway: Gateway | None = None
     """This array's gateway for an unpaired RBD image, through which it shares SCSI state with the other arrays."""
+    side_files: SideFileStore | None = None
+    """The storage for the snapshots, which ``open_store`` adds."""
     marker: PairMarker | None = None
     """The mark of a replica, if the store is a file or block device."""
 

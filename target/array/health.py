@@ -298,8 +298,10 @@ class HealthMonitor:
     def _gather(self, peer_facts: SiteFacts | None) -> SiteFacts:
         served, now = self._volumes, time.time()
         config, offline, peer = served.config, served.offline, self._remote.peer
+        records = served.snapshots.list_records()
+        with_snapshots = {each.volume for each in records if each.is_usable and each.kind is SnapshotKind.USER}
         volumes = [
-            self._observe_volume(volume, unit, offline.volumes.get(volume), now)
+            self._observe_volume(volume, unit, offline.volumes.get(volume), now, volume.name in with_snapshots)
             for volume in sorted((*config.volumes, *offline.volumes), key=lambda volume: volume.lun)
             if (unit := served.units.get(volume.lun)) is not None
         ]
@@ -324,7 +326,7 @@ class HealthMonitor:
         )
 
     def _observe_volume(
-        self, config: VolumeConfig, unit: LogicalUnit, offline: OfflineCause | None, now: float
+        self, config: VolumeConfig, unit: LogicalUnit, offline: OfflineCause | None, now: float, has_snapshots: bool
     ) -> VolumeFacts:
         name, volume = config.name, self._volumes.get(config.name)
         store, control = (None, None) if volume is None else (volume.store, volume.control)
@@ -362,6 +364,7 @@ class HealthMonitor:
             stale_lun_sessions=_count_stale_hosts(unit),
             unfinished_command="" if config.pending is None else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
+            has_snapshots=has_snapshots,
         )
 
     def _add_hosts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:

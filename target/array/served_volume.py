@@ -22,7 +22,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -30,9 +30,11 @@ from typing import TYPE_CHECKING
 from storage_model.errors import UserError
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import PairRole
+from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, BackingStore, has_atomic_writes, is_stalled
 from target.array.storage import Storage
+from target.array.store_identity import StoreIdentity
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair, check_backing_store
 from target.configuration.pairs import PairConfig
@@ -45,11 +47,12 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.file_store import SideFileDirectory, check_has_no_side_files
+from target.snapshots.interfaces import SideFileStore
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import VolumeReservationStore
 from target.volumes.block_device import is_missing_device
 from target.volumes.file_volume import FileVolume
-from target.volumes.store_access import access_store
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import read_volume_id
 
 if TYPE_CHECKING:
@@ -290,7 +293,7 @@ class ServedVolume:
         context, metadata, old_pair = self._context, self._context.storage.metadata, self.pair
         assert old_pair is not None
         old_store, old_filter, old_files = self.store, self.filter, self.side_files
-        backend = await open_store(context, config, array, metadata.load_known_pairs(), array.volumes)
+        backend = await open_store(context, config, array, metadata.load_known_pairs(), array.volumes, is_new=True)
         try:
             async with guard:
                 await context.storage.closed_volumes.clear({config.name: backend.volume_id})
@@ -310,10 +313,10 @@ class ServedVolume:
             unused = (old_store, old_pair.control) if self.backend is backend else (backend.store, None)
             context.tasks.add(asyncio.create_task(_discard_store(*unused)))
 
-    async def close(self, *, has_crashed: bool = False) -> None:
+    async def close(self, *, has_crashed: bool = False, is_removed: bool = False) -> None:
         """Close the snapshots and the backing store. The pair must have been stopped or detached. Raises VolumeError.
 
-        Unless ``has_crashed`` is set, records the file's mtime if a replica or a snapshot depends on it.
+        Records the file's mtime, unless ``has_crashed`` is set, or the volume ``is_removed`` and nothing depends on it.
         """
         context, backend = self._context, self.backend
         try:
@@ -327,7 +330,7 @@ class ServedVolume:
         is_replica = self._was_replica if self.control is None else self.control.replica.role is not PairRole.SMPL
         if not backend.is_persistent:
             await context.snapshots.forget(self.name)
-        elif has_snapshots or (is_replica and backend.regular_file is not None):
+        elif has_snapshots or (backend.regular_file is not None and (is_replica or not is_removed)):
             await context.storage.closed_volumes.record(self.name, backend.volume_id, backend.regular_file)
 
 
@@ -346,28 +349,65 @@ async def open_store(
     array: ArrayConfig,
     stored: Mapping[str, StoredPair],
     served: tuple[VolumeConfig, ...],
+    *,
+    is_new: bool = False,
 ) -> Backend:
     """Open the backing store of a volume of ``array``, and check it against the ``stored`` pairs, by name.
 
-    ``served`` lists the volumes of the configuration in effect. If the file is preallocated or grows, call this inside
-    ``ClosedVolumes.opening``. Raises UserError, VolumeError or OSError.
+    ``served`` lists the volumes of the configuration in effect. With ``is_new``, an operator has chosen the store as
+    a replacement. If the file is preallocated or grows, call this inside ``ClosedVolumes.opening``. Raises UserError,
+    such as ForeignStore and SnapshotsUnavailable, VolumeError or OSError.
     """
-    storage, old_size_bytes = context.storage, None
+    storage, old_size_bytes, found_id = context.storage, None, None
+    identity = StoreIdentity(storage, config, array, stored)
     if config.file is not None:
         path = base_directory(array) / config.file
-        check = partial(_check_file, storage, path, config, array, stored, served)
-        old_size_bytes = await access_store(path, check, OPEN_TIMEOUT_SECONDS)
+
+        def examine() -> tuple[str | None, int | None]:
+            _check_file(storage, path, config, array, stored, served)
+            return None if is_new else identity.examine_file(path), storage.served_files.size_before_growth(config)
+
+        found_id, old_size_bytes = await access_store(path, examine, OPEN_TIMEOUT_SECONDS)
     backend = await storage.open_backend(config, array, old_size_bytes, context.free_space)
     try:
         check_backing_store(array, config, backend.persistent_id, backend.store.size_bytes, stored)
-    except UserError:
+        was_served = not is_new and bool(identity.list_recorded_ids())
+        if config.remote_url is not None:
+            await identity.examine_remote_store(backend)
+        elif found_id and backend.regular_file is not None:
+            await identity.separate_wwid(found_id)
+        elif was_served and found_id is None and backend.path is not None:  # the operator has created an empty file
+            await storage.served_files.confirm(config, backend.volume_id)
+        return replace(backend, side_files=await _open_side_files(context, config, backend, was_served=was_served))
+    except (UserError, VolumeError):
         await close_unused_store(storage, backend)
         raise
-    return backend
+
+
+async def _open_side_files(
+    context: VolumeContext, config: VolumeConfig, backend: Backend, *, was_served: bool
+) -> SideFileStore:
+    """Return the storage of the store's snapshots. Raises UserError. A new volume expects no side files."""
+    files = await context.storage.open_side_files(config, backend)
+    if isinstance(files, SideFileDirectory) and context.storage.is_durable and backend.volume_id:
+        snapshots, records = context.snapshots, list[SnapshotRecord]()
+        if config.rbd is None and (was_served or context.storage.served_files.has_served(backend.volume_id)):
+            records = snapshots.list_records(volume=_find_former_name(context, config.name, backend) or config.name)
+        scan = partial(files.scan, records, is_writable=not config.write_protected)
+        await access_store(files.directory, scan, CHANGE_TIMEOUT_SECONDS, discard=lambda _: files.close_unclaimed())
+    return files
+
+
+def _find_former_name(context: VolumeContext, name: str, backend: Backend) -> str | None:
+    """Return the name that the snapshots of a renamed volume still have."""
+    snapshots, old_name = context.snapshots, context.storage.closed_volumes.get_name(backend.volume_id)
+    return None if old_name in (name, *snapshots.volumes) or snapshots.list_records(volume=name) else old_name
 
 
 async def close_unused_store(storage: Storage, backend: Backend) -> None:
     """Close a result of :func:`open_store` that no volume owns."""
+    if isinstance(backend.side_files, SideFileDirectory):
+        backend.side_files.close()
     with suppress(VolumeError):  # the storage remembers lost writes for the next open
         await storage.close_backend(backend)
 
@@ -379,8 +419,8 @@ def _check_file(
     array: ArrayConfig,
     stored: Mapping[str, StoredPair],
     served: tuple[VolumeConfig, ...],
-) -> int | None:
-    """Raise UserError if the file ``path`` must not be opened or created. Return its size if it must grow. Blocks."""
+) -> None:
+    """Raise UserError if the file ``path`` must not be opened or created. Blocks."""
     pair = array.find_pair(config)
     if pair is not None and pair.name in stored:
         _check_replica_file(storage, path, pair, stored[pair.name], array)
@@ -388,7 +428,6 @@ def _check_file(
     check_not_misplaced(array, config)
     if not storage.is_durable and not config.write_protected:
         check_has_no_side_files(config.name, path)
-    return storage.served_files.size_before_growth(config)
 
 
 def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: StoredPair, array: ArrayConfig) -> None:
@@ -438,10 +477,12 @@ async def _open_filter(
     name, store, snapshots = config.name, backend.store, context.snapshots
     if not backend.is_persistent:
         await snapshots.forget(name)  # the data of its snapshots ended with the previous process
-    old_name = context.storage.closed_volumes.get_name(backend.volume_id)
-    if old_name and old_name not in (name, *snapshots.volumes) and not snapshots.list_records(volume=name):
+    if old_name := _find_former_name(context, name, backend):
         await snapshots.rename(old_name, name)
-    files, native = await context.storage.open_side_files(config, backend), None
+    files, native = backend.side_files, None
+    assert files is not None
+    if isinstance(files, SideFileDirectory):
+        await files.delete_obsolete()
     if config.rbd is not None:  # copy-before-write would miss the writes of other gateways
         from target.ceph.rbd_snapshots import RbdSnapshots  # see import_deferred_modules
         from target.ceph.rbd_volume import RbdVolume

@@ -1,6 +1,7 @@
 """The storage of an array: its state directory, and the opening of backing stores, side files and bitmaps. [IO]"""
 
 import asyncio
+import logging
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -23,8 +24,11 @@ from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
 from target.volumes.bitmap_file import BitmapFile
 from target.volumes.file_volume import FileVolume
-from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
+from target.volumes.store_access import access_store
 from target.volumes.unflushed_writes import UnflushedWrites
+from target.volumes.volume_identity import write_volume_id
+
+log = logging.getLogger("pairvol.array")
 
 METADATA_FILE = "metadata.sqlite"
 
@@ -85,7 +89,7 @@ class Storage:
                 self._lost_writes[store.real_path] = store.unflushed
 
     async def open_side_files(self, config: VolumeConfig, backend: Backend) -> SideFileStore:
-        """Return the storage for the side files of a volume's snapshots. Raises UserError."""
+        """Return the storage for the side files of a volume's snapshots, not yet scanned. Raises UserError."""
         if not backend.is_persistent:
             return MemorySideFiles()
         file = backend.regular_file
@@ -93,11 +97,12 @@ class Storage:
         if self.state_dir is None:
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
         directory = beside or self.state_dir / "snapshots" / backend.volume_id
-        files = SideFileDirectory(directory, f"{self.metadata.identity[:8]}-{backend.volume_id}")
-        await access_store(
-            directory, partial(files.scan, is_writable=not config.write_protected), CHANGE_TIMEOUT_SECONDS
-        )
-        return files
+        return SideFileDirectory(directory, f"{self.metadata.identity[:8]}-{backend.volume_id}")
+
+    def restore_volume_id(self, path: Path, volume_id: str) -> None:
+        """Give a file the ID that it has lost. Blocks; raises UserError."""
+        write_volume_id(path, volume_id)
+        log.warning("volume file %s: its extended attributes were lost; its volume ID is restored", path)
 
     def open_bitmap(self, pair: str) -> BitmapFile:
         """Return the file of a pair's dirty bitmap, which the caller loads and closes."""

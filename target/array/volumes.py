@@ -21,6 +21,7 @@ from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
 from target.array.offline_volumes import (
+    DOUBTS,
     OfflineSet,
     check_none_added,
     fence_offline_pairs,
@@ -140,7 +141,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     async def start(self, peer: Peer | None) -> None:
         """Open all volumes that can be served, and start their pairs. Raises UserError, VolumeError or OSError."""
         async with self._opening_stores(self.config, self.config.volumes) as (offline, backends):
-            if offline.volumes and not (backends or offline.pairs):  # nothing to serve, and no pair to report
+            has_doubt = any(type(cause.error) in DOUBTS for cause in offline.volumes.values())
+            if offline.volumes and not (backends or offline.pairs or has_doubt):  # nothing to serve, report or accept
                 raise next(iter(offline.volumes.values())).error
             self.config = config = offline.remove_from(self.config)
             await self._check_wwids_and_sizes(config, backends, {})
@@ -261,7 +263,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                     try:
                         backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
                     except (UserError, VolumeError, OSError) as error:
-                        if volume.name not in volume_of.values() and context.storage.served_files.find(volume) is None:
+                        is_known = volume.name in volume_of.values() or context.storage.served_files.find(volume)
+                        if not is_known and type(error) not in DOUBTS:
                             raise
                         failures[volume.name] = UserError.of(error)
             offline = find_offline(config, stored, volume_of, conflicts, failures)
@@ -411,7 +414,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
         async def close() -> None:
             try:
-                await volume.close()
+                await volume.close(is_removed=True)
             except VolumeError as error:
                 log.error("volume %s: close failed during removal: %s", volume.name, error)
 

@@ -88,6 +88,14 @@ class _ProbingStorage(Storage):
     def __init__(self, config: ArrayConfig, metadata: MetadataStore, is_running: bool) -> None:
         super().__init__(config, metadata)
         self._is_running = is_running
+        self._state_dir = None if config.state_dir is None else Path(config.state_dir)
+
+    @property
+    def state_dir(self) -> Path | None:
+        return self._state_dir
+
+    def restore_volume_id(self, path: Path, volume_id: str) -> None:
+        """Leave that to the start."""
 
     async def open_backend(
         self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None, free_space: Callable[[int], None]
@@ -105,7 +113,8 @@ class _ProbingStorage(Storage):
             probe = partial(_probe_file, config, array, path, old_size_bytes or config.size_bytes, is_served)
             volume_id, size_bytes = await access_store(path, probe)
         store = AbsentVolume(max(size_bytes, config.size_bytes or 0), config.block_length)
-        return Backend(cast(BackingStore, store), volume_id, path=path)
+        is_file = path is not None and await access_store(path, path.is_file)
+        return Backend(cast(BackingStore, store), volume_id, path=path, regular_file=path if is_file else None)
 
     def _assume_size_bytes(self, config: VolumeConfig, array: ArrayConfig) -> int:
         """Return the size that a store has if it still fits its pair, for one that cannot be examined."""

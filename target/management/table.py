@@ -19,9 +19,10 @@ from target.management import (
     witness,
 )
 from target.management.context import Arguments, Command, CommandHandler, Context, Operation, Step
-from target.management.volume import add, facts, grow, remove, replace
+from target.management.volume import accept, add, facts, grow, remove, replace
 
 _MODULES = (
+    accept,
     add,
     configuration,
     context,
@@ -43,14 +44,11 @@ _MODULES = (
 
 UNTYPED_COMMANDS: dict[str, Command] = {
     **snapshots.COMMANDS,
-    "volume replace": Command(replace.replace_volume),
 }
 """The commands that have no CommandSpec yet. They present no plan, so they refuse a dry run. Add none."""
 
 _UNTYPED_STEPS: dict[str, Command] = {
     **snapshots.STEPS,
-    "volume.check_source": Command(replace.check_source, is_read_only=True),
-    "volume.replace": Command(replace.replace_for_peer),
 }
 
 

@@ -143,6 +143,11 @@ class ArraySnapshots:
         if records := self.list_records(volume=name):
             await self._save((), records)
 
+    async def abandon(self, records: Sequence[SnapshotRecord], reason: str) -> None:
+        """Invalidate snapshots of one volume that is not attached. Its next ``attach`` deletes their side files."""
+        if records:
+            await self._mark_invalid(records[0].volume, [each.number for each in records], reason)
+
     async def rename(self, old_name: str, new_name: str) -> None:
         """Move the records of a volume that is not attached to a name that has none."""
         old = self.list_records(volume=old_name)

@@ -222,13 +222,14 @@ class SnapshotChain:
             return f"the side file of snapshot {record.name} is missing"
         if record.size_bytes > self._base.size_bytes:
             return f"the volume has shrunk since snapshot {record.name}"
-        file = None
+        file = SideFile(await self._store.open(record.number), record)
         try:
-            file = SideFile(await self._store.open(record.number), record)
             await file.load()
         except VolumeError as error:
-            if file is not None:
-                await _close(file)
+            await _close(file)
+            if not isinstance(error, SideFileDamaged):
+                await self.close()
+                raise  # an I/O error may be transient
             return f"the side file of snapshot {record.name} is damaged: {error}"
         self._files.insert(0, file)
         if record.state is SnapshotState.MERGING:

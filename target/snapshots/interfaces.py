@@ -108,7 +108,10 @@ class VolumeSnapshots(Protocol):
         ...
 
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
-        """Load the existing snapshots, oldest first, before the volume is written. Invalidate the unusable ones."""
+        """Load the existing snapshots, oldest first, before the volume is written. Invalidate the damaged ones.
+
+        One that cannot be read is not damaged: this raises ``VolumeError`` then, and deletes nothing.
+        """
         ...
 
     async def prepare(self, record: SnapshotRecord) -> None:

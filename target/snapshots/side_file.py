@@ -47,6 +47,11 @@ def side_file_bytes(size_bytes: int) -> int:
     return _find_areas(size_bytes)[2] + count_regions(size_bytes) * REGION_BYTES
 
 
+def bitmap_bytes(size_bytes: int) -> int:
+    """Return the length of the bitmap, with which the side file for a volume of ``size_bytes`` starts."""
+    return _find_areas(size_bytes)[0] * SECTOR_BYTES
+
+
 def _find_areas(size_bytes: int) -> tuple[int, int, int]:
     """Return the number of bitmap sectors, and the offsets of the entries and of the data."""
     regions = count_regions(size_bytes)
@@ -59,7 +64,7 @@ async def has_copies(file: Volume) -> bool:
     """Return True if any bit is set in the side file of an unknown snapshot. Raises ``VolumeError``."""
     # The volume is smaller than the file, so this covers its bitmap. The entries that it may also cover are all zeros
     # until the first copy.
-    length = min(_find_areas(file.size_bytes)[0] * SECTOR_BYTES, file.size_bytes)
+    length = min(bitmap_bytes(file.size_bytes), file.size_bytes)
     sectors = bytes(await file.read(0, length))
     return any(any(sectors[at + _SECTOR_HEADER.size : at + SECTOR_BYTES]) for at in range(0, length, SECTOR_BYTES))
 

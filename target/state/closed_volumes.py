@@ -3,7 +3,7 @@
 A file that was restored from a backup has the same volume ID but older data, so a replica in it is rolled back. Any
 write that bypasses the array also changes the volume's snapshots, because nothing copies the old data.
 
-The size and mtime of such a file are therefore recorded when it is closed, and compared when it is opened. The record
+The size and mtime of a file are therefore recorded when it is closed, and compared when it is opened. The record
 is deleted before the array itself changes the file, so there is no comparison after a crash. The record of a changed
 file remains until the array has stored the consequences.
 """
@@ -43,6 +43,11 @@ class ClosedVolumes:
         closed = self._closed.get(volume_id)
         return bool(path and closed and closed.stat and _is_unchanged(path, closed.stat) is False)
 
+    def is_as_closed(self, volume_id: str, path: Path) -> bool:
+        """Return True if the file has the size and mtime of the record with this ID. Blocks."""
+        closed = self._closed.get(volume_id)
+        return bool(closed and closed.stat and _is_unchanged(path, closed.stat))
+
     @asynccontextmanager
     async def opening(self, files: Mapping[str, Path]) -> AsyncIterator[None]:
         """Accept the changes that opening ``files``, by volume name, makes in the body. Raises MediumFailure.
@@ -55,13 +60,15 @@ class ClosedVolumes:
         for name, path in files.items() if self._closed else ():
             with suppress(StoreUnresponsive):  # opening the file reports it
                 unchanged |= await access_store(path, partial(self._find_unchanged, path, ids_by_name.get(name, "")))
-        await self._save({key: ClosedVolume(closed.name, None) for key, (closed, _) in unchanged.items()})
+        cleared = {key: ClosedVolume(closed.name, None) for key, (closed, _) in unchanged.items()}
+        await self._store.save_closed_volumes(cleared)  # the body still needs the mtimes to recognize a file
         try:
             yield
         except asyncio.CancelledError:
             unchanged.clear()  # a thread may still be changing a file
             raise
         finally:
+            self._closed |= cleared
             renewed = {}
             for key, (closed, path) in unchanged.items():
                 with suppress(StoreUnresponsive):
@@ -72,8 +79,7 @@ class ClosedVolumes:
         """Return the file's record by ID, if it matches. ``volume_id`` is for a file without a stored ID. Blocks."""
         with suppress(UserError):  # opening the file reports it
             volume_id = read_volume_id(path) or volume_id
-        closed = self._closed.get(volume_id)
-        return {volume_id: (closed, path)} if closed and closed.stat and _is_unchanged(path, closed.stat) else {}
+        return {volume_id: (self._closed[volume_id], path)} if self.is_as_closed(volume_id, path) else {}
 
     async def clear(self, ids_by_name: Mapping[str, str]) -> None:
         """Durably delete the records with one of these volume names or IDs. Raises MediumFailure.

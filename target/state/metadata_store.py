@@ -91,7 +91,7 @@ CREATE TABLE IF NOT EXISTS volume_file (
 CREATE TABLE IF NOT EXISTS snapshot (
     volume TEXT NOT NULL, number INTEGER NOT NULL, record TEXT NOT NULL, PRIMARY KEY (volume, number)
 ) STRICT;
--- The closed volumes that are replicas or have snapshots. The size and mtime are NULL unless the volume is a file.
+-- The closed volumes that are files or have snapshots. The size and mtime are NULL unless the volume is a file.
 CREATE TABLE IF NOT EXISTS closed_volume (
     volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
 ) STRICT;
@@ -158,7 +158,7 @@ class ServedFile(NamedTuple):
 
 
 class ClosedVolume(NamedTuple):
-    """A closed replica, or volume with snapshots. ``stat`` is the size in bytes and mtime in ns of its file, if any."""
+    """A closed file, or volume with snapshots. ``stat`` is the size in bytes and mtime in ns of its file, if any."""
 
     name: str
     stat: tuple[int, int] | None
@@ -456,6 +456,10 @@ class MetadataStore:
         This is the WWID that the volume had when its last pair was deleted, or else the volume ID.
         """
         return self._wwids.get(volume_id, volume_id)
+
+    def has_wwid(self, volume_id: str) -> bool:
+        """Return True if a WWID is stored for the volume with this ID."""
+        return volume_id in self._wwids
 
     async def save_wwid(self, volume_id: str, wwid: str) -> None:
         """Durably set the result of :meth:`wwid_for`. Raises MediumFailure."""

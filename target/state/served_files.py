@@ -83,6 +83,16 @@ class ServedFiles:
         """Return the entry of the volume's file or URL, or None if the array has never served it."""
         return self._served.get(self._key(volume))
 
+    def has_served(self, volume_id: str) -> bool:
+        """Return True if a store with this ID has an entry."""
+        return any(each.volume_id == volume_id for each in self._served.values())
+
+    async def confirm(self, volume: VolumeConfig, volume_id: str) -> None:
+        """Durably record that the store with this ID belongs at the volume's path or URL. Raises MediumFailure."""
+        entry = {self._key(volume): ServedFile(True, volume_id, volume.size_bytes or 0)}
+        await self._store.save_files(entry)
+        self._served |= entry
+
     async def record(self, volumes: Iterable[VolumeConfig], opened: Mapping[str, ServedFile]) -> None:
         """Record the configured ``volumes``, and warn once about each file that no longer belongs to a volume.
 

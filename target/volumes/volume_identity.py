@@ -46,7 +46,7 @@ def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
     If ``new`` is true, the file has just been created, and any existing ID belongs to an earlier file and is replaced.
     """
     if is_block_device(path):
-        return device_volume_id(descriptor)
+        return device_volume_id(os.fstat(descriptor).st_rdev)
     stored_id = None if new else read_volume_id(path, descriptor)
     if stored_id is not None:
         return stored_id
@@ -60,6 +60,16 @@ def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
         return _read_xattr(descriptor, path) or new_id
     except OSError:  # extended attributes are unsupported or not writable
         return _write_sidecar(path, new_id, new=new)
+
+
+def write_volume_id(path: Path, volume_id: str) -> None:
+    """Durably replace the volume ID of a file that is not open. Raises UserError."""
+    try:
+        with path.open("rb") as file:
+            os.setxattr(file.fileno(), VOLUME_ID_XATTR, volume_id.encode())
+            os.fsync(file.fileno())
+    except OSError:  # extended attributes are unsupported or not writable
+        _write_sidecar(path, volume_id, new=True)
 
 
 def read_volume_id(path: Path, descriptor: int | None = None) -> str | None:

@@ -1,12 +1,13 @@
-"""The commands ``pairctl volume add``, ``set``, ``remove``, ``list``, ``grow`` and ``replace``. [IO]"""
+"""The commands ``pairctl volume add``, ``set``, ``remove``, ``list``, ``grow``, ``replace`` and ``accept``. [IO]"""
 
 import argparse
 import os
 
 from initiator_shim.pairctl.array_view import format_table
-from initiator_shim.pairctl.commands.registry import SiteRule, array_command, management_command
+from initiator_shim.pairctl.commands.registry import SiteRule, array_command
 from initiator_shim.pairctl.exit_codes import OK
 from storage_model.management.catalog import Mode
+from storage_model.management.stores import VOLUME_ACCEPT, VOLUME_REPLACE, AcceptResult, ReplaceRequest, ReplaceResult
 from storage_model.management.volumes import (
     VOLUME_ADD,
     VOLUME_GROW,
@@ -21,10 +22,11 @@ from storage_model.management.volumes import (
     VolumeResult,
 )
 from storage_model.options.sizes import format_exact_size
-from storage_model.protocol.management import JsonObject
 
 _NOT_REPLICATED = 1
 """The exit status of ``volume add`` if the pair exists but is not in PAIR."""
+_NOT_IN_SERVICE = 1
+"""The exit status of ``volume accept`` if hosts cannot use the volume yet."""
 _ADD_EPILOG = """\
 Without --stretched or --replicated, the volume exists at this site only. With either, the command pairs an existing
 local volume of that name, which keeps its data. An interrupted command completes by itself.
@@ -166,22 +168,31 @@ def _add_replace_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--file", metavar="PATH", help="new file or block device; only on that site's machine (default: NAME.N.img)"
     )
-    parser.add_argument("--overwrite", action="store_true", help="use --file although it has data")
-    parser.add_argument("--force", action="store_true", help="accept the loss of writes that only this replica has")
     parser.add_argument("--no-wait", action="store_true", help="return as soon as the copy has started")
 
 
-def _build_replace_request(args: argparse.Namespace) -> JsonObject:
-    keys = ("name", "site", "overwrite", "force", "no_wait")
-    return {key: getattr(args, key) for key in keys} | {"file": args.file and os.path.abspath(args.file)}
+def _build_replace_request(args: argparse.Namespace) -> ReplaceRequest:
+    return ReplaceRequest(args.name, args.site, args.file and os.path.abspath(args.file), args.no_wait)
 
 
-def _format_replaced(result: JsonObject) -> str:
-    outcome = "replaced" if result["is_changed"] else "was already replaced (to move it again, give --file)"
-    lines = [f"volume {result['name']} at {result['site']} {outcome}: {result['file']}, {result['state']}"]
-    if result["old"] not in (None, result["file"]):
-        lines.append(f"  {result['old']} is no longer used, and was not erased")
+def _format_replaced(result: ReplaceResult) -> str:
+    outcome = "replaced" if result.is_changed else "was already replaced (to move it again, give --file)"
+    lines = [f"volume {result.name} at {result.site} {outcome}: {result.file}, {result.state}"]
+    if result.old not in (None, result.file):
+        lines.append(f"  {result.old} is no longer used, and was not erased")
     return "\n".join(lines)
+
+
+def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="the offline volume")
+    parser.add_argument(
+        "--same-data", action="store_true", help="the file is an exact copy: keep the WWID and the snapshots"
+    )
+
+
+def _format_accepted(result: AcceptResult) -> str:
+    state = f"is not in service: {result.problem}" if result.problem else f"is online, with WWID {result.wwid}"
+    return f"volume {result.name} at {result.site} {state}"
 
 
 COMMANDS = [
@@ -211,12 +222,20 @@ COMMANDS = [
         _add_grow_arguments,
         epilog=_GROW_EPILOG,
     ),
-    management_command(
-        "volume replace",
+    array_command(
+        VOLUME_REPLACE,
         "give one site's replica a new disk, and resync it",
         _format_replaced,
         _add_replace_arguments,
         _build_replace_request,
         epilog=_REPLACE_EPILOG,
+    ),
+    array_command(
+        VOLUME_ACCEPT,
+        "serve an offline volume from a different disk, or without its snapshots",
+        _format_accepted,
+        _add_accept_arguments,
+        exit_status=lambda result: _NOT_IN_SERVICE if result.problem else OK,
+        sites=SiteRule.CHOSEN,
     ),
 ]

@@ -19,7 +19,6 @@ from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.management.context import Arguments
 from target.management.volume.replace import check_source
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
@@ -283,7 +282,7 @@ def test_replica_that_is_being_restored_is_no_source_for_a_new_store(array_pair:
     start(a)
     assert pause.reached.wait(30)
     with pytest.raises(UserError, match="the only other replica is being restored"):
-        a.thread.run(check_source(Mock(array=a.array), Arguments("step", {"pair": "data", "force": True})))
+        a.thread.run(check_source.execute(Mock(array=a.array), {"pair": "data"}))
 
 
 def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause: Pause) -> None:
