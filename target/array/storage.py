@@ -19,6 +19,7 @@ from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
 from target.state.metadata_store import MetadataStore
+from target.state.reserve import fill_reserve
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
@@ -58,6 +59,8 @@ class Storage:
                 opened.callback(directory.close)
             path = None if directory is None else directory.path / METADATA_FILE
             metadata = opened.enter_context(MetadataStore(path, choose_serial(config), given=bool(config.serial)))
+            if directory is not None:
+                fill_reserve(directory.path, should_create=True)
             storage = cls(config, metadata, directory)
             opened.pop_all()
         return storage

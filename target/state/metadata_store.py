@@ -31,6 +31,7 @@ from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.sanitize_state import MediumOperation
+from target.state.reserve import write_with_reserve
 
 Statement = TypeVar("Statement")
 
@@ -181,6 +182,7 @@ class MetadataStore:
         """Held for each transaction, because a reload uses the connection concurrently with the worker thread."""
         self._path = copy_of or path
         """The path for messages. For a temporary copy of a database, it is that of the original."""
+        self._directory = None if path is None else path.parent
         self._pair_parameters: dict[str, PairParameters] = {}
         self._wwids: dict[str, str] = {}
         self._has_recorded_startup = False
@@ -227,8 +229,7 @@ class MetadataStore:
     def _write_blocking(self, statement: str, *values: object) -> None:
         """Execute and durably commit a statement. Blocks, so use only at startup or reload. Raises UserError."""
         try:
-            with self._transaction_lock, self._database:
-                self._database.execute(statement, values)
+            self._commit([(statement, values)])
         except sqlite3.Error as error:
             raise self._unusable_error(error) from None
 
@@ -587,6 +588,12 @@ class MetadataStore:
             raise MediumFailure(f"{what} cannot be written to the metadata: {error}") from error
 
     def _commit(self, statements: Sequence[_Statement]) -> None:
+        if self._directory is None:
+            self._run_transaction(statements)
+        else:
+            write_with_reserve(self._directory, partial(self._run_transaction, statements))
+
+    def _run_transaction(self, statements: Sequence[_Statement]) -> None:
         with self._transaction_lock, self._database:
             for statement, values in statements:
                 self._database.execute(statement, values)
