@@ -3,10 +3,12 @@
 import argparse
 import os
 import secrets
+import shlex
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
 from initiator_shim.chap_arguments import load_chap_credentials
 from initiator_shim.config import UnitUrl, parse_unit_url
@@ -20,7 +22,7 @@ from initiator_shim.pairctl.profile import FROM_PROFILE, Endpoint, find_profile,
 from storage_model.errors import PairvolError, UserError
 from storage_model.options.address import Address, format_address
 from storage_model.pair.states import Refusal
-from storage_model.process.locations import ADMIN_SOCKET
+from storage_model.process.locations import ADMIN_SOCKET, LOCK_FILE
 from storage_model.protocol.management import FIND_ADMIN_SOCKET, ManagementRequest
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.volume import Buffer
@@ -135,6 +137,14 @@ def _select_endpoints(array: str, flag: str, args: argparse.Namespace) -> list[E
     return named
 
 
+def _format_start(state_dir: str) -> str:
+    """Return the command that starts the array of ``state_dir`` with the configuration file that it last had."""
+    config_file = ""
+    with suppress(OSError):
+        config_file = os.fsdecode(Path(state_dir, LOCK_FILE).read_bytes())
+    return shlex.join(["pairvol-array", *(["--config", config_file] if config_file else []), "--state-dir", state_dir])
+
+
 def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
     """Return the address of the admin socket in ``state_dir``. Raises UserError if it is missing or inaccessible."""
     path = os.path.abspath(os.path.join(state_dir, ADMIN_SOCKET))
@@ -145,7 +155,5 @@ def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
     except OSError:
         if not os.path.isdir(state_dir):
             raise UserError(f"{flag} {state_dir}: expected iscsi://HOST:PORT[/TARGET] or a state directory") from None
-        raise UserError(
-            f"no array is running on {state_dir}", fix=f"start pairvol-array --state-dir {state_dir}"
-        ) from None
+        raise UserError(f"no array is running on {state_dir}", fix=f"start {_format_start(state_dir)}") from None
     return UnitUrl(Address(path, 0), None, None)

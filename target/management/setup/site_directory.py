@@ -16,13 +16,13 @@ from msgspec import field
 from storage_model.errors import UserError
 from storage_model.formats import Stored, encode_json
 from storage_model.options.address import Address, is_loopback
+from storage_model.process.locations import LOCK_FILE
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.portals import DEFAULT_GROUP_TAG
 from target.configuration.schema import Document
 from target.management.setup.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
 from target.replication.link.tls import SiteCertificate, generate_certificate, names_array
 from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
-from target.state.state_directory import LOCK_FILE
 
 MAX_TOKENS = 8
 """The number of issued tokens that are remembered. Issuing one more invalidates the oldest."""
