@@ -24,9 +24,9 @@ from target.replication.data_path.host_access import check_read, check_write
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.s_vol import SecondaryVolume
 from target.replication.data_path.write_batch import KeptData
-from target.replication.link.inflight_limit import InflightLimit
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
+from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.task import OUTCOME_UNKNOWN
 
 _BUSY_OUTCOME = ForwardedOutcome(ScsiStatus.BUSY)
