@@ -18,7 +18,8 @@ from storage_model.standards.scsi_pages import Designator, DesignatorType, unit_
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import BatchVolume, Buffer, DirectVolume, VectoredVolume, Volume
+from storage_model.volume import UNMAP_PIECE_BYTES, BatchVolume, Buffer, DirectVolume, VectoredVolume, Volume
+from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.background_operation import (
     BackgroundOperation,
     NullOperationStore,
@@ -45,6 +46,8 @@ MAXIMUM_UNMAP_BYTES = 512 << 20
 MAXIMUM_UNMAP_DESCRIPTORS = 256
 MAXIMUM_WRITE_SAME_BYTES = 128 << 20
 """Maximum size of one WRITE SAME, chosen so that a non-zero pattern is written in well under a second."""
+MAX_SLOW_PIECES = 128
+"""Maximum number of ``LogicalUnit.slow_pieces``. Even the shortest piece copies a whole region."""
 
 
 class UnitCoordinator(Protocol):
@@ -377,6 +380,11 @@ class LogicalUnit:
         self.direct_volume = volume if isinstance(volume, DirectVolume) else None
         self.vectored_volume = volume if isinstance(volume, VectoredVolume) else None
         self.batch_volume = volume if isinstance(volume, BatchVolume) else None
+        self.slow_pieces = InflightLimit(MAX_SLOW_PIECES, UNMAP_PIECE_BYTES)
+        """The pieces of UNMAP and WRITE SAME in flight that may copy data to a snapshot.
+
+        Each volume gets its own limit, because a piece may hang on the one that it replaces.
+        """
 
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool
