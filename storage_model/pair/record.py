@@ -98,6 +98,11 @@ class PairEpoch(Stored, frozen=True):
     """
     should_rebuild: bool = False
     """True if the resync to the array ``empty_at`` starts automatically."""
+    is_survivor_stale: bool = False
+    """True if the predecessor of the array ``empty_at`` is known to have had writes that the survivor lacks.
+
+    The resync then needs force. Only the survivor has recorded those writes, but the empty array may be the leader.
+    """
     is_joining: bool = False
     """True if this stretched pair was added to an existing consistency group, and has yet to become a member.
 

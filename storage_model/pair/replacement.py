@@ -44,6 +44,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, is_quorum: 
         arbiter="",
         empty_at=peer_serial,
         should_rebuild=rebuild,
+        is_survivor_stale=record.is_known_stale(serial) and is_known_to_lack_data(record, serial),
         size_bytes=record.required_bytes,
     )
     return replace(

@@ -226,7 +226,7 @@ def _resync_epoch(
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
     arm = committed.should_arm and request.claim is None  # a fault delayed the split after a release
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
-    base = replace(base, is_restored=False)
+    base = replace(base, is_restored=False, is_survivor_stale=False)
     return replace(
         base, s_vol_writable=False, superseded="", is_repair=request.is_repair, empty_at="", should_rebuild=False
     )
@@ -235,6 +235,8 @@ def _resync_epoch(
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
     """Raise PairRefused if the resync source ``good`` is rolled back, inconsistent or has lost writes."""
     committed = record.committed
+    if committed.is_survivor_stale and request.claim is None:
+        raise PairRefused(Refusal.STALE)  # the lost array's volumes may still be recoverable
     rolled_back = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.rolled_back}
     if good in rolled_back and (len(rolled_back) == 1 or request.good_side is Side.NONE):
         raise PairRefused(Refusal.ROLLED_BACK, f"the {good.label}")
