@@ -38,6 +38,8 @@ class UnreadableBlocks:
         self._run: set[int] = set()
         self.extents: Extents = ()
         """The first ``MAX_EXTENTS`` ranges of skipped blocks."""
+        self.repair_epoch: int | None = None
+        """The epoch, if any, of a resync whose target has every acknowledged write, and so can repair the source."""
 
     def clear(self) -> None:
         """Empty the list, because a new copy begins."""
