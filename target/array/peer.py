@@ -132,7 +132,9 @@ class Peer:
             EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
             self.replacement,
         )
-        self._self_fencing = SelfFencing(store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep)
+        self._self_fencing = SelfFencing(
+            store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep, self._registers.read
+        )
         self._failover = FailoverMonitor(
             self.controls,
             self.link,
