@@ -16,6 +16,9 @@ from scripts.harness.processes import ROOT
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side
+from storage_model.volume import MediumFailure
+from target.array.array import Array
+from target.runtime.background_tasks import BackgroundTasks
 from tests.simulation.arrays import REGIONS
 from tests.simulation.catching_seeds import candidate_seeds
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume, numbered
@@ -409,3 +412,21 @@ def test_process_killed_at_end_of_run_leaves_nothing_to_garbage_collector(
     run_until_violation(sites, main())
     gc.collect()
     assert ended == [sites.loop] and not left
+
+
+@pytest.mark.parametrize("error", [KeyError("bug"), MediumFailure("no disk has failed")])
+def test_exception_that_a_background_task_only_logs_is_a_violation(error: Exception) -> None:
+    async def fail() -> None:
+        raise error
+
+    async def spawn(array: Array) -> None:
+        BackgroundTasks("test").add(asyncio.create_task(fail()))
+
+    async def script(cluster: StretchedCluster) -> None:
+        array = cluster.sites.arrays[0]
+        array.disk.device.fault_count = array.state.device.fault_count = 0
+        array.run_in_array(spawn)
+
+    features = Features((DATA,), is_stretched=True, has_shims=False, has_host_faults=False)
+    (violation,) = run_seed(0, features=features, script=script).violations
+    assert "array-a logged an exception" in violation
