@@ -23,7 +23,7 @@ from tests.simulation.arrays import REGIONS
 from tests.simulation.catching_seeds import candidate_seeds
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume, numbered
 from tests.simulation.event_loop import Process
-from tests.simulation.features import DATA, LOG, Features, Schedule, draw_features
+from tests.simulation.features import DATA, LOG, Change, Features, Schedule, draw_features
 from tests.simulation.groups import Groups, lba_of
 from tests.simulation.hosts import WORKERS, Host
 from tests.simulation.journal import Journal
@@ -51,6 +51,7 @@ def test_seeds_cover_each_fault_schedule_and_option() -> None:
     drawn = [draw_features(seed) for seed in range(200)]
     stretched = [features for features in drawn if features.is_stretched]
     assert {features.schedule for features in stretched} == set(Schedule)
+    assert {features.change for features in stretched} == {None, *Change}
     for option in ("group", "has_shims", "has_operator", "fencing", "uses_leases"):
         assert {bool(getattr(features, option)) for features in stretched} == {False, True}
 
