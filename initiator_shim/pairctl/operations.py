@@ -30,7 +30,7 @@ from storage_model.protocol.pair_cdb import (
     encode_copy_rate,
 )
 from storage_model.protocol.pair_json import good_side, sides_needing_force
-from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, mark_shared_names
 
 _VERBS = {
     PairOut.CREATE: (PairVerb.CREATE, PairVerb.CREATE),
@@ -51,7 +51,7 @@ Reporter = Callable[[str], None]
 
 async def find_pairs(executor: CommandExecutor, timeout: float) -> list[PairUnit]:
     """Return every LUN that has a pair configured, in any state including SMPL."""
-    units: list[PairUnit] = []
+    found: dict[int, PairStatus] = {}
     for lun in await report_luns(executor, timeout):
         try:
             status = await report_pair_status(executor, lun, timeout)
@@ -60,8 +60,8 @@ async def find_pairs(executor: CommandExecutor, timeout: float) -> list[PairUnit
                 raise
             continue  # not a volume, or a volume without a configured pair
         if status.flags & StatusFlag.CONFIGURED:
-            units.append(PairUnit(lun, status))
-    return units
+            found[lun] = status
+    return list(map(PairUnit, found, mark_shared_names(found.values())))
 
 
 def select_changed(units: Sequence[PairUnit], command: PairControlOut) -> Sequence[PairUnit]:

@@ -1,6 +1,5 @@
 """The health function, from which ``pairctl``, the web UI and the metrics take their verdicts."""
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -22,7 +21,7 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_json import seconds_left
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
 
 _KIND_ORDER = {kind: position for position, kind in enumerate(Kind)}
 
@@ -71,15 +70,13 @@ def _command_names(volumes: Iterable[VolumeSummary]) -> set[str]:
 
 def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
     remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
-    if local.link is None:
-        return [VolumeView(local, volume) for volume in local.volumes]
-    sizes = Counter(status.group_name for status in pairs.values())
-    views = []
-    for volume in local.volumes:
-        status = pairs.get(volume.pair)
-        is_alone = status is None or sizes[status.group_name] == 1
-        views.append(VolumeView(local, volume, status, local.link, remote.get(volume.pair), is_alone))
-    return views
+    pairs = dict(zip(pairs, mark_shared_names(pairs.values()), strict=True))
+    return [
+        VolumeView(local, volume)
+        if local.link is None
+        else VolumeView(local, volume, pairs.get(volume.pair), local.link, remote.get(volume.pair))
+        for volume in local.volumes
+    ]
 
 
 def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:

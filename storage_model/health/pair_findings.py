@@ -74,12 +74,12 @@ def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         text = f"{view.site} has no record of the pair, but it was created before"
         fix = Fix(f"For the command that rebuilds it, run at {view.peer}", "pairctl health")
         if view.has(StatusFlag.LINK_UP):
-            fix = Fix(f"If the pair was deleted at {view.peer}, run there", f"pairctl create {view.selector}")
+            fix = Fix(f"If the pair was deleted at {view.peer}, run there", f"pairctl create {status.selector}")
         yield view.report(Kind.ROLLED_BACK, text, "", fix, site=view.site)
         return
     text = "not replicated: the pair has not been created"
     if view.has(StatusFlag.LINK_UP) and not view.volume.mismatch:
-        fix = Fix("At the site that has the data", f"pairctl create {view.selector}")
+        fix = Fix("At the site that has the data", f"pairctl create {status.selector}")
         yield view.report(Kind.NOT_CREATED, text, "if pairctl volume add was interrupted, repeat it", fix)
     else:
         yield view.report(Kind.NOT_CREATED, text)
@@ -91,9 +91,9 @@ def _site_of(view: VolumeView, side: str) -> str:
     return view.site if (view.status.role is PairRole.P_VOL) == (side == "p") else view.peer
 
 
-def _command_name(view: VolumeView, status: PairStatus) -> str:
+def _command_name(status: PairStatus) -> str:
     """Return the name by which to address the pair. The stretched pairs of a group fail over together."""
-    return (status.is_stretched and status.group_name) or view.selector
+    return (status.is_stretched and status.group_name) or status.selector
 
 
 def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> tuple[Fix, ...]:
@@ -104,7 +104,7 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> t
     return tuple(
         Fix(
             f"{condition}{', to' if condition else 'To'} keep the data of {_site_of(view, side)}",
-            f"pairctl resync {_command_name(view, status)} {options}",
+            f"pairctl resync {_command_name(status)} {options}",
         )
         for side, options in advise_resync(status).items()
         if source in ("", _site_of(view, side))
@@ -115,7 +115,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
     """Yield a finding for a split brain. A disconnected array cannot tell whether its peer was promoted too."""
     if not view.has(StatusFlag.SPLIT_BRAIN):
         return
-    fixes, name = suggest_resync(view), view.selector
+    fixes, name = suggest_resync(view), status.selector
     if not view.has(StatusFlag.LINK_UP | StatusFlag.SUPERSEDED):
         condition = (
             "If both sites were promoted by force, stop the hosts, which lose their reservations, and run at the site"
@@ -159,7 +159,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
         if not view.is_armed:
             loss = f" and discard all writes at {_site_of(view, 's')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
-            command = f"pairctl resync {_command_name(view, status)}{loss and ' --force'}"
+            command = f"pairctl resync {_command_name(status)}{loss and ' --force'}"
             fix = Fix(f"To resume{loss}, at {_site_of(view, 'p')}", command)
             yield view.report(Kind.SPLIT, "split: writes are not replicated", "", fix)
     elif inconsistent:
@@ -186,7 +186,7 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         yield view.report(Kind.UNREADABLE, text, detail)
     if status.mismatches:
         text = f"mismatch: verify found different data in {_format_extents(status.mismatches)}"
-        split = f"pairctl split {_command_name(view, status)} && " if view.is_replicating else ""
+        split = f"pairctl split {_command_name(status)} && " if view.is_replicating else ""
         fixes = (Fix(fix.condition, split + fix.command) for fix in suggest_resync(view))
         yield view.report(Kind.MISMATCH, text, "", *fixes)
 

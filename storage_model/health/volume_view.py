@@ -22,7 +22,6 @@ class VolumeView:
     status: PairStatus | None = None
     link: LinkFacts = _NO_LINK
     remote: VolumeFacts | None = None
-    is_alone_in_group: bool = True
 
     @property
     def site(self) -> str:
@@ -33,12 +32,6 @@ class VolumeView:
     def peer(self) -> str:
         """The name of the other site."""
         return self.link.peer_name
-
-    @property
-    def selector(self) -> str:
-        """The arguments of ``pairctl`` that select only the volume's pair."""
-        assert self.status is not None
-        return self.status.pair_name if self.is_alone_in_group else self.status.selector
 
     def has(self, flags: StatusFlag) -> bool:
         """Return True if the pair's status has any of ``flags``."""

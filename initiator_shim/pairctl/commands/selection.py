@@ -104,8 +104,11 @@ async def find_shown(session: IscsiSession, args: argparse.Namespace) -> list[Pa
 
 
 async def refresh_status(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
-    seconds = args.timeout_seconds
-    return [replace(unit, status=await report_pair_status(session, unit.lun, seconds)) for unit in units]
+    refreshed = []
+    for unit in units:
+        status = await report_pair_status(session, unit.lun, args.timeout_seconds)
+        refreshed.append(replace(unit, status=replace(status, is_name_shared=unit.status.is_name_shared)))
+    return refreshed
 
 
 async def fetch_usage(session: IscsiSession, units: Sequence[PairUnit], args: argparse.Namespace) -> PairUsage:
