@@ -2,6 +2,8 @@
 
 import argparse
 import asyncio
+import contextlib
+import math
 import random
 import shutil
 import sys
@@ -16,6 +18,7 @@ from scripts.harness import processes
 from tests.matrix.cell import Cell, list_cells, run_cell
 from tests.matrix.installation import Property
 from tests.matrix.pairctl_threads import pairctl_in_threads
+from tests.matrix.random_walk import run_walk
 from tests.support.fork_server import ForkServer
 
 
@@ -29,9 +32,12 @@ def _parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--list", action="store_true", help="print the selected cells instead of running them")
     parser.add_argument("--sample", type=int, metavar="N", help="run N cells, spread evenly over commands and states")
-    parser.add_argument("--seed", type=int, default=0, help="the seed of --sample (default: %(default)s)")
-    parser.add_argument("--minutes", type=float, default=float("inf"), help="start no cell after this time")
+    parser.add_argument("--seed", type=int, default=0, help="the seed of --sample and --random (default: %(default)s)")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="start nothing new after this time")
     parser.add_argument("--jobs", type=int, default=6, help="the number of concurrent cells (default: %(default)s)")
+    parser.add_argument(
+        "--random", action="store_true", help="instead of cells, run random commands under random faults for --minutes"
+    )
     return parser.parse_args()
 
 
@@ -50,37 +56,57 @@ def _sample(cells: list[Cell], count: int, seed: int) -> list[Cell]:
     return sorted(rounds, key=rounds.__getitem__)[:count]
 
 
-async def _run_and_report(cell: Cell, root: Path) -> set[Property | None]:
+def _format(violations: list[tuple[Property, str]]) -> list[str]:
+    lines = (f"    {violated.value} {violated.name}: {' '.join(text.split())[:600]}" for violated, text in violations)
+    return list(dict.fromkeys(lines))
+
+
+async def _run_and_report(cell: Cell) -> set[Property | None]:
     """Run a cell and print its result. Return the violated properties, or None for a cell that is broken."""
-    directory = Path(tempfile.mkdtemp(prefix="", dir=root))
+    directory = Path(tempfile.mkdtemp(prefix="matrix-"))
     try:
         violations = await run_cell(cell, directory)
     except Exception as error:
         (directory / "traceback").write_text(traceback.format_exc())
         print(f"BROKEN {cell}  {directory}\n    {' '.join(repr(error).split())[:400]}", flush=True)
         return {None}
-    lines = [f"    {violated.value} {violated.name}: {' '.join(text.split())[:600]}" for violated, text in violations]
-    print(f"FAILED {cell}  {directory}" if lines else f"ok     {cell}", *dict.fromkeys(lines), sep="\n", flush=True)
+    print(f"FAILED {cell}  {directory}" if violations else f"ok     {cell}", *_format(violations), sep="\n", flush=True)
     if not violations:
         shutil.rmtree(directory)
     return {violated for violated, _ in violations}
 
 
-async def _run_all(cells: list[Cell], jobs: int, seconds: float, root: Path) -> list[set[Property | None]]:
-    pending, results, deadline = iter(cells), [], time.monotonic() + seconds
+async def _run_cells(cells: list[Cell], jobs: int, seconds: float) -> int:
+    pending, deadline = iter(cells), time.monotonic() + seconds
+    results: list[set[Property | None]] = []
 
     async def work() -> None:
         while time.monotonic() < deadline and (cell := next(pending, None)):
-            results.append(await _run_and_report(cell, root))
+            results.append(await _run_and_report(cell))
 
     await asyncio.gather(*(work() for _ in range(jobs)))
-    return results
+    counts, passed = Counter(each for result in results for each in result), results.count(set())
+    failed, total = len(results) - passed - counts[None], len(list(list_cells()))
+    print(f"{len(results)} of {total} cells run: {passed} passed, {failed} failed, {counts[None]} broken")
+    for each in Property:
+        print(f"  property {each.value} {each.name:8} is violated in {counts[each]}")
+    return int(passed < len(results))
+
+
+async def _run_random(seed: int, seconds: float) -> int:
+    directory = Path(tempfile.mkdtemp(prefix="matrix-"))
+    print(f"seed {seed}; follow with: tail -F {directory}/cell.log", flush=True)
+    counts, violations = await run_walk(directory, seed, seconds)
+    summary = ", ".join(f"{name}: {count}" for name, count in sorted(counts.items()))
+    print(f"{'FAILED' if violations else 'ok'}  {summary}", *_format(violations), sep="\n")
+    if not violations:
+        shutil.rmtree(directory)
+    return int(bool(violations))
 
 
 def main() -> int:
     """Run the selected cells. Return 0 if all pass, 1 if any fails or is broken, and 2 if a pattern matches nothing."""
     args, cells = _parse_arguments(), list(list_cells())
-    total = len(cells)
     for pattern in args.patterns:
         if not any(_matches(cell, pattern) for cell in cells):
             print(f"no cell matches {pattern}; see --list", file=sys.stderr)
@@ -90,21 +116,9 @@ def main() -> int:
     if args.list:
         print(*cells, sep="\n")
         return 0
-    server, root = ForkServer(), Path(tempfile.mkdtemp(prefix="matrix-"))
-    processes.spawn = server.spawn
-    try:
-        with pairctl_in_threads():
-            results = asyncio.run(_run_all(cells, args.jobs, args.minutes * 60, root))
-    finally:
-        server.close()
-    counts, passed = Counter(each for result in results for each in result), results.count(set())
-    failed = len(results) - passed - counts[None]
-    print(f"{len(results)} of {total} cells run: {passed} passed, {failed} failed, {counts[None]} broken")
-    for each in Property:
-        print(f"  property {each.value} {each.name:8} is violated in {counts[each]}")
-    if passed == len(results):
-        root.rmdir()
-    return int(passed < len(results))
+    with contextlib.closing(ForkServer()) as server, pairctl_in_threads():
+        processes.spawn, seconds = server.spawn, args.minutes * 60
+        return asyncio.run(_run_random(args.seed, seconds) if args.random else _run_cells(cells, args.jobs, seconds))
 
 
 if __name__ == "__main__":

@@ -74,7 +74,9 @@ def _holds(installation: Installation, condition: str, is_only_choice: bool, los
         return disk[1] == installation.lost_disk_site
     if site := re.match(r"If (\w+) is certainly off", condition):
         return site[1] == lost_site
-    return not condition.startswith("If") or bool(re.match(r"If it (was interrupted|stays suspended)", condition))
+    return not condition.startswith(("If", "To free", "To serve that disk")) or bool(
+        re.match(r"If it (was interrupted|stays suspended)|If .* shows this fingerprint", condition)
+    )
 
 
 def _list_advice(installation: Installation, site: str, finding: dict[str, Any], lost_site: str) -> Iterator[_Advice]:
@@ -94,17 +96,11 @@ async def _follow(installation: Installation, advice: _Advice) -> str:
         done = await run_confirmed(installation, installation.sites[advice.site], line, advice.condition)
         if not is_success(line, done):
             return f"`{line}` is refused: {done.error.strip()}"
-        if deleted := re.match(r"snapshot delete db (\S+)", line):
-            for each in installation.snapshots:
-                each.may_be_lost |= (
-                    each.name == deleted[1] and each.volume is installation.db and "free" in advice.condition
-                )
     return ""
 
 
-async def take_over(installation: Installation) -> None:
-    """Run the takeovers that health advises for the case that the peer is certainly off."""
-    here, lost_site = installation.here, installation.peer.site
+async def take_over(installation: Installation, here: ManagedSite, lost_site: str) -> None:
+    """Run the takeovers that health advises at ``here`` for the case that ``lost_site`` is certainly off."""
     for finding in (await installation.query(here, "health"))["findings"]:
         for advice in _list_advice(installation, here.site, finding, lost_site):
             if "certainly off" in advice.condition:

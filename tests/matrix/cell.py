@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -13,11 +13,11 @@ from scripts.harness.waiting import WaitTimeout, wait_until
 from tests.matrix.advice import has_option, is_success, recover, run_confirmed
 from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_snapshots
 from tests.matrix.commands import INVOCATIONS, Invocation, Scope
-from tests.matrix.installation import PAIRED, Installation, Kind, Property, Violation
-from tests.matrix.states import STATES, State
+from tests.matrix.installation import PAIRED, Installation, Kind, Property, Violation, Volume
+from tests.matrix.states import STATES, MovedAway, State
 
-MAX_BYSTANDER_WAIT_SECONDS = 15.0
-"""Limit for one write to the bystander. It allows for a failover on a busy machine."""
+MAX_OUTAGE_SECONDS = 15.0
+"""Time for which a volume may be unavailable. It allows for a failover on a busy machine."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +56,12 @@ async def run_cell(cell: Cell, directory: Path) -> list[tuple[Property, str]]:
     return installation.violations
 
 
+async def _becomes_true(condition: Callable[[], Awaitable[object]]) -> bool:
+    with contextlib.suppress(WaitTimeout):
+        return bool(await wait_until(condition, within=MAX_OUTAGE_SECONDS, interval=0.5))
+    return False
+
+
 class _Trial:
     def __init__(self, cell: Cell, installation: Installation) -> None:
         self._invocation, self._installation = cell.invocation, installation
@@ -67,16 +73,21 @@ class _Trial:
     async def run(self) -> None:
         installation, state = self._installation, self._state
         line = await self._set_up()
-        served_at = [
-            site for site in installation.running_sites if await installation.is_serving(installation.other, site)
-        ]
+        served_at = await self._list_serving_sites(installation.other)
+        db_served_at = await self._list_serving_sites(installation.db)
         await self._place_host()
         async with self._writing_to_bystander():
             await self._run_command(line)
         await self._check_bystander(served_at)
+        if not self._has_succeeded:
+            await self._check_failure(db_served_at)
         await self._check_after_command()
-        await state.repair()
+        if not (installation.is_store_accepted and isinstance(state, MovedAway)):
+            await state.repair()
         installation.log("the fault is repaired")
+        if self._invocation.follow_up:
+            follow_up = await self._fill_in(self._invocation.follow_up)
+            await _becomes_true(partial(self._is_accepted, follow_up))
         try:
             await recover(installation, "" if self._has_succeeded else line)
         except Violation as violation:
@@ -88,7 +99,7 @@ class _Trial:
 
     async def _set_up(self) -> str:
         """Bring a new installation into the state, and return the command line."""
-        installation, state, line = self._installation, self._state, self._invocation.line
+        installation, state = self._installation, self._state
         await state.provide_disk()
         await installation.start(has_link_proxy=state.has_link_proxy, copy_rate=state.copy_rate)
         await installation.add_volumes(is_db_paired=state.is_db_paired_at_first)
@@ -101,7 +112,16 @@ class _Trial:
         if state.is_db_usable:
             await installation.write(installation.db, range(8, 12))
         installation.log(f"the state is {state.name}")
+        return await self._fill_in(self._invocation.line)
+
+    async def _is_accepted(self, line: str) -> bool:
+        return is_success(line, await run_confirmed(self._installation, self._installation.here, line))
+
+    async def _fill_in(self, line: str) -> str:
+        installation, state = self._installation, self._state
+        jobs = (await installation.query(installation.here, "job list"))["jobs"] if "{job}" in line else []
         return line.format(
+            job=jobs[0]["id"] if jobs else 0,
             peer=installation.peer.site,
             kind=installation.kind.options,
             moved="berlin" if state.has_link_proxy else "paris",  # the proxy has the old address of paris
@@ -110,12 +130,12 @@ class _Trial:
 
     async def _place_host(self) -> None:
         installation, state, db = self._installation, self._state, self._installation.db
-        if not state.is_host_attached:
-            return await db.host.log_out()
-        for site in installation.running_sites:
+        await db.host.log_out()
+        for site in state.list_host_sites():
             await db.host.find_path(site, db.lun)
-        if not state.is_host_visible:
-            db.host.disconnect([installation.here] if state.has_link_proxy else installation.running_sites)
+            await db.host.read(site, db.lun)
+        if state.is_host_disconnected:
+            db.host.disconnect(installation.running_sites)
 
     @contextlib.asynccontextmanager
     async def _writing_to_bystander(self) -> AsyncIterator[None]:
@@ -123,7 +143,7 @@ class _Trial:
 
         async def keep_writing() -> None:
             acknowledged_at = time.monotonic()
-            while time.monotonic() - acknowledged_at < MAX_BYSTANDER_WAIT_SECONDS:
+            while time.monotonic() - acknowledged_at < MAX_OUTAGE_SECONDS:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(is_done.wait(), 0.5)
                 if await installation.write(installation.other, range(1)):
@@ -160,15 +180,22 @@ class _Trial:
     async def _has_effect(self, site: ManagedSite) -> bool:
         return self._invocation.effect is not None and await self._invocation.effect(self._installation, site)
 
+    async def _list_serving_sites(self, volume: Volume) -> list[ManagedSite]:
+        return [site for site in self._installation.running_sites if await self._installation.is_serving(volume, site)]
+
     async def _check_bystander(self, served_at: list[ManagedSite]) -> None:
         """Check each path, because multipath software would hide a site that has stopped serving."""
         installation = self._installation
         for site in () if self._state.stops_peer else served_at:
-            is_serving = partial(installation.is_serving, installation.other, site)
-            try:
-                await wait_until(is_serving, within=MAX_BYSTANDER_WAIT_SECONDS, interval=0.5)
-            except WaitTimeout:
-                self._check(False, Property.ISOLATED, f"{site.site} no longer serves the bystander")
+            is_serving = await _becomes_true(partial(installation.is_serving, installation.other, site))
+            self._check(is_serving, Property.ISOLATED, f"{site.site} no longer serves the bystander")
+
+    async def _check_failure(self, served_at: list[ManagedSite]) -> None:
+        """Check that a failed command has left ``db`` in service, and has returned the space that it took."""
+        if served_at and not self._state.stops_peer and not self._invocation.takes_disk:
+            is_served = await _becomes_true(partial(self._list_serving_sites, self._installation.db))
+            self._check(is_served, Property.ENDS, "failure, and no site serves db any more")
+        self._state.check_failure()
 
     async def _check_after_command(self) -> None:
         installation, state, db = self._installation, self._state, self._installation.db
@@ -177,10 +204,12 @@ class _Trial:
         if not state.is_db_usable:
             return
         known_wwid = db.wwid
-        paths = await check_data(installation, db, may_change_wwid=self._is_restore)
+        await check_data(installation, db, may_change_wwid=self._is_restore)
         if state.is_host_visible and not installation.confirmed:
-            self._check(known_wwid in paths, Property.NO_LOSS, "a logged-in host has lost its disk without a warning")
-        if state.is_host_attached and self._is_restore and self._has_succeeded:
+            paths = [await db.host.find_path(site, db.lun) for site in state.list_host_sites()]
+            has_disk = any(path is not None and path.wwid == known_wwid for path in paths)
+            self._check(has_disk, Property.NO_LOSS, "a logged-in host has lost its disk without a warning")
+        if state.list_host_sites() and self._is_restore and self._has_succeeded:
             self._check(
                 db.wwid != known_wwid, Property.NO_LOSS, "the data has changed under a host that did not log out"
             )

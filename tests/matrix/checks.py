@@ -5,8 +5,8 @@ from tests.matrix.hosts import VOLUME_BYTES, decode_regions
 from tests.matrix.installation import Installation, Property, Snapshot, Volume
 
 
-async def check_data(installation: Installation, volume: Volume, *, may_change_wwid: bool = False) -> list[str]:
-    """Check the data on each active path, and return the WWIDs of all paths. The host adopts an announced WWID."""
+async def check_data(installation: Installation, volume: Volume, *, may_change_wwid: bool = False) -> None:
+    """Check the WWID and the data on each active path. The host adopts an announced WWID."""
     found = {site: await volume.host.find_path(site, volume.lun) for site in installation.running_sites}
     paths = {site: path for site, path in found.items() if path is not None}
     wwids, active = [path.wwid for path in paths.values()], [path.wwid for path in paths.values() if path.is_active]
@@ -20,7 +20,6 @@ async def check_data(installation: Installation, volume: Volume, *, may_change_w
         if path.is_active and path.wwid == volume.wwid and (labels := await volume.host.read(site, volume.lun)):
             difference = volume.contents.describe_difference(labels)
             installation.check(not difference, Property.NO_LOSS, f"{volume.name} at {site.site}: {difference}")
-    return wwids
 
 
 async def check_healthy_volume(installation: Installation, volume: Volume, *, is_fenced: bool = False) -> None:

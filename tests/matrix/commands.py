@@ -8,15 +8,13 @@ from enum import Enum, auto
 from initiator_shim.pairctl.commands.table import COMMANDS
 from scripts.harness.managed_sites import ManagedSite
 from tests.matrix.advice import run_confirmed
-from tests.matrix.hosts import REGIONS, VOLUME_BYTES, Contents
+from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES
 from tests.matrix.installation import ACTIVE_ACTIVE, PAIRED, Installation, Kind, Snapshot
 
-READ_ONLY_COMMANDS = frozenset(
-    {
-        *("array", "config show", "curchk", "display", "events", "evtwait", "health", "host list", "profile"),
-        *("grant list", "snapshot list", "status", "volchk", "volume list", "wait", "watch"),
-    }
-)
+READ_ONLY_COMMANDS = {
+    *("array", "config show", "curchk", "display", "events", "evtwait", "grant list", "health", "host list"),
+    *("job list", "profile", "snapshot list", "status", "volchk", "volume list", "wait", "watch"),
+}
 """The commands that need no invocation."""
 
 Effect = Callable[[Installation, ManagedSite], Awaitable[bool]]
@@ -36,7 +34,7 @@ class Scope(Enum):
 
 @dataclass(frozen=True)
 class Invocation:
-    """One use of a command. ``line`` may have the fields ``here``, ``peer``, ``kind``, ``moved`` and ``witness``."""
+    """One use of a command. ``line`` may have the fields ``peer``, ``kind``, ``moved``, ``witness`` and ``job``."""
 
     name: str
     line: str
@@ -53,6 +51,8 @@ class Invocation:
     """The states that cannot follow ``prepare``."""
     needed_in: tuple[str, ...] = ("healthy",)
     """The states in which the command must succeed, because an operator has no other way."""
+    follow_up: str = ""
+    """A command line that is run after the repair, because the installation is not healthy without it."""
     takes_disk: bool = False
     """True if the purpose of the command is to take ``db`` from its host."""
 
@@ -66,7 +66,7 @@ class Invocation:
 
 
 async def _take_snapshots(installation: Installation) -> None:
-    """Take two snapshots, so that both a restore of ``old`` and the deletion of ``new`` need space."""
+    """Take two snapshots, so that a restore of either and the deletion of ``new`` need space."""
     db = installation.db
     await installation.take_snapshot(db, "old", installation.here)
     await installation.must_write(db, range(8))
@@ -106,12 +106,20 @@ def _expect_deletion(name: str) -> Callable[[Installation, bool], Awaitable[None
     return expect
 
 
-async def _expect_restore(installation: Installation, has_succeeded: bool) -> None:
-    contents: Contents = installation.db.contents
-    restored = copy.deepcopy(installation.get_snapshot("old").contents.images)
-    contents.images = restored if has_succeeded else restored + contents.images
-    if has_succeeded:
-        installation.good_site = installation.here.site
+def _expect_restore(name: str) -> Callable[[Installation, bool], Awaitable[None]]:
+    async def expect(installation: Installation, has_succeeded: bool) -> None:
+        contents, restored = installation.db.contents, copy.deepcopy(installation.get_snapshot(name).contents.images)
+        contents.images = restored if has_succeeded else restored + contents.images
+        if has_succeeded:
+            installation.good_site = installation.here.site
+
+    return expect
+
+
+async def _expect_other_store(installation: Installation, has_succeeded: bool) -> None:
+    installation.is_store_accepted = has_succeeded
+    if has_succeeded and installation.kind not in PAIRED:
+        installation.db.contents.images.append([{FOREIGN} for _ in range(REGIONS)])
 
 
 # Effects
@@ -124,9 +132,17 @@ def _has_volume(name: str) -> Effect:
     return has_volume
 
 
+def _has_setting(key: str, value: str) -> Effect:
+    async def has_setting(installation: Installation, site: ManagedSite) -> bool:
+        return bool((await installation.find_volume(site, "db")).get(key, value) == value)
+
+    return has_setting
+
+
 def _has_snapshot(name: str) -> Effect:
     async def has_snapshot(installation: Installation, site: ManagedSite) -> bool:
-        return ("db", name, site.site) in await installation.list_snapshots(site)
+        row = (await installation.list_snapshots(site)).get(("db", name, site.site))
+        return row is not None and row["state"] != "deleting"
 
     return has_snapshot
 
@@ -188,6 +204,21 @@ INVOCATIONS = [
         _has_pair("P-VOL", "S-VOL"),
         kinds=frozenset({Kind.LOCAL}),
     ),
+    Invocation("volume-unpair", "volume set db --local", _has_setting("mode", "local"), kinds=PAIRED),
+    Invocation(
+        "volume-stretch",
+        "volume set db --stretched",
+        _has_setting("mode", "stretched"),
+        kinds=frozenset({Kind.REPLICATED, Kind.LOCAL}),
+    ),
+    Invocation("volume-regroup", "volume set db --group other", _has_setting("group", "other"), kinds=_ONE_KIND),
+    Invocation(
+        "volume-accept",
+        "volume accept db",
+        expect=_expect_other_store,
+        sites=("berlin",),
+        needed_in=("side-files-missing",),
+    ),
     Invocation("volume-grow", "volume grow db 6M", _has_grown),
     Invocation("volume-remove", "volume remove db", _not(_has_volume("db")), kinds=_MANAGED, takes_disk=True),
     Invocation(
@@ -196,7 +227,7 @@ INVOCATIONS = [
         _not(_has_volume("db")),
         kinds=_MANAGED,
         takes_disk=True,
-        needed_in=("healthy", "store-full", "host-dead"),
+        needed_in=("healthy", "store-full", "state-directory-full", "host-dead"),
     ),
     Invocation("volume-replace", "volume replace db --site berlin", kinds=PAIRED),
     Invocation(
@@ -226,20 +257,20 @@ INVOCATIONS = [
         prepare=_take_snapshots,
         expect=_expect_deletion("new"),
     ),
-    Invocation(
-        "snapshot-restore",
-        "snapshot restore db old",
-        prepare=_take_snapshots,
-        expect=_expect_restore,
-        kinds=frozenset(Kind) - {Kind.QUORUM},
-    ),
-    Invocation(
-        "snapshot-restore",
-        "snapshot restore db old",
-        prepare=_take_snapshots,
-        expect=_expect_restore,
-        kinds=frozenset({Kind.QUORUM}),
-        sites=("berlin",),  # the S-VOL of an armed quorum disk is stale
+    *(
+        Invocation(
+            f"snapshot-restore-{age}",
+            f"snapshot restore db {name}",
+            prepare=_take_snapshots,
+            expect=_expect_restore(name),
+            kinds=kinds,
+            sites=sites,
+        )
+        for age, name in (("oldest", "old"), ("newest", "new"))
+        for kinds, sites in (
+            (frozenset(Kind) - {Kind.QUORUM}, ("berlin", "paris")),
+            (frozenset({Kind.QUORUM}), ("berlin",)),  # the S-VOL of an armed quorum disk is stale
+        )
     ),
     Invocation(
         "snapshot-export",
@@ -260,6 +291,11 @@ INVOCATIONS = [
     ),
     Invocation("host-unmap", f"host remove {_NODE} --volume db", _not(_is_mapped), takes_disk=True),
     Invocation("site-replace", "site replace {peer}", needed_in=()),
+    Invocation("site-remove", "site remove {peer}", kinds=_ONE_KIND, needed_in=()),
+    Invocation("grant-rotate", "grant rotate admin", kinds=_ONE_KIND),
+    Invocation("grant-revoke", "grant revoke unknown", kinds=_ONE_KIND, needed_in=()),
+    Invocation("job-cancel", "job cancel {job}", kinds=_ONE_KIND, needed_in=()),
+    Invocation("link-trust", f"link trust {'0' * 64}", kinds=_ONE_KIND, needed_in=()),
     Invocation("link-rekey", "link rekey", kinds=_ONE_KIND),
     Invocation("link-move", "link move {moved} 127.0.0.2", kinds=_ONE_KIND),
     Invocation("link-reconnect", "link reconnect", kinds=PAIRED),
@@ -269,6 +305,7 @@ INVOCATIONS = [
     Invocation("link-trust", "link trust 0123456789abcdef0123456789abcdef", kinds=_ONE_KIND, needed_in=()),
     Invocation("grant-rotate", "grant rotate admin", kinds=_ONE_KIND),
     Invocation("grant-revoke", "grant revoke 01234567", kinds=_ONE_KIND, needed_in=()),
+    Invocation("witness-remove", "witness remove", kinds=_ONE_KIND, follow_up="witness set {witness}"),
     Invocation("reload", "reload"),
     Invocation(
         "create",

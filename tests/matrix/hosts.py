@@ -16,6 +16,8 @@ REGIONS = 64
 VOLUME_BYTES = REGIONS * REGION_BYTES
 ZEROS = ""
 """The label of a region that has only zeros."""
+FOREIGN = "foreign"
+"""The label of the data on a disk that belongs to another system."""
 GOOD, CONFLICT = "GOOD", ScsiStatus.RESERVATION_CONFLICT.name
 _BLOCKS_PER_REGION = REGION_BYTES // 512
 _LABEL_BYTES = 32

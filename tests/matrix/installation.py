@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.processes import Completed, ProcessFailed, running
+from scripts.harness.processes import Completed, ProcessFailed, run_to_end, running
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from target.faults.proxy import LinkProxy
@@ -110,6 +110,8 @@ class Installation:
         """The site that has acknowledged the latest write to ``db``, and whose data the operator keeps."""
         self.lost_disk_site = ""
         """The site whose disk will not return."""
+        self.is_store_accepted = False
+        """True if the operator has chosen to keep the store of ``db`` as it is now."""
         self.confirmed = ""
         """All warnings that the operator has confirmed."""
         self.violations: list[tuple[Property, str]] = []
@@ -157,14 +159,22 @@ class Installation:
         for site in (berlin, paris) if copy_rate else ():
             _write_configuration(site, "rate", f'[array]\ncopy_rate = "{copy_rate}"')
         if has_link_proxy:
-            self.link = LinkProxy((paris.options.host, paris.options.link_port or 0))
+            self.link = LinkProxy()
             self.cleanup.push_async_callback(self.link.close)
-            host, port = await self.link.listen()
-            _write_configuration(berlin, "proxy", f'[remote_copy]\npeer = "{host}:{port}"')
+            await self.link.listen()
+            self.route_link()
         if has_link_proxy or copy_rate:
             await self.must(berlin, "reload")
         await paris.start()
         await self.sites.linked()
+
+    def route_link(self) -> None:
+        """Configure berlin, which opens the link, to reach paris through the proxy ``link``."""
+        paris = self.sites.paris.options
+        assert self.link is not None and paris.link_port is not None
+        self.link.target = paris.host, paris.link_port
+        host, port = self.link.address
+        _write_configuration(self.sites.berlin, "proxy", f'[remote_copy]\npeer = "{host}:{port}"')
 
     async def add_volumes(self, *, is_db_paired: bool) -> None:
         """Add both volumes and their hosts, write data, and take a snapshot of the bystander."""
@@ -281,6 +291,13 @@ class Installation:
         """Repeat a write until it is acknowledged. Raises WaitTimeout."""
         what = f"a write to {volume.name}"
         await wait_until(lambda: self.write(volume, regions, is_unmap=is_unmap), what=what, interval=0.2)
+
+
+async def run_tool(*command: str | Path) -> None:
+    """Run a program such as ``mount``. Raises ProcessFailed."""
+    done = await run_to_end([str(word) for word in command], 30.0)
+    if done.status:
+        raise ProcessFailed(f"{command[0]}: {done.error.strip()}")
 
 
 def _write_configuration(site: ManagedSite, name: str, text: str) -> None:

@@ -10,13 +10,13 @@ from functools import partial
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.processes import ChildProcess, ProcessFailed, run_to_end
+from scripts.harness.processes import ChildProcess
 from scripts.harness.waiting import wait_until
 from storage_model.snapshot import compute_reserve_bytes
 from target.faults.proxy import CutMode
 from tests.matrix.advice import run_confirmed, take_over
-from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, Host, encode_region
-from tests.matrix.installation import ACTIVE_ACTIVE, PAIRED, Installation, Kind, Property
+from tests.matrix.hosts import FOREIGN, GOOD, REGION_BYTES, REGIONS, VOLUME_BYTES, Host, encode_region
+from tests.matrix.installation import ACTIVE_ACTIVE, PAIRED, Installation, Kind, Property, run_tool
 
 _SMALL_DISK_BYTES = 32 << 20
 _SLOW_COPY_RATE = "512KiB"
@@ -33,8 +33,7 @@ class State:
     is_db_paired_at_first = True
     is_db_usable = True
     """False if hosts must leave ``db`` alone until the repair, because their I/O would hang or change the state."""
-    is_host_attached = False
-    """True if the host of ``db`` has not logged out, and so may have cached data."""
+    is_host_disconnected = False
     is_host_visible = False
     """True if the arrays can know that the host of ``db`` is logged in."""
     is_host_fenced = False
@@ -51,20 +50,21 @@ class State:
     async def enter(self) -> None:
         """Bring the installation into the state."""
 
+    def list_host_sites(self) -> list[ManagedSite]:
+        """Return the sites at which the host of ``db`` has not logged out, so that it may have cached data."""
+        return []
+
     async def disturb(self) -> None:
         """Run concurrently with the command. Cancelled when the command ends."""
+
+    def check_failure(self) -> None:
+        """Check the state's own expectations of a command that has failed."""
 
     async def repair(self) -> None:
         """Remove the cause of the fault, as far as that is possible without pairctl."""
 
     def check(self) -> None:
         """Check the state's own expectations, after the recovery."""
-
-
-async def _run(*command: str | Path) -> None:
-    done = await run_to_end([str(word) for word in command], 30.0)
-    if done.status:
-        raise ProcessFailed(f"{command[0]}: {done.error.strip()}")
 
 
 # The peer
@@ -110,7 +110,7 @@ class PeerRestored(State):
         await installation.other.host.log_out()
         await installation.peer.stop()
         for directory in self._list_directories():
-            await _run("cp", "--archive", directory, f"{directory}.backup")
+            await run_tool("cp", "--archive", directory, f"{directory}.backup")
         await installation.peer.start()
         await installation.must(installation.here, "wait other protected -t 30")
 
@@ -134,7 +134,7 @@ class PeerReplaced(State):
         installation, lost = self.installation, self.installation.peer
         await lost.kill()
         await installation.must_write(installation.other, range(1))
-        await take_over(installation)
+        await take_over(installation, installation.here, lost.site)
         installation.excuse_snapshots(lost.site, installation.db)
         installation.good_site = installation.here.site
         done = await run_confirmed(installation, installation.here, f"site replace {lost.site} --json")
@@ -189,9 +189,9 @@ class OwnFileSystem(State):
     async def provide_disk(self) -> None:
         image, disk = self.installation.directory / "disk.ext4", self.installation.disk
         disk.mkdir()
-        await _run("mkfs.ext4", "-q", "-m", "0", "-b", "4096", "-J", "size=4", image, f"{_SMALL_DISK_BYTES >> 10}k")
-        await _run("mount", "-o", "loop", image, disk)
-        self.installation.cleanup.push_async_callback(_run, "umount", "--lazy", disk)
+        await run_tool("mkfs.ext4", "-q", "-m", "0", "-b", "4096", "-J", "size=4", image, f"{_SMALL_DISK_BYTES >> 10}k")
+        await run_tool("mount", "-o", "loop", image, disk)
+        self.installation.cleanup.push_async_callback(run_tool, "umount", "--lazy", disk)
 
 
 class StoreFull(OwnFileSystem):
@@ -199,6 +199,7 @@ class StoreFull(OwnFileSystem):
     free_bytes = 0
 
     async def enter(self) -> None:
+        await run_tool("sync", "--file-system", self.installation.disk)  # ext4 frees blocks at its next commit
         with (self.installation.disk / "ballast").open("wb") as ballast:
             size_bytes, step_bytes = 0, 1 << 20
             while step_bytes >= 4096:
@@ -209,6 +210,12 @@ class StoreFull(OwnFileSystem):
                     step_bytes //= 16
             ballast.truncate(size_bytes - self.free_bytes)
             os.fsync(ballast.fileno())
+
+    def check_failure(self) -> None:
+        taken_bytes = self.free_bytes - shutil.disk_usage(self.installation.disk).free
+        self.installation.check(
+            taken_bytes <= REGION_BYTES, Property.ENDS, f"failure, but {taken_bytes} bytes are gone"
+        )
 
     async def repair(self) -> None:
         (self.installation.disk / "ballast").unlink()
@@ -240,13 +247,14 @@ class StoreFailing(OwnFileSystem):
 
     async def enter(self) -> None:
         installation = self.installation
-        await _run("chattr", "+i", installation.disk / "db.img")
+        await run_tool("chattr", "+i", installation.disk / "db.img")
         await installation.write(installation.db, range(2, 3))
 
     async def repair(self) -> None:
         installation = self.installation
-        await _run("chattr", "-i", installation.disk / "db.img")
-        await installation.write(installation.db, range(2, 3))
+        await run_tool("chattr", "-i", installation.disk / "db.img")
+        if installation.kind not in PAIRED:  # health advises the host to rewrite the lost blocks
+            await installation.write(installation.db, range(REGIONS))
 
 
 class StoreHung(State):
@@ -307,7 +315,7 @@ class StoreForeign(MovedAway):
 
     name = "store-foreign"
     moved = "db.img"
-    _DATA = encode_region("foreign") * REGIONS
+    _DATA = encode_region(FOREIGN) * REGIONS
 
     def substitute(self) -> None:
         foreign = self.installation.disk / self.moved
@@ -328,10 +336,10 @@ class StoreForeign(MovedAway):
             await super().repair()
 
     def check(self) -> None:
-        is_intact = self._foreign.read() == self._DATA and os.fstat(self._foreign.fileno()).st_nlink + (
-            not self._is_mirrored
-        )
-        self.installation.check(is_intact, Property.NO_LOSS, "the foreign disk was overwritten or erased")
+        is_erased = self._is_mirrored and not os.fstat(self._foreign.fileno()).st_nlink
+        is_intact = not is_erased and self._foreign.read() == self._DATA
+        text = "the foreign disk was overwritten or erased"
+        self.installation.check(is_intact or self.installation.is_store_accepted, Property.NO_LOSS, text)
 
 
 class SideFilesMissing(MovedAway):
@@ -355,18 +363,32 @@ class SideFilesMissing(MovedAway):
 
 class HostLoggedIn(State):
     name = "host-logged-in"
-    is_host_attached = is_host_visible = True
+    is_host_visible = True
+
+    def list_host_sites(self) -> list[ManagedSite]:
+        return self.installation.running_sites
 
 
-class HostDisconnected(State):
+class HostAtOneSite(HostLoggedIn):
+    name = "host-at-one-site"
+    kinds = ACTIVE_ACTIVE
+
+    def list_host_sites(self) -> list[ManagedSite]:
+        return [self.installation.sites.paris]
+
+
+class HostDisconnected(HostLoggedIn):
     name = "host-disconnected"
-    is_host_attached = True
+    is_host_visible = False
+    is_host_disconnected = True
 
 
 class HostAtUnreachablePeer(PeerCutOff):
     name = "host-at-unreachable-peer"
     kinds = PAIRED
-    is_host_attached = True
+
+    def list_host_sites(self) -> list[ManagedSite]:
+        return [self.installation.peer]
 
 
 class HostDead(State):
@@ -454,6 +476,6 @@ STATES: list[type[State]] = [
     *map(_stop_peer_at, (1, 2, 3, 5, 8)),
     *(StoreFull, StoreNearlyFull, StateDirectoryFull, StoreHung, StoreFailing),
     *(StoreMissing, StoreForeign, SideFilesMissing),
-    *(HostLoggedIn, HostDisconnected, HostAtUnreachablePeer, HostDead),
+    *(HostLoggedIn, HostAtOneSite, HostDisconnected, HostAtUnreachablePeer, HostDead),
     *(Suspended, Resyncing, Joining, WithSnapshots, WithExport),
 ]
