@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
@@ -52,7 +53,7 @@ from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import VolumeReservationStore
 from target.volumes.block_device import is_missing_device
 from target.volumes.file_volume import FileVolume
-from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import read_volume_id
 
 if TYPE_CHECKING:
@@ -185,6 +186,14 @@ class ServedVolume:
     def is_stalled(self) -> bool:
         """True while I/O to the backing store is stalled, or to a side file, for which writes wait."""
         return is_stalled(self.store) or (self.side_files is not None and self.side_files.is_stalled)
+
+    async def check_responds(self) -> None:
+        """Raise StoreUnresponsive if the volume's disk hangs. A command calls this before it starts I/O to it."""
+        if self.is_stalled:
+            raise StoreUnresponsive(f"volume {self.name}: disk I/O is stalled", fix="see pairctl health")
+        if isinstance(self.store, FileVolume):
+            with suppress(OSError):  # the I/O reports a failed disk
+                await access_store(self.store.path, partial(os.statvfs, self.store.real_path))
 
     def attach_pair(self, config: PairConfig, array: ArrayConfig, peer: Peer) -> None:
         """Route the LU's I/O and reservations through the pair's local replica. Raises UserError.

@@ -30,10 +30,10 @@ from target.replication.control.control import PairControl
 from target.replication.resync.data_scan import has_data
 from target.volumes.atomic_write_log import log_path
 from target.volumes.block_device import is_block_device
-from target.volumes.file_opening import probe_file
+from target.volumes.file_opening import file_size, open_descriptor, probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
-from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import sidecar_path
 
 PREFIX = "volume-"
@@ -253,7 +253,9 @@ class VolumeDropIn:
                     fix="delete its sections there, run pairctl reload, and repeat the command",
                 )
             if self.name in array.volumes:
-                await array.snapshots.erase(self.name, "the volume was removed")
+                with suppress(StoreUnresponsive):  # the side files stay on a hung disk, like the volume's file
+                    await array.volumes[self.name].check_responds()
+                    await array.snapshots.erase(self.name, "the volume was removed")
             if erased is not None:  # first, because no record of the file remains once the drop-in is gone
                 await access_store(erased, partial(os.truncate, erased, 0), CHANGE_TIMEOUT_SECONDS)
 
@@ -296,10 +298,14 @@ async def probe_file_data(path: Path, block_length: int) -> bool:
     """Return whether a file or device that is not served has data, by the same test as ``pairctl create``."""
 
     def open_existing() -> FileVolume | None:
-        is_new = not (is_block_device(path) or (path.exists() and path.stat().st_size))
-        return None if is_new else FileVolume.open(path, None, block_length, read_only=True)
+        if not (is_block_device(path) or (path.exists() and path.stat().st_size)):
+            return None
+        descriptor = open_descriptor(path, False, True)  # FileVolume.open would give the file a volume ID
+        size_bytes = file_size(descriptor) // block_length * block_length
+        return FileVolume(descriptor, path, size_bytes, block_length, True, True, "")
 
-    if (store := await access_store(path, open_existing, CHANGE_TIMEOUT_SECONDS)) is None:
+    store = await access_store(path, open_existing, discard=lambda late: late.close_now() if late else None)
+    if store is None:
         return False
     try:
         return await has_data(store)

@@ -145,7 +145,9 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteFacts:
 @step("volume.probe", is_read_only=True)
 async def probe_data(context: Context, request: VolumeRequest) -> bool:
     """Return whether the online volume has data, by the same test as ``pairctl create``."""
-    return await has_data(context.array.volumes[request.name].store)
+    volume = context.array.volumes[request.name]
+    await volume.check_responds()
+    return await has_data(volume.store)
 
 
 async def inspect_sites(sites: Iterable[Site], name: str) -> list[InspectedSite]:

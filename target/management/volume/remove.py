@@ -105,6 +105,7 @@ async def check_removal(context: Context, request: _RemovalRequest) -> None:
         raise UserError(f"volume {volume.name} is offline, so {volume.path} may not be its file", fix="omit --erase")
     if context.array.volumes[volume.name].backend.regular_file is None:
         raise UserError(f"--erase deletes only regular files, and volume {volume.name} has none", fix="omit the option")
+    await context.array.volumes[request.name].check_responds()
 
 
 def _list_dead_hosts(

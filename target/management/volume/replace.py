@@ -29,6 +29,7 @@ from target.configuration.pairs import PairConfig
 from target.configuration.schema import Document
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.management.catalog.volume_drop_in import probe_file_data
 from target.management.context import Context, Site, handles, require_trusted_link, step
 from target.management.volume.accept import adopt_store, find_path, list_snapshot_losses, renew_wwid
 from target.replication.control.control import PairControl
@@ -44,7 +45,7 @@ from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.replication.resync.data_scan import has_data
 from target.volumes.block_device import is_block_device, is_missing_device
-from target.volumes.file_opening import open_descriptor, probe_file
+from target.volumes.file_opening import probe_file
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
@@ -292,22 +293,10 @@ def _is_missing_file(path: Path) -> bool:
 
 async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
     """Return True if ``path`` has data. Raises UserError if it cannot become the volume's store."""
-
-    def open_existing() -> FileVolume | None:
-        probe_file(path, size_bytes, volume.block_length, read_only=False, thin=volume.thin, is_served=False)
-        if not (is_block_device(path) or (path.exists() and path.stat().st_size)):
-            return None
-        # Unlike FileVolume.open, this gives the file no volume ID.
-        return FileVolume(open_descriptor(path, False, True), path, size_bytes, volume.block_length, True, True, "")
-
+    probe = partial(probe_file, path, size_bytes, volume.block_length, thin=volume.thin)
     try:
-        store = await access_store(path, open_existing, discard=lambda late: late.close_now() if late else None)
-        if store is None:
-            return False
-        try:
-            return await has_data(store)
-        finally:
-            await store.close()
+        await access_store(path, partial(probe, read_only=False, is_served=False))
+        return await probe_file_data(path, volume.block_length)
     except (OSError, VolumeError) as error:
         raise UserError(f"--file {path} cannot be read: {error}", fix="choose another file") from None
 

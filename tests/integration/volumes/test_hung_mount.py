@@ -56,6 +56,8 @@ async def test_reload_skips_a_hung_disk_unless_its_volume_must_grow(tmp_path: Pa
         with hung(mount):
             await reload_array(array, make_config(tmp_path, MOUNTED + OTHER))
             await array.units[1].volume.write(0, NEW)
+            with pytest.raises(StoreUnresponsive):
+                await array.volumes["v"].check_responds()
             larger = MOUNTED.replace(str(SIZE_BYTES), str(2 * SIZE_BYTES))
             with pytest.raises(UserError, match=r"volume v cannot grow: .*v\.img: its disk does not respond"):
                 await reload_array(array, make_config(tmp_path, larger + OTHER))
