@@ -119,7 +119,8 @@ async def replace_store(context: Context, request: _Order) -> ReplaceResult:
     """Change the store of the local replica, unless an earlier run has, and start the resync."""
     move, config = await _plan_move(context, request), context.reloader.config
     for loss in set(move.plan.losses) - set(request.accepted):
-        raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairctl health")
+        if loss.kind is not LossKind.REDUNDANCY:  # a resync may have ended since the plan
+            raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairctl health")
     volume, path, control = move.volume, move.path, _find_control(context, request.pair)
     if move.is_done:
         assert control is not None and volume.file is not None
