@@ -18,7 +18,6 @@ from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, d
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
-from target.state.drop_in_store import DROP_IN_DIRECTORY
 from target.state.metadata_store import MetadataStore
 from target.state.reserve import fill_reserve
 from target.state.sanitize_store import SanitizeStore
@@ -61,8 +60,7 @@ class Storage:
             path = None if directory is None else directory.path / METADATA_FILE
             metadata = opened.enter_context(MetadataStore(path, choose_serial(config), given=bool(config.serial)))
             if directory is not None:
-                source = Path(config.source).absolute()  # without a file, it names the directory of the drop-ins
-                directory.record_config_file("" if source.name == DROP_IN_DIRECTORY else str(source))
+                directory.record_config_file(config.source)
                 fill_reserve(directory.path, should_create=True)
             storage = cls(config, metadata, directory)
             opened.pop_all()
