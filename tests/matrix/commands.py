@@ -231,9 +231,6 @@ INVOCATIONS = [
     ),
     Invocation("volume-replace", "volume replace db --site berlin", kinds=PAIRED),
     Invocation(
-        "volume-accept", "volume accept db", sites=("berlin",), excluded_states=("store-foreign", "side-files-missing")
-    ),
-    Invocation(
         "snapshot-create",
         "snapshot create db fresh",
         _has_snapshot("fresh"),
