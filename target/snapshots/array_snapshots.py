@@ -245,7 +245,9 @@ class ArraySnapshots:
             check()
             self._check_not_sanitizing(each.volume for each in records)
             for volume, each in zip(volumes, records, strict=True):
-                if self.volumes.get(each.volume) is not volume or volume.size_bytes != each.size_bytes:
+                # Hosts cannot have written the added range of a resync's target, because its pair has not grown yet.
+                has_grown = volume.size_bytes != each.size_bytes and each.kind is SnapshotKind.USER
+                if has_grown or self.volumes.get(each.volume) is not volume:
                     raise UserError(f"volume {each.volume} has just grown, or was replaced", fix="repeat the command")
             await _activate(number, pauses)
         return self._clock() - paused_at
