@@ -24,7 +24,7 @@ def _kind_of_run(seed: int) -> tuple[object, ...]:
     drawn = draw_features(seed)
     options = drawn.fencing, drawn.force, drawn.split_brain, drawn.power_loss_during_fetch, drawn.turned_back
     if drawn.change is not None:
-        return drawn.change, drawn.schedule
+        return drawn.is_stretched, drawn.change, drawn.schedule
     return drawn.is_stretched, drawn.schedule, drawn.pairs, drawn.has_operator, drawn.lossy, *map(bool, options)
 
 

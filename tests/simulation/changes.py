@@ -21,6 +21,27 @@ _FIRST_LEFTOVER = 1 << 40
 """A write number that no host uses."""
 
 
+async def _edit_files(sites: Sites, edit: Callable[[SimulatedArray], None]) -> None:
+    async def edit_and_reload(array: SimulatedArray, delay: float) -> None:
+        await asyncio.sleep(delay)
+        edit(array)
+        await array.reload()
+
+    delays = sites.random.sample((0.0, sites.random.choice((0.0, 0.3, 4.0, 4.0))), 2)
+    await asyncio.gather(*map(edit_and_reload, sites.arrays, delays))
+
+
+async def grow_volumes(sites: Sites) -> None:
+    """Add a hole or old data to both volumes of ``DATA``. They get equal sizes if the pair may be created again."""
+
+    def enlarge(array: SimulatedArray) -> None:
+        array.disk.leftover = sites.random.choice((0, _FIRST_LEFTOVER + int(array.serial)))
+        added = sites.random.choice((REGION_BYTES // 2, 2 * REGION_BYTES, 2 * REGION_BYTES))
+        array.sizes[DATA] += added if sites.features.is_stretched else REGION_BYTES
+
+    await _edit_files(sites, enlarge)
+
+
 class Changes:
     """The administrator who makes the change of a run."""
 
@@ -37,7 +58,7 @@ class Changes:
         self._has_begun.set()
         match change:
             case Change.GROWTH:
-                await self._edit_files(self._enlarge)
+                await grow_volumes(self._sites)
             case Change.JOIN_GROUP:
                 await self._set_group((DATA, LOG))
             case Change.LEAVE_GROUP:
@@ -68,26 +89,12 @@ class Changes:
                     await steps.acquire()
         await asyncio.sleep(self._random.choice((0.0, 0.01, 0.3)) * self._random.random())
 
-    async def _edit_files(self, edit: Callable[[SimulatedArray], None]) -> None:
-        async def edit_and_reload(array: SimulatedArray, delay: float) -> None:
-            await asyncio.sleep(delay)
-            edit(array)
-            await array.reload()
-
-        delays = self._random.sample((0.0, self._random.choice((0.0, 0.3, 4.0, 4.0))), 2)
-        await asyncio.gather(*map(edit_and_reload, self._sites.arrays, delays))
-
-    def _enlarge(self, array: SimulatedArray) -> None:
-        """Add a hole or old data to the volume. The two volumes may get different sizes."""
-        array.disk.leftover = self._random.choice((0, _FIRST_LEFTOVER + int(array.serial)))
-        array.sizes[DATA] += self._random.choice((REGION_BYTES // 2, 2 * REGION_BYTES, 2 * REGION_BYTES))
-
     async def _set_group(self, group: tuple[str, ...]) -> None:
         """Delete the pair ``LOG``, move it into or out of the group, and create it again at either array."""
         await self._repeat(f"delete {LOG}", until_paired=False)
         if LOG not in group:
             self._sites.images.on_group_left(LOG)
-        await self._edit_files(lambda array: setattr(array, "features", replace(array.features, group=group)))
+        await _edit_files(self._sites, lambda array: setattr(array, "features", replace(array.features, group=group)))
         await self._repeat(f"create {LOG} --overwrite", until_paired=True)
         self._operator.group = group
 
@@ -102,6 +109,6 @@ class Changes:
 
     async def _replace_witness(self) -> None:
         successor = self._sites.etcd.make_successor(is_copy=self._random.random() < 0.7)
-        await self._edit_files(lambda array: setattr(array, "etcd", successor))
+        await _edit_files(self._sites, lambda array: setattr(array, "etcd", successor))
         successor.late_rate = self._sites.etcd.late_rate
         self._sites.etcd = successor

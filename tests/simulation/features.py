@@ -25,7 +25,7 @@ class Schedule(Enum):
 
 
 class Change(Enum):
-    """An online change of the configuration, which is made during the faults of a run with stretched pairs."""
+    """An online change of the configuration, which is made during the faults. Active/passive pairs only grow."""
 
     GROWTH = auto()
     JOIN_GROUP = auto()
@@ -90,9 +90,12 @@ def draw_features(seed: int) -> Features:
     features = _draw_stretched(random) if is_stretched(seed) else _draw_active_passive(random)
     keeps_disks = features.schedule not in (Schedule.REPLACED_STATE, Schedule.FULL_LINK) and not features.turned_back
     features = replace(features, has_snapshots=keeps_disks and random.random() < 0.2)
-    random = Random(f"online reload of {seed}")
-    can_change = features.is_stretched and features.schedule in (Schedule.TRANSIENT, Schedule.PERSISTENT)
-    return add_change(features, random) if can_change and random.random() < 0.25 else features
+    if features.schedule not in (Schedule.TRANSIENT, Schedule.PERSISTENT) or features.turned_back:
+        return features
+    if features.is_stretched:
+        random = Random(f"online reload of {seed}")
+        return add_change(features, random) if random.random() < 0.25 else features
+    return replace(features, change=Change.GROWTH) if Random(f"growth in {seed}").random() < 0.1 else features
 
 
 def add_change(features: Features, random: Random) -> Features:
