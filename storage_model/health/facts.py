@@ -77,6 +77,8 @@ class VolumeFacts(Message, frozen=True):
     """``add``, ``set`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
     image_problem: str = ""
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
+    restore_command: str = ""
+    """The command that continues the volume's unfinished restore, if its snapshot is intact."""
     has_snapshots: bool = False
     """True if an operator's snapshot of the volume is valid at this site."""
     hosts: tuple[str, ...] = ()

@@ -59,6 +59,10 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
             fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
     elif volume.cause_kind is CauseKind.RESTORE:
         fixes = (Fix("To see the state of the snapshot", "pairctl snapshot list"),)
+        if volume.restore_command:
+            fixes = (
+                Fix(f"To wait for it or, after fixing an error, to continue it, at {site}", volume.restore_command),
+            )
     elif volume is view.volume:
         detail = _add_risk(view, detail)
     text = f"{_REFUSALS[volume.service]} at {site}"

@@ -365,7 +365,14 @@ class HealthMonitor:
             unfinished_command="" if config.pending is None else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
             has_snapshots=has_snapshots,
+            restore_command=self._find_restore_command(name) if unit.is_restoring else "",
         )
+
+    def _find_restore_command(self, volume: str) -> str:
+        record = self._volumes.snapshots.find_unfinished_restore(volume)
+        if record is None or record.is_restore_failed:
+            return ""
+        return f"pairctl snapshot restore {record.scope} {record.name}"
 
     def _add_hosts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:
         """Return ``facts`` with the hosts of the volume, if it is stretched."""

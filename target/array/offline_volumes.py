@@ -144,7 +144,7 @@ def _make_unit(metadata: MetadataStore, volume: VolumeConfig, name: str) -> Logi
     unit = LogicalUnit(
         volume.lun,
         AbsentVolume(parameters.size_bytes, parameters.block_length),
-        UnitIdentity(record.committed.wwid_at(metadata.serial, parameters.volume)),
+        UnitIdentity(record.basis.wwid_at(metadata.serial, parameters.volume)),
         thin=parameters.provisioning == "thin",
         physical_block_length=parameters.physical,
     )

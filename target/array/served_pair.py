@@ -222,6 +222,27 @@ class ServedPair:
         await self.control.growth.grow_volume(lambda: self._store.grow(size_bytes))
         self.peer.advertise((), ())
 
+    async def try_set_wwid(self, wwid: str) -> bool:
+        """Durably give restored data the WWID ``wwid``. Return False if the volume is in SMPL. Raises MediumFailure.
+
+        A replica that a takeover has superseded during the restore keeps the WWID of the peer's data.
+        """
+        replica = self.control.replica
+        async with replica.change_lock:
+            if (pending := replica.record.pending_restore) is not None:
+                await replica.save_pending_restore(replace(pending, wwid=wwid))
+            return replica.role is not PairRole.SMPL
+
+    async def adopt_own_wwid(self, wwid: str) -> None:
+        """Continue in SMPL with the volume's new WWID, which a later pair then gets. Raises MediumFailure."""
+        replica, name = self.control.replica, self.config.name
+        async with replica.change_lock:
+            replica.identity = replace(replica.identity, volume_id=wwid)
+            record = _reset_if_other_volume(replica.record, replica.identity.serial, wwid)
+            await replica.group.save(lambda _: {name: record}, [name])
+        replica.hooks.on_wwid_changed()
+        self.peer.advertise([name], ())
+
     def detach(self) -> None:
         """Unregister the pair, whose control has been retired or never started, and close its bitmap."""
         self.peer.remove(self.config.name)

@@ -290,6 +290,16 @@ class ServedVolume:
             self.unit.on_capacity_changed()
         log.info("volume %s has grown to %d bytes", self.name, size_bytes)
 
+    async def set_wwid(self, wwid: str) -> None:
+        """Durably start a new data generation: hosts that know the old WWID must rescan. Raises MediumFailure."""
+        if self.pair is not None and await self.pair.try_set_wwid(wwid):
+            return
+        await self._context.storage.metadata.save_wwid(self.backend.volume_id, wwid)
+        if self.pair is None:
+            self._context.server.set_identity(self.unit, make_identity(self.config, wwid))
+        else:
+            await self.pair.adopt_own_wwid(wwid)
+
     async def replace_store(
         self, config: VolumeConfig, array: ArrayConfig, guard: AbstractAsyncContextManager[None]
     ) -> None:

@@ -22,6 +22,7 @@ from target.runtime.worker_threads import SharedWorkerThreads, WorkerThreads
 from target.snapshots.side_file import bitmap_bytes
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import access_store
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -178,6 +179,13 @@ class SideFileDirectory:
                 )
         self._free_bytes -= length_bytes
 
+    async def measure_reserve(self) -> tuple[int, int]:
+        """Return the ID of the file system, and the bytes that side files leave free in it. Raises UserError."""
+        try:
+            return await access_store(self.directory, lambda: (self._find_existing().stat().st_dev, self._measure()[1]))
+        except OSError as error:
+            raise UserError(f"{self.directory}: {error.strerror}", fix="see pairctl health") from None
+
     def close(self) -> None:
         """Let the threads end. The files must have been closed."""
         if self._unclaimed:
@@ -198,9 +206,12 @@ class SideFileDirectory:
     def _path(self, number: int) -> Path:
         return self.directory / f"{self._owner}.{abs(number)}{'.overlay' if number < 0 else ''}"
 
+    def _find_existing(self) -> Path:
+        return next(filter(os.path.lexists, (self.directory, *self.directory.parents)))
+
     def _measure(self) -> tuple[int, int]:
         """Return the free and the reserved bytes of the file system."""
-        space = os.statvfs(next(filter(os.path.lexists, (self.directory, *self.directory.parents))))
+        space = os.statvfs(self._find_existing())
         if not space.f_blocks:  # it has no limit, or reports none
             return 1 << 62, 0
         return space.f_bavail * space.f_frsize, compute_reserve_bytes(space.f_blocks * space.f_frsize)

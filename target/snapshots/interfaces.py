@@ -126,6 +126,10 @@ class VolumeSnapshots(Protocol):
         """
         ...
 
+    async def measure_merge(self, number: int) -> int:
+        """Return the free space in bytes that :meth:`merge` needs while it runs."""
+        ...
+
     async def merge(self, number: int) -> None:
         """Make all other snapshots independent of this one."""
         ...
@@ -158,13 +162,15 @@ class VolumeSnapshots(Protocol):
         ...
 
     async def check_restore(self, number: int) -> None:
-        """Check that a restore can succeed: the snapshot is undamaged, and there is space for it."""
+        """Check that the snapshot is undamaged, and that this kind of volume can be restored."""
         ...
 
-    async def restore(self, number: int, on_progress: Callable[[int], None]) -> None:
+    async def restore(
+        self, number: int, on_progress: Callable[[int], None], marker_offset_bytes: int | None = None
+    ) -> None:
         """Durably roll the volume back, while nothing else writes to it. Repeating this is harmless.
 
-        ``on_progress`` receives the number of bytes of each step.
+        ``on_progress`` receives the number of bytes of each step. The block at ``marker_offset_bytes`` is written last.
         """
         ...
 

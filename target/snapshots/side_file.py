@@ -18,7 +18,7 @@ from struct import Struct
 from storage_model import checksum
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, MediumFailure, Volume
+from storage_model.volume import Buffer, MediumFailure, Volume, VolumeError
 
 SECTOR_BYTES = 512
 _SECTOR_HEADER = Struct("<II")  # the CRC32C of the rest, and the number of the sector's regions that are not zeros
@@ -173,6 +173,15 @@ class SideFile:
         if (kind, crc) != (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF)):
             raise SideFileDamaged(f"the data for offset {region * REGION_BYTES} has a wrong checksum")
         return data
+
+    async def try_free(self, regions: range) -> bool:
+        """Discard the data of regions that are never read again. Return False if that has not freed their space."""
+        start, length = self._data_at + regions.start * REGION_BYTES, len(regions) * REGION_BYTES
+        try:
+            await self.file.unmap(start, length)
+            return not (await self.file.block_status(start, length))[0].is_mapped
+        except VolumeError:
+            return False
 
     async def _write_entries(self, entries: Mapping[int, tuple[int, int]]) -> None:
         for index, regions in groupby(entries, lambda region: region // _ENTRIES_PER_SECTOR):

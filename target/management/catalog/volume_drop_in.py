@@ -226,8 +226,8 @@ class VolumeDropIn:
                 config = self._array.config
                 raise UserError(
                     f"volume {self.name} has snapshots at {config.site_name}",
-                    fix=f"delete them first, starting with: pairctl snapshot delete {each.scope} {each.name} --site"
-                    f" {config.site or config.serial}",
+                    fix=f"delete them first, starting with: pairctl snapshot delete {each.scope} {each.name} --force"
+                    f" --site {config.site or config.serial}",
                 )
 
     def check_unreserved(self, dead_hosts: Collection[str]) -> None:

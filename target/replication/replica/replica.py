@@ -18,6 +18,7 @@ from storage_model.pair.record import (
     MIRRORED_STATES,
     Owner,
     PairRecord,
+    PendingRestore,
     fence_record,
     next_unused_epoch,
     transition_in_epoch,
@@ -268,7 +269,7 @@ class Replica:
     @property
     def wwid(self) -> str:
         """The WWID that hosts see for this replica."""
-        return self.record.committed.wwid_at(self.identity.serial, self.identity.volume_id)
+        return self.record.basis.wwid_at(self.identity.serial, self.identity.volume_id)
 
     @property
     def has_lost_wwid(self) -> bool:
@@ -522,6 +523,10 @@ class Replica:
                 record, rolled_back=rolled_back, was_in_sync=record.was_in_sync if equal is None else equal
             )
         )
+
+    async def save_pending_restore(self, pending: PendingRestore) -> None:
+        """Durably set ``PairRecord.pending_restore`` of a suspended P-VOL. The caller holds ``change_lock``."""
+        await self._save(lambda record: replace(record, pending_restore=pending))
 
     async def save_mismatches(self, compute: Callable[[PairRecord], Extents], *, must_be_durable: bool = True) -> None:
         """Replace the stored list of regions that differ with the result of ``compute`` for the current record."""

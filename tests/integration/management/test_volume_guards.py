@@ -164,7 +164,7 @@ async def test_host_keeps_its_existing_account_until_the_secret_is_rotated(site:
 async def test_volume_is_removed_only_after_its_snapshots_are_deleted(site: Site) -> None:
     await site.run("snapshot create", name="db", snapshot="monday")
     with pytest.raises(
-        UserError, match=r"volume db has snapshots at .*: pairctl snapshot delete db monday --site \w+$"
+        UserError, match=r"volume db has snapshots at .*: pairctl snapshot delete db monday --force --site \w+$"
     ):
         await site.run("volume remove", name="db", erase=True)
     await site.array.snapshots.invalidate("db", "a test")

@@ -139,11 +139,10 @@ async def test_catalog_that_lacks_a_newer_snapshot_invalidates_the_others(bench:
 
 async def test_delete_that_lacks_space_keeps_the_older_snapshot_and_can_be_repeated(bench: Bench) -> None:
     await bench.check_volume_works()
-    bench.store.is_full = True
+    bench.store.files[1].fail("write", SpaceExhausted("the disk is full"), times=1)
     with pytest.raises(SpaceExhausted):
         await bench.snapshots.delete(2)
     assert await bench.read(1, REGION_BYTES) == block(0)
-    bench.store.is_full = False
     await bench.snapshots.delete(2)
     assert list(bench.store.files) == [1] and await bench.read(1, REGION_BYTES) == block(0)
 
