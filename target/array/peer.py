@@ -461,6 +461,8 @@ class Peer:
                 ", ".join(replica.identity.name for replica in replicas),
             )
         for replica in replicas:
+            if replica.identity.serial in serials:
+                await replica.save_state_rollback()
             await replica.save_rolled_back(serials)
         if hello.peer_serial in serials and self.offline_pairs:  # the peer marks its own offline replicas
             records = {name: self._store.load_pair(name) for name in self.offline_pairs}

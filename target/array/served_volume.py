@@ -441,12 +441,23 @@ def _check_file(
 ) -> None:
     """Raise UserError if the file ``path`` must not be opened or created. Blocks."""
     pair = array.find_pair(config)
-    if pair is not None and pair.name in stored:
-        _check_replica_file(storage, path, pair, stored[pair.name], array)
+    try:
+        if pair is not None and pair.name in stored:
+            _check_replica_file(storage, path, pair, stored[pair.name], array)
+    finally:
+        _note_truncation(storage, path, config)
     storage.served_files.check_file(config, served)
     check_not_misplaced(array, config)
     if not storage.is_durable and not config.write_protected:
         check_has_no_side_files(config.name, path)
+
+
+def _note_truncation(storage: Storage, path: Path, config: VolumeConfig) -> None:
+    """Record a truncated file as changed, so that nothing depends on the data that is put in its place. Blocks."""
+    served = storage.served_files.find(config)
+    with suppress(OSError):  # opening the file reports it
+        if served and 0 < path.stat().st_size < served.size_bytes and read_volume_id(path) == served.volume_id:
+            storage.closed_volumes.mark_changed(config.name, served.volume_id)
 
 
 def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: StoredPair, array: ArrayConfig) -> None:
@@ -514,6 +525,8 @@ async def _open_filter(
         files,
         native=native,
         problem=problem,
+        is_verified=backend.regular_file is not None
+        and bool(context.storage.closed_volumes.get_name(backend.volume_id)),
         has_atomic_writes=has_atomic_writes(store),
         is_writing_now=lambda: isinstance(store, FileVolume) and store.is_writing,
     )

@@ -24,7 +24,7 @@ from storage_model.snapshot import (
     SnapshotState,
 )
 from storage_model.volume import Volume, VolumeError
-from target.runtime.background_tasks import gather_all
+from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, SnapshotLost, VolumeSnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
@@ -69,6 +69,8 @@ class ArraySnapshots:
         self._save_lock = Lock()
         self._in_doubt: dict[tuple[int, str], SnapshotRecord] = {}  # the catalog may differ from _records here
         self._deletions: dict[tuple[int, str], Task[None]] = {}
+        self._verified: set[str] = set()  # the volumes whose stores cannot be from another time than their snapshots
+        self._discards = BackgroundTasks("snapshots")
         self._on_changed = on_changed
         self._is_sanitizing = is_sanitizing
         self.on_invalidated: dict[str, Callable[[], None]] = {}
@@ -111,6 +113,7 @@ class ArraySnapshots:
         *,
         native: VolumeSnapshots | None = None,
         problem: str = "",
+        is_verified: bool = False,
         has_atomic_writes: bool = True,
         is_writing_now: Callable[[], bool] = lambda: False,
     ) -> SnapshotVolume:
@@ -118,10 +121,12 @@ class ArraySnapshots:
 
         ``problem``, unless empty, says why the volume is no longer the one that its snapshots were taken of. If the
         volume is attached already, the new filter replaces the old one, which the caller closes. ``native`` is given
-        for a backing store that has snapshots of its own, and replaces copy-before-write.
+        for a backing store that has snapshots of its own, and replaces copy-before-write. ``is_verified`` is True if
+        the store is known to be as it was when its snapshots were closed.
         """
         await self._stop_deletions(name)
         chain = native or SnapshotChain(name, backing, store)
+        (self._verified.add if is_verified or native else self._verified.discard)(name)
         if problem:
             await self._mark_invalid(name, [each.number for each in self.list_records(volume=name)], problem)
         await chain.open(self.list_records(volume=name), partial(self._mark_invalid, name))
@@ -388,6 +393,22 @@ class ArraySnapshots:
         """Discard the data of all snapshots of an attached volume at once. Their records remain, as INVALID."""
         for record in reversed(self.list_records(volume=volume)):
             await self.get_snapshots(volume).invalidate(record.number, reason)
+
+    async def on_data_lost(self, volume: str, reason: str, *, is_suspected: bool = False) -> None:
+        """Durably invalidate the snapshots of a volume that has left its data generation. Waits for no side file.
+
+        With ``is_suspected``, only the array's state is known to be rolled back, so a verified store keeps them.
+        """
+
+        async def discard() -> None:
+            for number in reversed(numbers):
+                await chain.invalidate(number, reason)
+
+        numbers = [each.number for each in self.list_records(volume=volume)]
+        if numbers and not (is_suspected and volume in self._verified):
+            chain = self.get_snapshots(volume)
+            await self._mark_invalid(volume, numbers, reason)
+            self._discards.add(create_task(discard()))
 
     async def erase(self, volume: str, reason: str) -> None:
         """Invalidate all snapshots of an attached volume, and raise ``VolumeError`` unless their data is deleted."""

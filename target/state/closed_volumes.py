@@ -43,6 +43,14 @@ class ClosedVolumes:
         closed = self._closed.get(volume_id)
         return bool(path and closed and closed.stat and _is_unchanged(path, closed.stat) is False)
 
+    def mark_changed(self, name: str, volume_id: str) -> None:
+        """Give a file that has lost data a record that no file matches, unless it has one from a clean stop. Blocks.
+
+        With that record, the original file can still be recognized. Raises UserError.
+        """
+        if volume_id not in self._closed:
+            self._closed[volume_id] = self._store.save_changed_volume(volume_id, name)
+
     def is_as_closed(self, volume_id: str, path: Path) -> bool:
         """Return True if the file has the size and mtime of the record with this ID. Blocks."""
         closed = self._closed.get(volume_id)

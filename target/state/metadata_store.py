@@ -545,6 +545,11 @@ class MetadataStore:
         rows = self._fetch_all("SELECT volume_id, name, size_bytes, mtime_ns FROM closed_volume")
         return {key: ClosedVolume(name, None if size is None else (size, mtime)) for key, name, size, mtime in rows}
 
+    def save_changed_volume(self, volume_id: str, name: str) -> ClosedVolume:
+        """Store and return a record with a size that no file has. Blocks; raises UserError."""
+        self._write_blocking("REPLACE INTO closed_volume VALUES (?, ?, -1, 0)", volume_id, name)
+        return ClosedVolume(name, (-1, 0))
+
     async def save_closed_volumes(self, changes: Mapping[str, ClosedVolume | None]) -> None:
         """Durably store the records of closed volumes, by volume ID. None deletes one. Raises MediumFailure."""
         statements: list[_Statement] = [

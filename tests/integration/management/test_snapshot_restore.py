@@ -1,6 +1,7 @@
 """The restore of an operator's snapshot in each state of a pair, on arrays that run in the test's process."""
 
 import asyncio
+import os
 import shutil
 import threading
 from collections.abc import Iterator
@@ -442,3 +443,33 @@ async def test_unfinished_restore_continues_after_a_crash_but_not_from_a_backup_
         await wait_until(lambda: not array.restores.running, what="the restore")
         assert not array.units[0].is_restoring and await array.units[0].volume.read(0, len(NEW)) == NEW
         assert array.units[0].identity == new != old
+
+
+async def test_snapshot_is_invalid_after_a_backup_has_replaced_a_file_that_a_crash_left_truncated(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "v.img"
+    async with running(tmp_path, FILE + OTHER) as array:
+        backup = path.read_bytes()
+        await snapshot_and_overwrite(array)
+        await array.crash()
+    os.truncate(path, len(backup) // 2)
+    async with running(tmp_path, FILE + OTHER) as array:
+        assert "v" not in array.volumes
+    path.write_bytes(backup)
+    async with running(tmp_path, FILE + OTHER) as array:
+        assert [each.state for each in array.snapshots.list_records()] == [SnapshotState.INVALID]
+
+
+@pytest.mark.parametrize("was_stopped", [False, True], ids=["running", "stopped"])
+def test_rollback_invalidates_the_snapshots_unless_the_backup_was_of_a_stopped_array(
+    array_pair: ArrayPair, was_stopped: bool
+) -> None:
+    b = array_pair.b
+    b.thread.run(create_snapshot(b.array, "data", "one"))
+    if was_stopped:
+        b.thread.run(b._stop())
+    b.restart()
+    b.thread.run(b.pairs[1].replica.save_state_rollback())
+    (record,) = (each for each in b.array.snapshots.list_records() if each.name == "one")
+    assert record.state is (SnapshotState.VALID if was_stopped else SnapshotState.INVALID)
