@@ -23,6 +23,8 @@ class VolumeAddRequest(Request, frozen=True):
     quorum: bool = False
     file: str | None = None
     peer_file: str | None = None
+    wwid: str | None = None
+    """The WWID that the data in ``file`` had at another target, as ``multipath -ll`` shows it."""
 
 
 class VolumeSetRequest(Request, frozen=True):

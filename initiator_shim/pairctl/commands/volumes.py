@@ -82,6 +82,9 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
     parser.add_argument("--quorum", action="store_true", help="make it a quorum disk")
     parser.add_argument("--file", metavar="PATH", help="file or block device (default: in the state directory)")
+    parser.add_argument(
+        "--wwid", help="with --file, keep the disk's WWID from another target, as multipath -ll shows it"
+    )
     parser.add_argument("--peer-file", metavar="PATH", help="new file at the peer, beside its other volumes")
 
 

@@ -141,15 +141,17 @@ class VolumeDropIn:
             path = directory / f"{self.name}.{(number := number + 1)}.img"
         return path
 
-    async def create(self, settings: VolumeSettings, path: Path, origin: Change | None = None) -> None:
+    async def create(
+        self, settings: VolumeSettings, path: Path, origin: Change | None = None, *, is_hidden: bool
+    ) -> None:
         """Configure a new volume on the result of :meth:`choose_file`, with its pair if it has an ``origin``.
 
-        A volume that is to be replicated is pending, so that hosts never see it under a WWID of its own.
+        A volume that is to get another WWID ``is_hidden``, so that hosts never see it under the one of its store.
         """
         config, is_new = self._reloader.config, not await _exists(path)
         base = self._base
         ldevs = {each.ldev for each in self._reloader.lun_history} | {each.ldev for each in config.volumes}
-        pending = None if settings.mode is Mode.LOCAL else Pending.CREATE if is_new else Pending.IMPORT
+        pending = None if not is_hidden else Pending.CREATE if is_new else Pending.IMPORT
         entry = {
             "name": self.name,
             "file": path.name if path.parent == base else str(path),

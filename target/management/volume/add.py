@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -37,11 +38,13 @@ from target.management.volume.facts import (
 )
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
+from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
 
 POLL_SECONDS = 0.02
 PROGRESS_SECONDS = 2.0
 WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
 SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
+_LINUX_WWID = re.compile(r"3(6[0-9a-f]{31}|[235][0-9a-f]{15})")  # "3", then an NAA designator (SPC-4 7.8.6.6)
 
 
 class _StoreRequest(Request, frozen=True):
@@ -64,6 +67,7 @@ class Addition:
     entry: VolumeEntry
     plan: Plan
     own_file: Path | None
+    wwid: str | None
 
 
 @handles(VOLUME_ADD)
@@ -76,6 +80,7 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
         before = await inspect_sites(change.sites, name)
         for site, file in zip(before, (request.file, request.peer_file), strict=True):
             _check_existing(site, request, settings, file)
+            _check_wwid_unused(site, request)
         if addition := await plan_addition(change, before, name, settings, request):
             await context.present(addition.plan)
             await replicate(change, name, addition)
@@ -97,6 +102,11 @@ def _parse_request(context: Context, request: VolumeAddRequest) -> VolumeSetting
         (mode is Mode.LOCAL and needs_pair, "--group and --peer-file require --stretched or --replicated"),
         (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
         (files and not context.is_local, "--file and --peer-file work only on the array's machine"),
+        (request.wwid is not None and request.file is None, "--wwid requires --file, which has the disk's data"),
+        (
+            request.wwid is not None and not _LINUX_WWID.fullmatch(request.wwid),
+            "--wwid must be 3 and then the 32 or 16 hexadecimal digits of an NAA identifier, as multipath -ll shows it",
+        ),
         (not all(map(os.path.isabs, files)), "--peer-file must be an absolute path"),
     ):
         if is_invalid:
@@ -117,6 +127,7 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
         raise UserError(f"{where}, but is offline", fix="see pairctl health")
     found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
     wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
+    wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
     wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
     for key, value in found.items():
         if wanted[key] in (None, value) or (key in ("mode", "group", "fence") and not volume.has_pair):
@@ -127,6 +138,18 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
         elif key in ("mode", "group", "fence"):
             fix = "change that with pairctl volume set"
         raise UserError(f"{where} with {key} {value}, not {wanted[key]}", fix=f"{fix}, or choose another name")
+
+
+def _check_wwid_unused(site: InspectedSite, request: VolumeAddRequest) -> None:
+    if (owner := site.facts.volumes_by_wwid.get(request.wwid or "", request.name)) != request.name:
+        raise UserError(f"--wwid {request.wwid} belongs to volume {owner} at {site.facts.name}", fix="omit the option")
+
+
+async def _import_wwid(context: Context, name: str, wwid: str | None) -> None:
+    """Give a volume that is still pending and unpaired the WWID of ``--wwid``, if any."""
+    served = context.array.volumes.get(name)
+    if wwid is not None and served is not None and served.unit.identity.linux_wwid != wwid:
+        await served.set_wwid(IMPORTED_WWID_PREFIX + wwid.removeprefix("3"))
 
 
 @step("volume.choose-store", is_read_only=True)
@@ -181,22 +204,28 @@ async def _add_local(context: Context, request: VolumeAddRequest, settings: Volu
     async with context.this_site():
         (here,), others = await inspect_sites([context], volume.name), []
         with suppress(UserError):
-            others = await inspect_sites([context.peer], volume.name) if request.lun is None else []
+            others = await inspect_sites([context.peer], volume.name)
         _check_existing(here, request, settings, request.file)
+        for site in (here, *others):
+            _check_wwid_unused(site, request)
         if here.facts.volume is not None:
             is_hidden = here.facts.volume.pending is not None
             await context.present(Plan((f"show volume {volume.name} to hosts",) if is_hidden else ()))
-            with context.job.protected():
-                await volume.set_pending(None)
         else:
             change = CatalogChange(context, None)
             check_not_in_catalog(change, volume.name)
             check_names(context, volume.name, settings)
-            settings = replace(settings, lun=_choose_lun(change, [here, *others], volume.name, request.lun))
+            settings = replace(
+                settings,
+                lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
+            )
             store = await context.run(choose_store, _StoreRequest(volume.name, settings, request.file))
             await context.present(_plan_store(here, store, settings))
             with context.job.protected():
-                await volume.create(settings, Path(store.path))
+                await volume.create(settings, Path(store.path), is_hidden=request.wwid is not None)
+        with context.job.protected():
+            await _import_wwid(context, volume.name, request.wwid)
+            await volume.set_pending(None)
         return describe_result(volume.name, [here], await inspect_sites([context], volume.name))
 
 
@@ -240,6 +269,9 @@ async def plan_addition(
             plan += _plan_adoption(site, volume, name, settings)
             if volume.pending is not Pending.REPLACE and await site.site.run(probe_data, VolumeRequest(name)):
                 with_data.append(site)
+    wwid = None if request is None else request.wwid
+    if wwid is not None and sites[0] not in with_data:  # the source gives the pair its WWID
+        with_data.append(sites[0])
     source = _choose_source(context, sites, with_data, name, settings)
     creation = Creation(
         source.facts.serial,
@@ -251,7 +283,7 @@ async def plan_addition(
     adopted_at = (*(site.facts.serial for site, _ in replicas), *([here] if own_file and here in stores else []))
     entry = VolumeEntry(settings, creation, adopted_at, {peer: peer_file} if peer_file else {})
     plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
-    return Addition(entry, plan, Path(stores[here].path) if own_file and here in stores else None)
+    return Addition(entry, plan, Path(stores[here].path) if own_file and here in stores else None, wwid)
 
 
 def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings: VolumeSettings) -> Plan:
@@ -325,9 +357,10 @@ def check_group_site(site: InspectedSite | None, source: InspectedSite, name: st
 async def replicate(change: CatalogChange, name: str, addition: Addition) -> None:
     """Commit ``addition``, and wait until hosts see the volume. If a site refuses it, take it back."""
     entry, volume, is_new = addition.entry, open_volume(change.context, name), name not in change.catalog.volumes
-    if addition.own_file is not None:  # paths stay out of the catalog, so the reconciler adopts this store
-        with change.context.job.protected():
-            await volume.create(entry.settings, addition.own_file)
+    with change.context.job.protected():
+        if addition.own_file is not None:  # paths stay out of the catalog, so the reconciler adopts this store
+            await volume.create(entry.settings, addition.own_file, is_hidden=True)
+        await _import_wwid(change.context, name, addition.wwid)
     is_own_file_new = volume.config is not None and volume.config.pending is Pending.CREATE
     try:
         await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name), HOSTS)

@@ -63,6 +63,7 @@ class SiteFacts(Message, frozen=True):
     volumes_by_lun: dict[int, str]
     avoided_luns: tuple[int, ...]
     """The LUNs of exports and of recently removed volumes."""
+    volumes_by_wwid: dict[str, str]
     logged_in: tuple[str, ...]
 
 
@@ -138,6 +139,7 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteFacts:
         was_removed=any(record.name == volume.name for record in history),
         volumes_by_lun={each.lun: each.name for each in config.volumes},
         avoided_luns=(*(record.lun for record in history), *array.volumes.exports.list_luns()),
+        volumes_by_wwid={each.unit.identity.linux_wwid: name for name, each in array.volumes.items()},
         logged_in=tuple({each.nexus.initiator_name for each in array.portal.logged_in if each.nexus is not None}),
     )
 

@@ -249,6 +249,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
 
+IMPORTED_WWID_PREFIX = "naa."
+"""The start of a serial number whose remainder is the NAA designator of a disk from another target, in hexadecimal."""
+
+
 @dataclass(frozen=True, slots=True)
 class UnitIdentity:
     """The INQUIRY identity of a logical unit. Both replicas of a pair share it, so that a host sees one volume.
@@ -265,6 +269,8 @@ class UnitIdentity:
     designators: tuple[Designator, ...] = ()
 
     def unit_designators(self) -> tuple[Designator, ...]:
+        if not self.designators and self.serial.startswith(IMPORTED_WWID_PREFIX):
+            return (Designator(DesignatorType.NAA, bytes.fromhex(self.serial.removeprefix(IMPORTED_WWID_PREFIX))),)
         return self.designators or unit_designators(f"VIRTUAL DISK {self.serial}")
 
     @property

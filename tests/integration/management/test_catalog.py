@@ -164,3 +164,16 @@ async def test_site_that_returns_without_its_peer_locks_out_removed_hosts_throug
         return await list_hosts(paris) == {HOST: []}
 
     await wait_until(are_revoked, within=TIMEOUT_SECONDS)
+
+
+async def test_imported_disk_keeps_its_wwid_at_both_sites_and_after_a_restart(sites: ManagedSites) -> None:
+    berlin, paris, image = sites.berlin, sites.paris, sites.directory / "lio.img"
+    wwid = "36001405" + "0123456789abcdef012345678"
+    image.write_bytes(DATA * 2048)
+    await paris.manage("volume add", name="old", size="1MiB", file=str(image), wwid=wwid, **SHOP)
+    with pytest.raises(UserError, match=f"--wwid {wwid} belongs to volume old"):
+        await berlin.manage("volume add", name="copy", size="1MiB", file=f"{image}.copy", wwid=wwid)
+    await berlin.stop()
+    await berlin.start()
+    assert [(await describe(site, "wwid"))["old"] for site in (berlin, paris)] == [(wwid,), (wwid,)]
+    assert (berlin.state / "old.img").read_bytes() == DATA * 2048
