@@ -10,11 +10,13 @@ replicated. Nor does it have pair states, roles, committed sizes or WWIDs, which
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import StrEnum
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec import field
 
 from storage_model.formats import Stored, Unsigned
+
+_T = TypeVar("_T")
 
 
 class Mode(StrEnum):
@@ -114,15 +116,11 @@ class Host(Stored, frozen=True):
     chap: Account | None = None
     mutual: Account | None = None
 
-    def list_revoked(self, after: "Host | None") -> tuple[str, ...] | None:
-        """Return the volumes that the host loses with the settings ``after``, or None if it may lose all access."""
-        if after is None or (after.is_read_only and not self.is_read_only):
-            return None
-        if after.chap not in (None, self.chap) or (
-            after.addresses and not {*(self.addresses or ["any"])} <= {*after.addresses}
-        ):
-            return None
-        return tuple(sorted({each.volume for each in self.mappings - after.mappings}))
+    def loses_access(self, after: "Host | None") -> bool:
+        """Return True if the settings ``after`` may take anything from the host."""
+        if after is None or self.mappings - after.mappings or after.is_read_only > self.is_read_only:
+            return True
+        return after.chap not in (None, self.chap) or after.addresses not in ((), self.addresses)
 
 
 class Catalog(Stored, frozen=True):
@@ -131,6 +129,8 @@ class Catalog(Stored, frozen=True):
     volumes: dict[str, VolumeEntry] = field(default_factory=dict)
     sizes: dict[str, Unsigned] = field(default_factory=dict)
     """The sizes in bytes to which commands have enlarged hand-written pairs, by pair name."""
+    kept: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The sites that have kept a formerly replicated volume. After a restore from a backup, they keep it again."""
     hosts: dict[str, Host] = field(default_factory=dict)
 
     def list_host_volumes(self, host: Host, site: str) -> list[str]:
@@ -142,7 +142,8 @@ class Catalog(Stored, frozen=True):
         return self.volumes[pair].settings.size_bytes if pair in self.volumes else self.sizes.get(pair, 0)
 
     def with_volume(self, name: str, entry: VolumeEntry) -> "Catalog":
-        return replace(self, volumes=self.volumes | {name: entry})
+        volumes = self.volumes | {name: entry}
+        return replace(self, volumes=volumes, sizes=_omit(self.sizes, name), kept=_omit(self.kept, name))
 
     def with_size(self, pair: str, size_bytes: int) -> "Catalog":
         if (entry := self.volumes.get(pair)) is None:
@@ -161,14 +162,29 @@ class Catalog(Stored, frozen=True):
             mapped = {each for each in host.mappings if each.volume == name}
             kept = {VolumeMapping(site, name) for site in removal.kept_at if mapped}
             hosts[key] = replace(host, mappings=host.mappings - mapped | kept)
-        return replace(self, volumes={key: each for key, each in self.volumes.items() if key != name}, hosts=hosts)
+        served_at = tuple(site for site in removal.kept_at if site != removal.hidden_at)
+        kept_at = self.kept | ({name: served_at} if served_at else {})
+        return replace(self, volumes=_omit(self.volumes, name), kept=kept_at, hosts=hosts)
 
-    def without_mappings(self, site: str, volumes: Collection[str]) -> "Catalog":
-        """Unmap the local ``volumes`` of ``site``, so that later volumes with these names do not inherit the hosts."""
-        gone = {VolumeMapping(site, name) for name in volumes if name not in self.volumes}
-        return self.with_hosts({key: replace(host, mappings=host.mappings - gone) for key, host in self.hosts.items()})
+    def without_local_volume(self, site: str, name: str) -> "Catalog":
+        """Forget a local volume of ``site``, so that a later volume with its name does not inherit its hosts."""
+        catalog = replace(self, kept=_omit(self.kept, name) if self.kept.get(name) == (site,) else self.kept)
+        if (entry := self.volumes.get(name)) is None:
+            gone = {VolumeMapping(site, name)}
+            hosts = {key: replace(host, mappings=host.mappings - gone) for key, host in self.hosts.items()}
+            return catalog.with_hosts(hosts)
+        if entry.removal is None:
+            return catalog
+        kept_at = tuple(each for each in entry.removal.kept_at if each != site)
+        return catalog.with_volume(name, replace(entry, removal=replace(entry.removal, kept_at=kept_at)))
 
     def without_local_volumes(self, site: str, replicas: Collection[str]) -> "Catalog":
-        """Unmap all volumes of a lost ``site``, except the ``replicas`` that its successor receives."""
-        mapped = {each.volume for host in self.hosts.values() for each in host.mappings}
-        return self.without_mappings(site, mapped.difference(replicas))
+        """Forget all volumes of a lost ``site``, except the ``replicas`` that its successor receives."""
+        catalog, mapped = self, {each.volume for host in self.hosts.values() for each in host.mappings}
+        for name in mapped.union(self.kept).difference(replicas):
+            catalog = catalog.without_local_volume(site, name)
+        return catalog
+
+
+def _omit(table: dict[str, _T], name: str) -> dict[str, _T]:
+    return {key: value for key, value in table.items() if key != name}

@@ -19,6 +19,7 @@ unique LUNs, therefore never depend on a merge.
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import cached_property
 from hashlib import sha256
 from itertools import groupby
@@ -26,7 +27,7 @@ from typing import Any, NamedTuple
 
 from msgspec import field
 
-from storage_model.formats import Stored, Unsigned, encode_json
+from storage_model.formats import Message, Stored, Unsigned, encode_json
 from storage_model.management.catalog import Catalog, Host, VolumeMapping
 
 MAX_HISTORY = 1024
@@ -34,7 +35,7 @@ MAX_HISTORY = 1024
 
 _HOST_SETTINGS = tuple(name for name in Host.__struct_fields__ if name != "mappings")
 _Path = tuple[str, ...]
-"""The name of a fact. Its first two parts name the volume, size or host to which it belongs. No part has a space."""
+"""The name of a fact. Its first two parts name the entry of the catalog to which it belongs. No part has a space."""
 
 
 class Change(NamedTuple):
@@ -42,6 +43,14 @@ class Change(NamedTuple):
 
     number: Unsigned
     nonce: str
+
+
+class Outline(Message, frozen=True):
+    """The history of a version, and the paths of its hosts and mappings. It has no setting and no secret."""
+
+    history: tuple[Change, ...] = ()
+    horizon: Unsigned = 0
+    paths: tuple[str, ...] = ()
 
 
 class CatalogVersion(Stored, frozen=True, dict=True):
@@ -100,6 +109,24 @@ class CatalogVersion(Stored, frozen=True, dict=True):
             if not (other.includes(fact.stamp) or self.includes(theirs[path].stamp))
         ]
 
+    def make_outline(self) -> Outline:
+        paths = (path for path, _ in _list_facts(self.catalog) if path[0] == "host" and len(path) != 3)
+        return Outline(tuple(sorted(self.history)), self.horizon, tuple(sorted(map(" ".join, paths))))
+
+    def without_revoked(self, outline: Outline) -> Catalog:
+        """Return the catalog without the hosts and mappings that the version of ``outline`` has deleted."""
+        other, paths = CatalogVersion(history=frozenset(outline.history), horizon=outline.horizon), set(outline.paths)
+
+        def is_kept(*parts: str) -> bool:
+            return (path := " ".join(("host", *parts))) in paths or not other.includes(self.stamps[path])
+
+        hosts = {
+            name: replace(host, mappings=frozenset(each for each in host.mappings if is_kept(name, *each)))
+            for name, host in self.catalog.hosts.items()
+            if is_kept(name)
+        }
+        return replace(self.catalog, hosts=hosts)
+
     def _index_facts(self) -> dict[_Path, "_Fact"]:
         return {path: _Fact(self.stamps[" ".join(path)], value) for path, value in _list_facts(self.catalog)}
 
@@ -116,6 +143,8 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
         yield ("volume", name, "entry"), entry
     for name, size_bytes in catalog.sizes.items():
         yield ("size", name), size_bytes
+    for name, sites in catalog.kept.items():
+        yield ("kept", name), sites
     for name, host in catalog.hosts.items():
         yield ("host", name), True
         yield from ((("host", name, setting), getattr(host, setting)) for setting in _HOST_SETTINGS)
@@ -129,6 +158,8 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
         values = {path[2:]: facts[path].value for path in paths}
         if kind == "size":
             catalog.sizes[name] = values[()]
+        elif kind == "kept":
+            catalog.kept[name] = values[()]
         elif kind == "volume" and len(values) == 2:
             catalog.volumes[name] = values["entry",]
         elif kind == "host" and () in values and all((setting,) in values for setting in _HOST_SETTINGS):

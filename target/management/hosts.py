@@ -143,7 +143,7 @@ async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: s
         action = f"remove {name}" if host is None else f"give {name} {', '.join(volumes) or 'no volume'}"
         plan += Plan((f"{action} at {site.site}",))
         plan += await site.run(list_losses, _HostRequest(name, public, volumes, has_new_account))
-    if (absent := change.absent_site) and before is not None and before.list_revoked(host) != ():
+    if (absent := change.absent_site) and before is not None and before.loses_access(host):
         text = f"{name} may be using {absent}, which is not connected, and applies the change when it learns of it"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
     elif absent and not sites[0].rule_count:

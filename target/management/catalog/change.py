@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from storage_model.errors import UserError
 from storage_model.management.catalog import Catalog, Host, VolumeEntry
-from target.management.catalog.revocations import Revocation, record_revocation
+from target.management.catalog.revocations import publish_outline
 from target.management.catalog.shared import HOSTS, Progress, name_volume
 from target.management.context import Context, PeerSession, PeerUnavailable, Site
 from target.replication.link.interface import LinkDown
@@ -55,17 +55,14 @@ class CatalogChange:
         await self._wait(subjects)
 
     async def commit_hosts(self, hosts: Mapping[str, Host | None]) -> None:
-        """Run :meth:`commit` for ``Catalog.with_hosts``, and record at the witness what the hosts lose."""
-        context, before = self.context, self.catalog.hosts
-        context.require_plan()
-        change = await context.catalog.change(lambda catalog: catalog.with_hosts(hosts))
-        for name in before.keys() & hosts.keys() if context.array.config.witness else ():
-            if (volumes := before[name].list_revoked(hosts[name])) != ():
-                try:
-                    await record_revocation(context.array, Revocation(change, name, volumes or ()))
-                except StoreUnreachable as error:
-                    context.progress(f"warning: the witness has no record of this change: {error}")
-        await self._wait((HOSTS,))
+        """Run :meth:`commit` for ``Catalog.with_hosts``, and update the witness at once if the peer is absent."""
+        context = self.context
+        await self.commit(lambda catalog: catalog.with_hosts(hosts), HOSTS)
+        if self.absent_site and context.array.config.witness is not None:
+            try:
+                await publish_outline(context.array, context.catalog)
+            except StoreUnreachable as error:
+                context.progress(f"warning: the witness cannot pass this change to {self.absent_site} yet: {error}")
 
     async def remove_volume(self, name: str, entry: VolumeEntry) -> None:
         """Commit an ``entry`` that has a removal. If the peer is connected, wait until the name is free again."""
@@ -112,15 +109,16 @@ async def changing_catalog(context: Context, *, needs_peer: bool) -> AsyncIterat
     """
     shared = context.catalog
     async with AsyncExitStack() as locks:
-        try:
-            peer = await locks.enter_async_context(context.both_sites())
-            with suppress(LinkDown):  # the first step at the peer reports that
+        peer: PeerSession | None = None
+        with suppress(*(() if needs_peer else (PeerUnavailable,))):
+            session = await locks.enter_async_context(context.both_sites())
+            try:
                 await shared.exchange()
-        except PeerUnavailable:
-            if needs_peer:
-                raise
+            except (UserError, LinkDown) as error:
+                cause = str(error) or "the link was lost"
+                raise PeerUnavailable(f"{session.site} is not connected, so nothing was changed: {cause}") from None
+            peer = session
+        if peer is None:
             await locks.aclose()
             await locks.enter_async_context(context.this_site())
-            yield CatalogChange(context, None)
-        else:
-            yield CatalogChange(context, peer)
+        yield CatalogChange(context, peer)

@@ -37,7 +37,7 @@ from target.array.array import Array
 from target.array.reload import Reloader
 from target.configuration.volumes import Pending
 from target.management.catalog.host_drop_in import apply_hosts
-from target.management.catalog.revocations import RevocationWatch
+from target.management.catalog.revocations import watch_witness
 from target.management.catalog.shared import HOSTS, Progress, SharedCatalog, name_volume
 from target.management.catalog.volume_drop_in import PREFIX, VolumeDropIn, read_origin
 from target.replication.control.control import PairControl
@@ -62,11 +62,10 @@ class Reconciler:
         self._array = array
         self._reloader = reloader
         self._catalog = catalog
-        self._revocations = RevocationWatch(array, catalog)
 
     async def run(self) -> None:
         """Run passes, and watch the witness for revocations, until cancelled."""
-        await asyncio.gather(self._run_passes(), self._revocations.run())
+        await asyncio.gather(self._run_passes(), watch_witness(self._array, self._catalog))
 
     async def _run_passes(self) -> None:
         catalog, delay_seconds = self._catalog, MIN_RETRY_SECONDS
@@ -83,6 +82,8 @@ class Reconciler:
         """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do."""
         catalog, waiting, problems = self._catalog, [], dict[str, Failure]()
         version = catalog.version
+        # The hosts come first, so that neither a slow peer nor a slow disk delays a revocation.
+        await self._attempt(HOSTS, partial(apply_hosts, self._array, self._reloader, version.catalog), problems)
         await self._attempt(_EXCHANGE, self._exchange, {})  # so that the peer works on a new version at the same time
         for subject, work in self._list_work(version):
             if catalog.version.digest != version.digest:
@@ -118,9 +119,8 @@ class Reconciler:
         self._array.remote.catalog_problems = found
 
     def _list_work(self, version: CatalogVersion) -> Iterator[tuple[str, _Work]]:
-        """Yield the hosts first, so that no slow disk delays a revocation, and removals before additions."""
+        """Yield the work for each volume. Leftovers come first, because they may have the LUN of a new volume."""
         catalog = version.catalog
-        yield HOSTS, partial(apply_hosts, self._array, self._reloader, self._revocations.restrict(version))
         for key, document in list(self._reloader.drop_ins.documents.items()):
             name, origin = key.removeprefix(PREFIX), read_origin(document)
             if origin is not None and origin != version.find_origin(name) and version.includes(origin):
@@ -159,7 +159,8 @@ class Reconciler:
         await volume.grow(entry.settings.size_bytes)
         if control.replica.role is PairRole.SMPL:
             return await self._create_pair(volume, control, entry.creation)
-        if volume.require().pending is not None and control.replica.is_connected:  # a lost record is known by now
+        # A new store stays hidden until the handshake has shown whether it has the data.
+        if control.replica.is_connected or volume.require().pending is Pending.REMOVE:
             await volume.set_pending(None)
         return volume.require().pending is not None
 
@@ -236,7 +237,8 @@ class Reconciler:
 
     async def _remove_leftover(self, volume: VolumeDropIn) -> bool:
         """Remove a volume that has left the catalog since this site's backup was taken. Its file is kept."""
-        successor = self._catalog.version.catalog.volumes.get(volume.name)
+        catalog = self._catalog.version.catalog
+        successor = catalog.volumes.get(volume.name)
         if successor is not None and successor.removal is None:  # deleting the pair here could delete the successor's
             await volume.set_pending(Pending.REMOVE)
             peer = self._array.sites.peer
@@ -244,7 +246,8 @@ class Reconciler:
                 "its pair was replaced after this site's backup was taken",
                 fix=f"at {peer}, run pairctl volume set {volume.name} --local, and then set its mode again",
             )
-        return await self._remove(volume, Removal(dead_hosts=tuple(volume.list_reserving_hosts())))
+        kept_at = catalog.kept.get(volume.name, ())
+        return await self._remove(volume, Removal(kept_at, dead_hosts=tuple(volume.list_reserving_hosts())))
 
     async def _forget_removed_volumes(self) -> None:
         """Delete the entries whose removal both sites have completed."""

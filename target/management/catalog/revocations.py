@@ -1,18 +1,16 @@
-"""Revocations at the witness, through which a site that cannot reach its peer learns which hosts to lock out. [IO]
+"""Revocations through the witness, from which a site that cannot reach its peer learns which hosts to lock out. [IO]
 
-A command that takes anything from a host records that at the witness, with its change of the catalog. While the link is
-down, each array applies the recorded revocations that its own version does not include. The witness never grants access
-and has no secret. Without a witness, a revocation reaches the peer only with the catalog.
+Each array keeps an outline of its catalog at the witness. While the link is down, it reads the peer's outline and its
+own, which is newer after a restore from a backup. It deletes the hosts and mappings that either has deleted, as a
+change of its own. The witness never grants access, and has no secret.
 """
 
 import asyncio
 import logging
 from contextlib import suppress
-from dataclasses import replace
 
-from storage_model.formats import Message
-from storage_model.management.catalog import Catalog
-from storage_model.management.catalog_version import CatalogVersion, Change
+from storage_model.errors import UserError
+from storage_model.management.catalog_version import Outline
 from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS
 from target.array.array import Array
 from target.management.catalog.shared import SharedCatalog
@@ -20,73 +18,47 @@ from target.replication.witness.registers import StoreUnreachable
 
 log = logging.getLogger("pairvol.catalog")
 
-MAX_REVOCATIONS = 256
-"""The number of the latest revocations that the witness keeps for each array."""
+
+async def watch_witness(array: Array, catalog: SharedCatalog) -> None:
+    """Keep the outline at the witness up to date, and apply the peer's while the link is down, until cancelled."""
+    published = None
+    while True:
+        peer, state = array.peer, (catalog.version.digest, array.remote.witness.endpoints)
+        with suppress(StoreUnreachable, UserError):  # health reports the witness and the state directory
+            if peer is not None and array.config.witness is not None and catalog.version.history:
+                if state != published:
+                    await publish_outline(array, catalog)
+                    published = state
+                if peer.identity and not peer.link.is_up:
+                    await _revoke(catalog, _decode(await array.remote.witness.read(_name_key(peer.identity))))
+        await asyncio.sleep(WITNESS_POLL_INTERVAL_SECONDS)
 
 
-class Revocation(Message, frozen=True):
-    """The loss of ``volumes`` or, without any, of all access."""
-
-    change: Change
-    host: str
-    volumes: tuple[str, ...] = ()
-
-
-class _Record(Message, frozen=True):
-    revocations: tuple[Revocation, ...] = ()
-
-
-async def record_revocation(array: Array, revocation: Revocation) -> None:
-    """Add ``revocation`` to this array's record at the witness. Raises StoreUnreachable."""
+async def publish_outline(array: Array, catalog: SharedCatalog) -> None:
+    """Update this array's outline, unless the witness has a newer one. Raises StoreUnreachable or UserError."""
     witness, key = array.remote.witness, _name_key(array.metadata.identity)
-    found = await witness.read(key)
-    value = _Record((*_decode(found), revocation)[-MAX_REVOCATIONS:]).encode().decode()
-    if await witness.compare_and_swap(key, found, value) != value:
-        raise StoreUnreachable("a delayed request has changed the record")
+    outline = _decode(found := await witness.read(key))
+    if not all(map(catalog.version.includes, outline.history)):
+        await _revoke(catalog, outline)
+        return
+    value = catalog.version.make_outline().encode().decode()
+    if found != value and await witness.compare_and_swap(key, found, value) != value:
+        raise StoreUnreachable("another request has just changed the outline")
 
 
-class RevocationWatch:
-    """The revocations of the peer, as last read from the witness."""
-
-    def __init__(self, array: Array, catalog: SharedCatalog) -> None:
-        self._array = array
-        self._catalog = catalog
-        self._revocations: tuple[Revocation, ...] = ()
-
-    async def run(self) -> None:
-        """Poll the witness while the link is down, until cancelled."""
-        while True:
-            peer, version = self._array.peer, self._catalog.version
-            if peer is not None and peer.identity and not peer.link.is_up and version.catalog.hosts:
-                with suppress(StoreUnreachable):
-                    self._update(_decode(await self._array.remote.witness.read(_name_key(peer.identity))))
-            await asyncio.sleep(WITNESS_POLL_INTERVAL_SECONDS)
-
-    def _update(self, revocations: tuple[Revocation, ...]) -> None:
-        for each in revocations:
-            if each not in self._revocations and not self._catalog.version.includes(each.change):
-                lost, peer = ", ".join(each.volumes) or "access", self._array.sites.peer
-                log.warning("host %s: loses %s: the witness shows that %s has revoked that", each.host, lost, peer)
-                self._catalog.has_news.set()
-        self._revocations = revocations
-
-    def restrict(self, version: CatalogVersion) -> Catalog:
-        """Return the catalog of ``version``, with the revocations that it does not include."""
-        catalog = version.catalog
-        for each in self._revocations:
-            if (host := catalog.hosts.get(each.host)) is not None and not version.includes(each.change):
-                kept = frozenset(mapping for mapping in host.mappings if mapping.volume not in each.volumes)
-                catalog = catalog.with_hosts({each.host: replace(host, mappings=kept) if each.volumes else None})
-        return catalog
+async def _revoke(catalog: SharedCatalog, outline: Outline) -> None:
+    if catalog.version.without_revoked(outline) != catalog.version.catalog:
+        log.warning("hosts: the witness shows removals that this site has missed; applying them")
+        await catalog.change(lambda _: catalog.version.without_revoked(outline))
 
 
 def _name_key(identity: str) -> str:
-    return f"pairvol/revocations/{identity}"
+    return f"pairvol/catalog/{identity}"
 
 
-def _decode(value: str | None) -> tuple[Revocation, ...]:
+def _decode(value: str | None) -> Outline:
     try:
-        return _Record.decode(value or "{}").revocations
+        return Outline.decode(value or "{}")
     except ValueError as error:
         log.debug("witness: %s", error)
-        return ()
+        return Outline()

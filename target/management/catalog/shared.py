@@ -16,7 +16,7 @@ from msgspec import field
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.management.catalog import Catalog
-from storage_model.management.catalog_version import CatalogVersion, Change
+from storage_model.management.catalog_version import CatalogVersion
 from storage_model.protocol.management import Failure, JsonObject
 from target.array.array import Array
 from target.array.reload import DropIns
@@ -30,6 +30,7 @@ CATALOG = "catalog"
 """The RPC method of the exchange."""
 CATALOG_FILE = "catalog.json"
 """The stored version. It is in the directory of secrets, because it has the hosts' CHAP secrets."""
+EXCHANGE_SECONDS = 10.0
 HOSTS = "hosts"
 """The subject of a ``Progress`` for all hosts together. :func:`name_volume` returns the other subjects."""
 
@@ -92,10 +93,9 @@ class SharedCatalog:
         report = self._find_peer_report()
         return report.progress if report is not None and report.progress.digest == self.version.digest else None
 
-    async def change(self, compute: Callable[[Catalog], Catalog]) -> Change:
+    async def change(self, compute: Callable[[Catalog], Catalog]) -> None:
         """Durably replace the catalog with the result of ``compute``, which runs on a thread. Raises UserError."""
-        version = await self._save(lambda version: version.commit(compute(version.catalog), secrets.token_hex(6)))
-        return max(version.history)
+        await self._save(lambda version: version.commit(compute(version.catalog), secrets.token_hex(6)))
 
     async def reread(self) -> None:
         """Merge the stored version, which a join has written. Raises UserError."""
@@ -109,7 +109,12 @@ class SharedCatalog:
             raise LinkDown
         self._check_trust()
         while self._acknowledged != (state := (connection, self.version.digest, self.progress)) or self._is_different:
-            await self._accept(connection, await connection.call(CATALOG, self._make_report()))
+            try:
+                reply = await asyncio.wait_for(connection.call(CATALOG, self._make_report()), EXCHANGE_SECONDS)
+            except TimeoutError:
+                peer = self._array.sites.peer
+                raise UserError(f"{peer} has not stored the catalog in time", fix="check its state directory") from None
+            await self._accept(connection, reply)
             self._acknowledged = state
 
     async def answer(self, connection: RpcConnection, message: JsonObject) -> JsonObject:
@@ -150,16 +155,15 @@ class SharedCatalog:
             if before is None or before.progress != report.progress:
                 self.has_news.set()
 
-    async def _save(self, compute: Callable[[CatalogVersion], CatalogVersion]) -> CatalogVersion:
+    async def _save(self, compute: Callable[[CatalogVersion], CatalogVersion]) -> None:
         def store() -> CatalogVersion:
             if (version := compute(self.version)).digest != self.version.digest:
                 self._drop_ins.store.write_secret(CATALOG_FILE, version.encode().encode())
             return version
 
-        async def save() -> CatalogVersion:
+        async def save() -> None:
             async with self._saving:
                 self.version = await asyncio.to_thread(store)
             self.has_news.set()
-            return self.version
 
-        return await asyncio.shield(save())  # a cancelled command must not leave a stored version that is not in effect
+        await asyncio.shield(save())  # a cancelled command must not leave a stored version that is not in effect

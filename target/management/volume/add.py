@@ -260,6 +260,7 @@ async def plan_addition(
     )
     files = (None, None) if request is None else (request.file, request.peer_file)
     plan, stores, with_data = Plan(), dict[str, _NewStore](), list[InspectedSite]()
+    replaced = _find_replaced(replicas)
     for site, file in zip(sites, files, strict=True):
         if (volume := site.facts.volume) is None:
             store = stores[site.facts.serial] = await site.site.run(choose_store, _StoreRequest(name, settings, file))
@@ -267,7 +268,7 @@ async def plan_addition(
             with_data += [site] if store.has_data else []
         else:
             plan += _plan_adoption(site, volume, name, settings)
-            if volume.pending is not Pending.REPLACE and await site.site.run(probe_data, VolumeRequest(name)):
+            if site is not replaced and await site.site.run(probe_data, VolumeRequest(name)):
                 with_data.append(site)
     wwid = None if request is None else request.wwid
     if wwid is not None and sites[0] not in with_data:  # the source gives the pair its WWID
@@ -277,13 +278,20 @@ async def plan_addition(
         source.facts.serial,
         after_epoch=max(site.facts.epoch for site in sites),
         is_empty=not (replicas or with_data),
-        should_overwrite=any(volume.pending is Pending.REPLACE for _, volume in replicas),
+        should_overwrite=replaced is not None,
     )
     (here, peer), (own_file, peer_file) = (site.facts.serial for site in sites), files
     adopted_at = (*(site.facts.serial for site, _ in replicas), *([here] if own_file and here in stores else []))
     entry = VolumeEntry(settings, creation, adopted_at, {peer: peer_file} if peer_file else {})
     plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
     return Addition(entry, plan, Path(stores[here].path) if own_file and here in stores else None, wwid)
+
+
+def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeFacts]]) -> InspectedSite | None:
+    """Return the site of a former S-VOL that may be overwritten, because the other site still has the former P-VOL."""
+    marked = [site for site, volume in replicas if volume.pending is Pending.REPLACE]
+    epochs = {site.facts.epoch for site, _ in replicas}  # a site that was replaced or restored since has another one
+    return marked[0] if len(marked) == len(epochs) == 1 < len(replicas) else None
 
 
 def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings: VolumeSettings) -> Plan:
@@ -314,7 +322,7 @@ def _choose_source(
     settings: VolumeSettings,
 ) -> InspectedSite:
     """Choose the P-VOL's site: that of the data, of the hosts, of an existing volume, of the group, or this one."""
-    replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.pending is not Pending.REPLACE]
+    replicas = list_replicas(site for site in sites if site is not _find_replaced(list_replicas(sites)))
     if len(with_data) > 1:
         fix = f"volume remove {name} at the site whose data you do not need"
         if any(volume.has_pair for _, volume in replicas):  # that would remove both volumes
@@ -370,7 +378,10 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
         if is_new and (volume.control is None or volume.control.replica.role is PairRole.SMPL):
             # The cause of the refusal matters more than a failure here, and volume remove undoes the rest.
             with suppress(UserError), change.context.job.protected():
-                await change.remove_volume(name, replace(entry, removal=Removal(entry.adopted_at, should_erase=True)))
+                others = (site for site in entry.adopted_at if site != entry.creation.source)
+                hidden_at = next(others) if entry.creation.should_overwrite else ""
+                undoing = Removal(entry.adopted_at, should_erase=True, hidden_at=hidden_at)
+                await change.remove_volume(name, replace(entry, removal=undoing))
                 if addition.own_file is not None:
                     await volume.remove(should_erase=is_own_file_new)
         raise

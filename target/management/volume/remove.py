@@ -144,9 +144,9 @@ async def _remove_local(
     except UserError:
         await volume.set_pending(before)
         raise
-    if change.catalog.without_mappings(serial, [volume.name]) != change.catalog:
-        alone = replace(change, peer=None)  # the mapping means nothing at the peer
-        await alone.commit(lambda catalog: catalog.without_mappings(serial, [volume.name]), HOSTS)
+    if change.catalog.without_local_volume(serial, volume.name) != change.catalog:
+        alone = replace(change, peer=None)  # the change has no effect at the peer
+        await alone.commit(lambda catalog: catalog.without_local_volume(serial, volume.name), HOSTS)
     await volume.remove(should_erase=should_erase)
 
 
@@ -260,7 +260,12 @@ async def _replicate_again(
     )
     await context.present(Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses))
     kept_at = source.facts.serial, target.facts.serial
-    await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial))
+    try:
+        await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial))
+    except Unfinished as error:
+        fence = f" --fence {settings.fence}" if settings.mode is Mode.REPLICATED else ""
+        command = f"pairctl volume set {name} --{settings.mode} --group {settings.group}{fence}"
+        raise UserError(error.problem, fix=f"volume {name} is not replicated until you run {command}") from None
     addition = await add.plan_addition(change, await inspect_sites(change.sites, name), name, settings)
     assert addition is not None, "the pair has just been deleted"
     await add.replicate(change, name, addition)

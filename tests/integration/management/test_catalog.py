@@ -62,6 +62,7 @@ async def is_healthy(site: ManagedSite) -> bool:
 async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(sites: ManagedSites) -> None:
     berlin, paris, backup = sites.berlin, sites.paris, sites.directory / "backup"
     await berlin.manage("volume add", name="old", size="1MiB", **SHOP)
+    await paris.manage("volume add", name="kept", size="1MiB", mode="replicated")
     await berlin.manage("host add", name=RETIRED, groups=["shop"])
     await paris.stop()
     shutil.copytree(paris.state, backup, ignore=shutil.ignore_patterns("*.sock"))
@@ -69,6 +70,7 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
     await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
     await berlin.manage("host remove", name=RETIRED)
     await berlin.manage("volume remove", name="old", erase=True)
+    await paris.manage("volume set", name="kept", mode="local", force=True)
     await berlin.manage("volume grow", name="db", size="8MiB")
     lun = (await berlin.manage("volume add", name="logs", size="1MiB", **SHOP))["lun"]
     await berlin.manage("host add", name=HOST, groups=["shop"])
@@ -77,7 +79,12 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
     shutil.rmtree(paris.state)
     backup.rename(paris.state)
     await paris.start()
-    await until_equal(sites)
+    expected = await describe(berlin, "mode", "pending") | {"kept": ("local", "")}
+
+    async def has_caught_up() -> bool:
+        return await describe(paris, "mode", "pending") == expected
+
+    await wait_until(has_caught_up, within=TIMEOUT_SECONDS)
     assert await list_hosts(paris) == {HOST: ["db", "logs"]} and (paris.state / "old.img").exists()
     await berlin.pairctl("resync", "shop", "--good", "p", "--wait")
     await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
@@ -164,6 +171,9 @@ async def test_site_that_returns_without_its_peer_locks_out_removed_hosts_throug
         return await list_hosts(paris) == {HOST: []}
 
     await wait_until(are_revoked, within=TIMEOUT_SECONDS)
+    await paris.kill()
+    await paris.start()
+    assert await are_revoked()
 
 
 async def test_imported_disk_keeps_its_wwid_at_both_sites_and_after_a_restart(sites: ManagedSites) -> None:

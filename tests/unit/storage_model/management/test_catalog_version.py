@@ -11,7 +11,16 @@ from dataclasses import dataclass, replace
 import pytest
 
 from storage_model.management import catalog_version
-from storage_model.management.catalog import Account, Catalog, Host, VolumeMapping
+from storage_model.management.catalog import (
+    Account,
+    Catalog,
+    Creation,
+    Host,
+    Removal,
+    VolumeEntry,
+    VolumeMapping,
+    VolumeSettings,
+)
 from storage_model.management.catalog_version import CatalogVersion
 
 DEPTH = int(os.environ.get("PAIRVOL_CATALOG_DEPTH", "4"))
@@ -96,6 +105,11 @@ def check_state(first: Copy, second: Copy, merge: _Merge) -> None:
     merged = merge(first.version, second.version)
     Copy(merged, first.seen | second.seen).check()
     assert merged == merge(second.version, first.version) == merge(second.version, merged), "the sites diverge"
+    restricted = first.version.without_revoked(second.version.make_outline()).hosts
+    if first.seen < second.seen and not second.version.catalog.hosts:
+        assert not restricted, "the witness has not passed a removal on"
+    if second.seen <= first.seen:
+        assert restricted == first.version.catalog.hosts, "an older outline has removed something"
     if first.seen > second.seen:
         assert merged == first.version, "an older version has changed a newer one"
 
@@ -132,3 +146,14 @@ def test_version_whose_stamps_do_not_match_its_catalog_is_rejected() -> None:
     version = CatalogVersion().commit(Catalog(hosts={NAME: Host()}), "first")
     with pytest.raises(ValueError, match="the stamps do not match"):
         CatalogVersion.decode(replace(version, catalog=Catalog()).encode())
+
+
+def test_later_volume_inherits_neither_the_hosts_nor_the_size_of_an_earlier_one() -> None:
+    entry = VolumeEntry(VolumeSettings(0, 512), Creation("1"))
+    catalog = Catalog(sizes={"db": 1 << 40}, hosts={NAME: Host(frozenset({DB}))}).with_volume("db", entry)
+    assert not catalog.sizes
+    unreplicated = catalog.with_volume("db", replace(entry, removal=Removal(kept_at=("1",))))
+    assert unreplicated.without_volume("db") == Catalog(kept={"db": ("1",)}, hosts=catalog.hosts)
+    removed_early = unreplicated.without_local_volume("1", "db").without_volume("db")
+    assert removed_early == unreplicated.without_volume("db").without_local_volume("1", "db")
+    assert removed_early == Catalog(hosts={NAME: Host()})
