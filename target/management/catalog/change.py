@@ -67,7 +67,11 @@ class CatalogChange:
     async def remove_volume(self, name: str, entry: VolumeEntry) -> None:
         """Commit an ``entry`` that has a removal. If the peer is connected, wait until the name is free again."""
         await self.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
-        if self.peer is not None:
+        await self.wait_for_removal(name)
+
+    async def wait_for_removal(self, name: str) -> None:
+        """If the peer is connected and the volume ``name`` is being removed, wait until its name is free again."""
+        if self.peer is not None and (entry := self.catalog.volumes.get(name)) and entry.removal is not None:
             await self._wait((name_volume(name),), until=lambda: name not in self.catalog.volumes)
 
     async def _wait(self, subjects: tuple[str, ...], until: Callable[[], bool] = lambda: True) -> None:

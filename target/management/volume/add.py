@@ -77,6 +77,8 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
     if settings.mode is Mode.LOCAL:
         return await _add_local(context, request, settings)
     async with changing_catalog(context, needs_peer=True) as change:
+        with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
+            await change.wait_for_removal(name)
         before = await inspect_sites(change.sites, name)
         for site, file in zip(before, (request.file, request.peer_file), strict=True):
             _check_existing(site, request, settings, file)

@@ -175,6 +175,8 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     """Start or stop replicating a volume, or change its mode, group or fence level."""
     name = check_name(request.name, "volume name")
     async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL) as change:
+        with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
+            await change.wait_for_removal(name)
         before = await inspect_sites(change.sites, name)
         replicas = list_replicas(before)
         if not (replicas if request.mode is not Mode.LOCAL else before[0].facts.volume):
