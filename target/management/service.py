@@ -237,7 +237,7 @@ class ManagementService:
     async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
         """Execute a call of the peer: exchange the catalog, take or release the command lock, or run a step."""
         if method == CATALOG:
-            return await self.new_context("the peer").catalog.answer(connection, message)
+            return await self.new_context(self._array.sites.peer).catalog.answer(connection, message)
         lock_id = str(message.get("lock"))
         lock = self._peer_locks.get(lock_id)
         origin, site = make_printable(str(message.get("origin"))), self._array.config.site_name

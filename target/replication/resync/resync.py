@@ -83,7 +83,7 @@ class Resync:
                 replica.dirty.invalidate_unflushed()
             await self._merge(value, peer_bitmap, size_bytes)
             is_target_current = keeps_unflushed and _is_s_vol_current(replica)
-            replica.copy.unreadable.repair_epoch = value.epoch if is_target_current else None
+            replica.copy.unreadable.set_repair_epoch(value.epoch if is_target_current else None)
         elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
             await replica.volume.flush()  # clean regions must be equal on disk, not only in the page cache
             await replica.dirty.reset(marked=False)
