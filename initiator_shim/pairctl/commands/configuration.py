@@ -2,14 +2,13 @@
 
 import tomli_w
 
-from initiator_shim.pairctl.commands.registry import SiteRule, array_command
-from storage_model.management.configuration import CONFIG_SHOW, PROFILE, RELOAD, ReloadResult
+from initiator_shim.pairctl.commands.registry import SiteRule, management_command
 from storage_model.protocol.management import JsonObject
 
 
-def _format_reload(result: ReloadResult) -> str:
-    changes = result.changes
-    return "\n".join((*changes, f"{result.site}: configuration reloaded{'' if changes else '; nothing changed'}"))
+def _format_reload(result: JsonObject) -> str:
+    changes = result["changes"]
+    return "\n".join((*changes, f"{result['site']}: configuration reloaded{'' if changes else '; nothing changed'}"))
 
 
 def _format_config(document: JsonObject) -> str:
@@ -22,14 +21,14 @@ def _format_config(document: JsonObject) -> str:
 
 
 COMMANDS = [
-    array_command(
-        RELOAD, "apply the edited configuration files, and print the changes", _format_reload, sites=SiteRule.CHOSEN
+    management_command(
+        "reload", "apply the edited configuration files, and print the changes", _format_reload, sites=SiteRule.CHOSEN
     ),
-    array_command(CONFIG_SHOW, "print the configuration in effect, as TOML", _format_config),
-    array_command(
-        PROFILE,
+    management_command("config show", "print the configuration in effect, as TOML", _format_config),
+    management_command(
+        "profile",
         "print a profile with the administrator's account, for pairctl on another machine",
-        lambda profile: _format_config(profile.as_json()),
+        _format_config,
         epilog="Save the output there as ~/.config/pairvol/pairctl.toml, with mode 600.",
     ),
 ]

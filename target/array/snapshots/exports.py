@@ -200,5 +200,4 @@ class SnapshotExports:
 
 
 def make_export_identity(export: SnapshotExport) -> UnitIdentity:
-    """Return the identity of an export. Its product ID lets hosts give it multipath settings of its own."""
-    return UnitIdentity(export.serial, product="SNAPSHOT")
+    return UnitIdentity(export.serial)
