@@ -54,6 +54,7 @@ class SanitizeBench:
     """A bench whose LU takes four steps per pass. ``fill`` fills the volume with ``k``."""
 
     def __init__(self, volume: Volume | None = None, **options: object) -> None:
+        # The options have different types.
         self.bench: Bench = make_bench(volume or FakeDisk(SIZE, BLOCK), **options)  # type: ignore[arg-type]
         self.lu = self.bench.lu
         self.store, self.steps = FakeOperationStore(), Steps()

@@ -248,6 +248,7 @@ class Array:
         group = self.groups[name] = self._assembly.create_group(name)
         start = group.auto_resync.start
         # Replace the method, so that a pair stays suspended until its test calls enable_auto_resync().
+        # Each test enables the automatic resync if it needs it.
         group.auto_resync.start = lambda: start() if self._resync_sleep else None  # type: ignore[method-assign]
         return group
 

@@ -169,6 +169,7 @@ async def test_pending_writes_count_against_the_command_window(host: Host) -> No
     await wait_until(lambda: len(host.units[0].tasks) == 128, what="a full command window")
     volume.complete()
     answers = await host.receive_many(128)
+    # The last PDU is a response.
     assert answers[-1].max_cmd_sn - answers[-1].exp_cmd_sn == 127  # type: ignore[union-attr]
     assert sum(length for _, length in volume.batches) == 128 * PAGE
 

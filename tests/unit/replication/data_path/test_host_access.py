@@ -41,7 +41,7 @@ async def copying(pair: Pair) -> None:
         await never.wait()
 
     assert await pair.a.write(0, "to be copied")
-    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
+    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]  # a hook in the copy
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.COPY)
 

@@ -145,7 +145,7 @@ async def test_lease_grants_for_other_pairs_do_not_delay_takeover() -> None:
     async with pair:
         await pair.mirror()
         pair.wire.cut()
-        pair.b.array.advertised_pairs = dict  # type: ignore[method-assign]
+        pair.b.array.advertised_pairs = dict  # type: ignore[method-assign]  # the peer has no pairs
         await pair.wire.connect()
 
         def has_taken_over() -> bool:

@@ -39,7 +39,7 @@ def stall_copy(site: Site) -> asyncio.Event:
     async def wait_for_throttle(count: int) -> None:
         await resume.wait()
 
-    site.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
+    site.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]  # a hook in the copy
     return resume
 
 

@@ -39,7 +39,7 @@ def stop_after(chunks: int, site: Site) -> asyncio.Event:
         if next(turns, None) is None:
             await resume.wait()
 
-    site.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
+    site.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]  # a hook in the copy
     return resume
 
 
@@ -140,7 +140,7 @@ async def test_read_from_peer_is_split_into_frames_of_bounded_length(
     async def wait_for_throttle(count: int) -> None:
         await turn.wait()
 
-    pair.b.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
+    pair.b.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]  # a hook in the copy
     for module in (p_vol, s_vol):
         monkeypatch.setattr(module, "MAX_READ_LENGTH", 2 * REGION_BYTES)
     await pair.arm()
@@ -164,7 +164,7 @@ async def test_hole_written_during_copy_is_not_sent_as_a_hole(pair: Pair) -> Non
     async def wait_for_throttle(count: int) -> None:
         await turn.wait()
 
-    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
+    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]  # a hook in the copy
     await write_regions(pair.a, 0)
     await pair.a.do(PairVerb.CREATE)
     await pair.quiet()
@@ -255,7 +255,7 @@ async def test_final_flush_overtaken_by_state_change_does_not_suspend_pair(pair:
             await asyncio.sleep(0)
         return await checkpoint()
 
-    primary.checkpoint = checkpoint_late  # type: ignore[method-assign]
+    primary.checkpoint = checkpoint_late  # type: ignore[method-assign]  # delays the checkpoint
     await pair.b.claim()
     await begun.wait()
     pair.wire.delivered.clear()
@@ -318,7 +318,7 @@ async def test_chunks_are_small_while_a_host_writes(pair: Pair, monkeypatch: pyt
         if len(chunks) == 4:
             pair.a.replica.host_gate.leave()
 
-    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]
+    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]  # a hook in the copy
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
     assert chunks == [3, 1, 1, 1, 3, 3]
