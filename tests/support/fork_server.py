@@ -69,13 +69,15 @@ class _Pipe(asyncio.StreamReaderProtocol):
     def __init__(self) -> None:
         self.reader = asyncio.StreamReader()
         self.closed = asyncio.Event()
+        self.transport: asyncio.ReadTransport | None = None
         super().__init__(self.reader)
 
-    async def open(self) -> BinaryIO:
-        """Create the pipe and return its writing end."""
+    async def open(self, cleanup: contextlib.ExitStack) -> BinaryIO:
+        """Create the pipe and return its writing end, which ``cleanup`` closes."""
         read_end, write_end = os.pipe()
-        await asyncio.get_running_loop().connect_read_pipe(lambda: self, os.fdopen(read_end, "rb"))
-        return os.fdopen(write_end, "wb")
+        writer = cleanup.enter_context(os.fdopen(write_end, "wb"))
+        self.transport, _ = await asyncio.get_running_loop().connect_read_pipe(lambda: self, os.fdopen(read_end, "rb"))
+        return writer
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
@@ -95,20 +97,32 @@ class _ForkedProcess(asyncio.subprocess.Process):
     async def start(
         self, requests: socket.socket, arguments: tuple[str | Path, ...], env: Mapping[str, str], stderr: int | BinaryIO
     ) -> None:
-        with await self._reports.open() as reports, await self._output.open() as out, await self._errors.open() as err:
-            errors = {subprocess.PIPE: err, subprocess.STDOUT: out}[stderr] if isinstance(stderr, int) else stderr
-            request = json.dumps([list(map(str, arguments)), dict(env)]).encode()
-            socket.send_fds(requests, [request], [reports.fileno(), out.fileno(), errors.fileno()])
-        if not (line := await self._reports.reader.readline()):
-            raise ProcessFailed("the fork server has exited; see the captured standard error")
+        try:
+            with contextlib.ExitStack() as writers:
+                reports, out, err = [await pipe.open(writers) for pipe in self._pipes]
+                errors = {subprocess.PIPE: err, subprocess.STDOUT: out}[stderr] if isinstance(stderr, int) else stderr
+                request = json.dumps([list(map(str, arguments)), dict(env)]).encode()
+                socket.send_fds(requests, [request], [reports.fileno(), out.fileno(), errors.fileno()])
+            if not (line := await self._reports.reader.readline()):
+                raise ProcessFailed("the fork server has exited; see the captured standard error")
+        except BaseException:
+            self._close_pipes()
+            raise
         self.pid = int(line)
         self._exited = asyncio.create_task(self._read_status())
+        # The reports end after the exit status, so the test may end first. Its loop then cancels the task.
+        self._exited.add_done_callback(lambda _: self._close_pipes())
 
     async def _read_status(self) -> int:
         self._status = int(await self._reports.reader.readline() or -signal.SIGKILL)  # no report if the server exits
         for pipe in self._pipes:
             await pipe.closed.wait()
         return self._status
+
+    def _close_pipes(self) -> None:
+        for pipe in self._pipes:
+            if pipe.transport is not None:
+                pipe.transport.close()
 
     @property
     def returncode(self) -> int | None:

@@ -1,6 +1,7 @@
 """``tests/support/fork_server.py``: a forked program behaves like one in a new interpreter."""
 
 import asyncio
+import gc
 import signal
 import sys
 from collections.abc import Iterator
@@ -45,3 +46,14 @@ async def test_forked_array_reports_its_signal_and_dies_with_the_server(server: 
     await array.stop()
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection(*array.address)
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_loop_that_ends_before_its_program_leaves_no_pipe_open(server: ForkServer, has_started: bool) -> None:
+    async def start() -> None:
+        command = sys.executable, "-m", "target", *ANY, "--volume", "1MiB"
+        starting = asyncio.create_task(server.spawn(*command, cwd=processes.ROOT, stderr=asyncio.subprocess.PIPE))
+        await asyncio.wait([starting], timeout=None if has_started else 0.01)
+
+    asyncio.run(start())
+    gc.collect()  # an open pipe raises a ResourceWarning, which would otherwise fail a later test
