@@ -24,8 +24,8 @@ def add_chap_arguments(parser: argparse.ArgumentParser, default: str | None = No
 
 def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:
     """Load the credentials that the CHAP options specify. Returns None without --chap-user. Raises UserError."""
-    own = _load_account("--chap", args.chap_user, args.chap_secret_file, args.chap_secret_env)
-    target = _load_account("--mutual", args.mutual_user, args.mutual_secret_file, args.mutual_secret_env)
+    own = load_account("--chap", args.chap_user, args.chap_secret_file, args.chap_secret_env)
+    target = load_account("--mutual", args.mutual_user, args.mutual_secret_file, args.mutual_secret_env)
     if own is None:
         if target is not None:
             raise UserError("--mutual-user requires --chap-user")
@@ -36,7 +36,8 @@ def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:
         raise UserError(f"--mutual-secret: {error}") from None
 
 
-def _load_account(flag: str, user: str | None, file: str | None, variable: str | None) -> tuple[str, Secret] | None:
+def load_account(flag: str, user: str | None, file: str | None, variable: str | None) -> tuple[str, Secret] | None:
+    """Return the user and the secret from the options that start with ``flag``, if any. Raises UserError."""
     if user is None:
         if file is not None or variable is not None:
             raise UserError(f"{flag}-secret-{'env' if file is None else 'file'} requires {flag}-user")

@@ -54,10 +54,16 @@ def decode_json(kind: type[T], text: JsonText) -> T:
         document = json.loads(text if isinstance(text, str) else bytes(text))
     except (ValueError, RecursionError) as error:
         raise ValueError(f"not JSON: {'nested too deeply' if isinstance(error, RecursionError) else error}") from None
-    return _convert(kind, document)
+    return from_json_value(kind, document)
 
 
-def _convert(kind: type[T], document: object) -> T:
+def to_json_value(value: object) -> Any:
+    """Return ``value`` as dicts, lists and scalars."""
+    return json.loads(encode_json(value))
+
+
+def from_json_value(kind: type[T], document: object) -> T:
+    """Convert the result of :func:`to_json_value` to the type ``kind``. Raises ValueError."""
     try:
         value = msgspec.convert(document, kind, dec_hook=_decode_record_map, str_keys=True)
         _validate(value, document)
@@ -191,14 +197,14 @@ class Message(_Format, frozen=True):
 
     def as_json(self) -> dict[str, Any]:
         """Return the message as a JSON object, with the fields in the order of their declaration."""
-        document: dict[str, Any] = json.loads(encode_json(self))
+        document: dict[str, Any] = to_json_value(self)
         return document
 
     @classmethod
     def from_json(cls, document: object) -> Self:
         """Convert the result of :meth:`as_json`. Raises ValueError."""
         try:
-            return _convert(cls, document)
+            return from_json_value(cls, document)
         except ValueError as error:
             raise ValueError(f"malformed {_format_name(cls)}: {error}") from None
 

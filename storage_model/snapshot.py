@@ -3,7 +3,7 @@
 from enum import Enum
 
 from storage_model.errors import UserError
-from storage_model.formats import Stored, required
+from storage_model.formats import Message, Stored, Unsigned, required
 
 MAX_SNAPSHOTS = 64
 """The limit for the snapshots of one volume. A resync image does not count."""
@@ -59,6 +59,27 @@ class SnapshotExport(Stored, frozen=True):
     is_writable: bool = False
 
 
+class RestoreSize(Message, frozen=True):
+    """The effect of a restore on one volume. The figures for space are upper bounds."""
+
+    changed_bytes: Unsigned = 0
+    growth_bytes: Unsigned = 0
+    """The space that a thin volume allocates."""
+    overwritten_bytes: Unsigned = 0
+    """The size of the changed regions that have data now."""
+    copied_bytes: Unsigned = 0
+    """The part of ``overwritten_bytes`` that is first copied to a newer snapshot."""
+
+
+class RestoreIntent(Stored, frozen=True):
+    """An unfinished restore of one volume."""
+
+    wwid: str = ""
+    """The WWID of the restored data, or "" if the volume keeps its WWID."""
+    marker_offset_bytes: int | None = None
+    """The block that marks the volume as half restored (``target.snapshots.write_back``); None if none changes."""
+
+
 class SnapshotRecord(Stored, frozen=True):
     """The snapshot of one volume.
 
@@ -77,10 +98,15 @@ class SnapshotRecord(Stored, frozen=True):
     size_bytes: int
     problem: str = ""
     export: SnapshotExport | None = required(None)
-    is_restore_failed: bool = False
-    """True if the snapshot became INVALID while it was RESTORING."""
+    restore: RestoreIntent | None = None
+    """Set while the volume may be a mix of this snapshot and later data, also if the snapshot has become INVALID."""
 
     @property
-    def is_restore_unfinished(self) -> bool:
-        """True if the volume is a mix of this snapshot and later data."""
-        return self.state is SnapshotState.RESTORING or (self.state is SnapshotState.INVALID and self.is_restore_failed)
+    def is_usable(self) -> bool:
+        """True if the snapshot is complete, and neither invalid nor deleted."""
+        return self.state in (SnapshotState.VALID, SnapshotState.RESTORING)
+
+    @property
+    def is_restore_failed(self) -> bool:
+        """True if the snapshot became INVALID while it was RESTORING."""
+        return self.state is SnapshotState.INVALID and self.restore is not None

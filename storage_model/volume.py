@@ -12,7 +12,10 @@ from typing import Protocol, TypeAlias, runtime_checkable
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 UNMAP_PIECE_BYTES = 16 << 20
-"""Maximum length of one piece of a split unmap. A disk must copy this much to a snapshot within a pair's timeouts."""
+"""Maximum length of one piece of a split unmap, and of all pieces that a logical unit has in flight.
+
+A disk must copy this much to a snapshot within a pair's timeouts.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,7 +246,7 @@ class SlowUnmapVolume(Protocol):
     """A volume on which a long unmap can take many seconds, because it first copies the old data to a snapshot."""
 
     def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
-        """Return True if the next piece of a range should be at most ``UNMAP_PIECE_BYTES`` long."""
+        """Return True if the next piece of a range may need such a copy, so that ``UNMAP_PIECE_BYTES`` limits it."""
         ...
 
 

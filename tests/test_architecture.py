@@ -11,6 +11,7 @@ import pytest
 from scripts.harness.processes import ROOT
 from tests.support import architecture_rules as rules
 from tests.support.architecture_rules import Rule, SourceFile, Violation
+from tests.support.blocking_calls import find_unguarded_calls
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -73,6 +74,10 @@ def test_all_python_files_follow_the_rule(rule: Rule) -> None:
 def test_only_io_files_import_io_files() -> None:
     kinds = {source.module: source.kind for source in package_sources()}
     assert_none([v for source in package_sources() for v in rules.only_io_imports_io(source, kinds)])
+
+
+def test_paths_of_stores_are_reached_only_through_access_store() -> None:
+    assert_none(list(find_unguarded_calls(package_sources())))
 
 
 @pytest.mark.parametrize("package", rules.PACKAGES)

@@ -16,7 +16,8 @@ async def execute(command: CliCommand, args: argparse.Namespace) -> int:
     """Log in to the array, run a prepared command, and return its exit status. Raises PairvolError."""
     array, flag = (args.peer, "--peer") if command.runs_at_peer(args) else (args.array, "--array")
     async with open_session(array, flag, args) as session:
-        return await command.run(session, args)
+        run = command.dry_run if command.dry_run is not None and args.dry_run else command.run
+        return await run(session, args)
 
 
 def main(arguments: list[str] | None = None) -> int:

@@ -6,7 +6,7 @@ from pathlib import PurePath
 
 from initiator_shim.chap_arguments import add_chap_arguments
 from initiator_shim.pairctl.cci import parse_instance, translate_cci_options
-from initiator_shim.pairctl.commands.registry import CliCommand
+from initiator_shim.pairctl.commands.registry import CliCommand, add_dry_run
 from initiator_shim.pairctl.commands.selection import parse_seconds
 from initiator_shim.pairctl.commands.table import COMMANDS, NOUNS
 from initiator_shim.pairctl.exit_codes import USER_ERROR
@@ -108,9 +108,12 @@ def _add_command(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]", c
         formatter_class=argparse.HelpFormatter if is_wrapped else argparse.RawDescriptionHelpFormatter,
     )
     command.add_arguments(parser)
+    if command.dry_run is not None:
+        add_dry_run(parser)
     # No defaults here: they would override options given before the verb.
     _add_session_options(parser, argparse.SUPPRESS, argparse.SUPPRESS)
-    add_chap_arguments(parser, argparse.SUPPRESS)
+    if not command.has_own_chap_options:
+        add_chap_arguments(parser, argparse.SUPPRESS)
     parser.set_defaults(verb=command.name, command=command)
 
 

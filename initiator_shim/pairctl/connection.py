@@ -3,10 +3,12 @@
 import argparse
 import os
 import secrets
+import shlex
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
 from initiator_shim.chap_arguments import load_chap_credentials
 from initiator_shim.config import UnitUrl, parse_unit_url
@@ -20,7 +22,7 @@ from initiator_shim.pairctl.profile import FROM_PROFILE, Endpoint, find_profile,
 from storage_model.errors import PairvolError, UserError
 from storage_model.options.address import Address, format_address
 from storage_model.pair.states import Refusal
-from storage_model.process.locations import ADMIN_SOCKET
+from storage_model.process.locations import ADMIN_SOCKET, LOCK_FILE
 from storage_model.protocol.management import FIND_ADMIN_SOCKET, ManagementRequest
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.volume import Buffer
@@ -30,7 +32,7 @@ class _ArrayFailed(SessionError):
     """A session error whose message includes the array's address."""
 
 
-class _AnonymousSession(IscsiSession):
+class AnonymousSession(IscsiSession):
     """A session without an account. If it lacks the administrator role, it tries the array's admin socket instead.
 
     The socket exists only on the array's machine, and its file mode decides who may use it.
@@ -45,11 +47,16 @@ class _AnonymousSession(IscsiSession):
             outcome = await super().execute(lun, cdb, data_out, data_in_length, timeout)
             sense = parse_sense(outcome)
             if sense is not None and sense.asc_ascq == Refusal.NOT_ADMIN.asc_ascq:
-                with suppress(PairvolError, ValueError):  # ValueError: the path is malformed
-                    await self._open_admin_socket(timeout)
+                await self.try_admin_socket(timeout)
             if self._local is None:
                 return outcome
         return await self._local.execute(lun, cdb, data_out, data_in_length, timeout)
+
+    async def try_admin_socket(self, timeout: float) -> None:
+        """Use the admin socket from now on, if that is possible."""
+        if self._local is None:
+            with suppress(PairvolError, ValueError):  # ValueError: the path is malformed
+                await self._open_admin_socket(timeout)
 
     async def _open_admin_socket(self, timeout: float) -> None:
         """Log in on the socket that the target names, if its array confirms that this TCP connection ends there.
@@ -84,7 +91,7 @@ async def open_session(array: str, flag: str, args: argparse.Namespace) -> Async
     for endpoint in endpoints:
         is_url = "://" in endpoint.url
         unit = parse_unit_url(endpoint.url, flag) if is_url else _find_admin_socket(endpoint.url, flag)
-        kind = IscsiSession if chap or endpoint.site or not is_url else _AnonymousSession
+        kind = IscsiSession if chap or endpoint.site or not is_url else AnonymousSession
         session = None
         try:
             session = await _log_in(kind, unit, replace(endpoint, chap=chap or endpoint.chap), args.timeout_seconds)
@@ -130,6 +137,14 @@ def _select_endpoints(array: str, flag: str, args: argparse.Namespace) -> list[E
     return named
 
 
+def _format_start(state_dir: str) -> str:
+    """Return the command that starts the array of ``state_dir`` with the configuration file that it last had."""
+    config_file = ""
+    with suppress(OSError):
+        config_file = os.fsdecode(Path(state_dir, LOCK_FILE).read_bytes())
+    return shlex.join(["pairvol-array", *(["--config", config_file] if config_file else []), "--state-dir", state_dir])
+
+
 def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
     """Return the address of the admin socket in ``state_dir``. Raises UserError if it is missing or inaccessible."""
     path = os.path.abspath(os.path.join(state_dir, ADMIN_SOCKET))
@@ -140,7 +155,5 @@ def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
     except OSError:
         if not os.path.isdir(state_dir):
             raise UserError(f"{flag} {state_dir}: expected iscsi://HOST:PORT[/TARGET] or a state directory") from None
-        raise UserError(
-            f"no array is running on {state_dir}", fix=f"start pairvol-array --state-dir {state_dir}"
-        ) from None
+        raise UserError(f"no array is running on {state_dir}", fix=f"start {_format_start(state_dir)}") from None
     return UnitUrl(Address(path, 0), None, None)

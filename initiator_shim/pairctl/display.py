@@ -28,9 +28,13 @@ class PairUnit:
 
 
 def select_by_name(units: Sequence[PairUnit], name: str) -> list[PairUnit]:
-    """Return the pair called ``name``, or else the pairs of that group. Raises UserError if neither exists."""
-    chosen = [unit for unit in units if unit.status.pair_name == name]
-    chosen = chosen or [unit for unit in units if unit.status.group_name == name]
+    """Return the pair or the group called ``name``. Raises UserError if neither exists.
+
+    A group that is named after one of its own pairs is selected as a whole, as by the snapshot commands.
+    """
+    pair = [unit for unit in units if unit.status.pair_name == name]
+    group = [unit for unit in units if unit.status.group_name == name]
+    chosen = group if all(unit in group for unit in pair) else pair
     if not chosen:
         known = ", ".join(sorted(unit.status.pair_name for unit in units)) or "none"
         raise UserError(f"no pair or group {name} at this array (pairs: {known}){_suggest_name(units, name)}")

@@ -66,7 +66,7 @@ def resync_hint(status: PairStatus, name: str = "") -> str:
 
     ``name`` is the pair or group in the command; the default is the pair of ``status``.
     """
-    name = name or status.pair_name
+    name = name or status.selector
     commands = {side: f"pairctl resync {options} {name}" for side, options in advise_resync(status).items()}
     if len(commands) > 1:
         return " or ".join(f"{each} (keep the data of {_site_of(status, side)})" for side, each in commands.items())
@@ -91,7 +91,7 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
         return f"{cause}; {_ISOLATION_ADVICE}; until then, use {status.sites.peer}"
     if refusal is Refusal.NOT_PAIRED and status.flags & StatusFlag.ROLLED_BACK:
         return f"; {describe_lost_record('it was created before', status.peer_name)}"
-    name, good = name or status.pair_name, good_side(status)
+    name, good = name or status.selector, good_side(status)
     is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)
     if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))

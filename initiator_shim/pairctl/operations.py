@@ -30,7 +30,7 @@ from storage_model.protocol.pair_cdb import (
     encode_copy_rate,
 )
 from storage_model.protocol.pair_json import good_side, sides_needing_force
-from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, mark_shared_names
 
 _VERBS = {
     PairOut.CREATE: (PairVerb.CREATE, PairVerb.CREATE),
@@ -51,7 +51,7 @@ Reporter = Callable[[str], None]
 
 async def find_pairs(executor: CommandExecutor, timeout: float) -> list[PairUnit]:
     """Return every LUN that has a pair configured, in any state including SMPL."""
-    units: list[PairUnit] = []
+    found: dict[int, PairStatus] = {}
     for lun in await report_luns(executor, timeout):
         try:
             status = await report_pair_status(executor, lun, timeout)
@@ -60,8 +60,27 @@ async def find_pairs(executor: CommandExecutor, timeout: float) -> list[PairUnit
                 raise
             continue  # not a volume, or a volume without a configured pair
         if status.flags & StatusFlag.CONFIGURED:
-            units.append(PairUnit(lun, status))
-    return units
+            found[lun] = status
+    return list(map(PairUnit, found, mark_shared_names(found.values())))
+
+
+def select_changed(units: Sequence[PairUnit], command: PairControlOut) -> Sequence[PairUnit]:
+    """Return the pairs that are not in the target state of ``command``. If all are, return all, to get the refusal."""
+    return [unit for unit in units if not is_in_target_state(command, unit.status)] or units
+
+
+def check_change(units: Sequence[PairUnit], command: PairControlOut, verb: str, report: Reporter) -> int:
+    """Report a refusal of ``command`` that the status of the pairs predicts. Return its exit status, or OK."""
+    is_forced_delete = command.service_action is PairOut.DELETE and PairOption.FORCE in command.options
+    for unit in units:
+        status, refusal = unit.status, _predict_refusal(command, unit.status)
+        if refusal is Refusal.MIRRORING and command.service_action is PairOut.SWAP_RESYNC and status.arbiter:
+            refusal = None if status.role is PairRole.S_VOL else refusal  # a failover-ready pair swaps in PAIR
+        if refusal is None and not (_is_connected(unit) or is_forced_delete):
+            refusal = Refusal.PEER_UNREACHABLE
+        if refusal is not None:
+            return _report_refusal(report, verb, status.pair_name, refusal, refusal.describe(status.sites), status)
+    return OK
 
 
 async def change_pairs(
@@ -78,9 +97,7 @@ async def change_pairs(
     the command, no pair is changed.
     """
     group = _common_group_name(units)
-    units = [
-        unit for unit in units if not is_in_target_state(command, unit.status)
-    ] or units  # if all are in the target state, let the command be rejected
+    units = select_changed(units, command)
     # Without a link, a resync may accept a rebuilt peer, which first suspends the pairs that await a tiebreak.
     may_suspend = command.good_side is not Side.NONE and not any(map(_is_connected, units))
     for unit in units if group and not may_suspend else ():
@@ -100,8 +117,9 @@ async def change_pairs(
         damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
         if len({good_side(status) for status in damaged}) > 1:
             text += "; its pairs need different resync sources, so resync them one by one"
-            name = damaged[0].pair_name
-        return _report_refusal(report, verb, name, refused.refusal, text, damaged[0] if damaged else addressed.status)
+            name, group = damaged[0].pair_name, ""
+        status = damaged[0] if damaged else addressed.status
+        return _report_refusal(report, verb, name, refused.refusal, text, status, is_group=bool(group))
     return OK
 
 
@@ -113,20 +131,18 @@ def check_copy_finished(units: Sequence[PairUnit], verb: str, report: Reporter) 
     return EX_EWSUSE if failed else OK
 
 
-async def list_delete_losses(
-    executor: CommandExecutor, units: Sequence[PairUnit], command: PairControlOut, timeout: float
-) -> list[str]:
-    """Return a line for each pair whose reservations or owner ``command`` would drop, if it is a forced delete."""
-    if command.service_action is not PairOut.DELETE or PairOption.FORCE not in command.options:
-        return []
+async def list_dropped_reservations(
+    executor: CommandExecutor, units: Sequence[PairUnit], timeout: float
+) -> dict[str, str]:
+    """Return a description of the reservations or the owner that a forced delete would drop, by pair name."""
     reserved: dict[int, str] = {}
     with suppress(PairRefused):
         reserved = {each.lun: each.reserved for each in (await report_array(executor, units[0].lun, timeout)).units}
-    return [
-        f"delete {unit.status.pair_name}: dropped {dropped}; hosts that were fenced can write again"
+    return {
+        unit.status.pair_name: dropped
         for unit in units
         if (dropped := _describe_protection(unit.status, reserved.get(unit.lun, "")))
-    ]
+    }
 
 
 def _describe_protection(status: PairStatus, reserved: str) -> str:
@@ -199,9 +215,11 @@ def _report_refusal(
     text: str,
     status: PairStatus,
     rest: str = "",
+    *,
+    is_group: bool = False,
 ) -> int:
     exit_code = refusal_exit_code(refusal)
-    hint = refusal_hint(verb, refusal, status, name)
+    hint = refusal_hint(verb, refusal, status, name if is_group else "")
     report(f"{verb} {name}: {exit_code} {exit_code_text(exit_code)}: {text}{hint}{rest}")
     return exit_code
 
@@ -226,7 +244,7 @@ async def take_over(
         try:
             plans.append((unit, plan_takeover(unit.status, force=force)))
         except TakeoverImpossible as error:
-            _report_takeover_error(report, unit.status.pair_name, error.exit_code, str(error))
+            report_takeover_error(report, unit.status.pair_name, error.exit_code, str(error))
             return {unit.status.pair_name: error.exit_code}
     group = _common_group_name(units)
     if group:
@@ -285,25 +303,30 @@ async def _take_over_group(
     """Take over all pairs of a consistency group atomically, with a single command.
 
     The command is a forced takeover if any pair needs one, and otherwise a swap resync (from PSUS or PAIR). Pairs that
-    need no takeover are skipped. Returns the exit status of each pair by name.
+    need no takeover are skipped. The array omits a stretched pair that is still joining the group, so a pair whose
+    epoch has not changed is then taken over by itself. Returns the exit status of each pair by name.
     """
+    results = {unit.status.pair_name: int(plan.result) for unit, plan in plans}
     pending = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
-    exit_code = 0
-    if pending:
-        forced = any(plan.method is TakeoverMethod.FORCE for _, plan in pending)
-        # A claim applies to the addressed pair, so address the quorum pair if there is one.
-        quorum = [unit for unit, _ in pending if unit.status.flags & StatusFlag.QUORUM]
-        options = PairOption.GROUP | (PairOption.FORCE if incomplete else PairOption.NONE)
-        command = PairControlOut(PairOut.TAKEOVER if forced else PairOut.SWAP_RESYNC, options)
-        addressed = (quorum or [unit for unit, _ in pending])[0]
-        claim = owner if forced and quorum else None
-        exit_code = await _send_takeover_step(executor, addressed, command, timeout, report, claim, name=group)
-        for unit, _ in pending if forced and not exit_code else ():
-            _warn_of_data_loss(report, unit.status)
-    return {
-        unit.status.pair_name: exit_code if exit_code and plan.method is not TakeoverMethod.NONE else plan.result
-        for unit, plan in plans
-    }
+    if not pending:
+        return results
+    forced = any(plan.method is TakeoverMethod.FORCE for _, plan in pending)
+    # A claim applies to the addressed pair, so address the quorum pair if there is one.
+    quorum = [unit for unit, _ in pending if unit.status.flags & StatusFlag.QUORUM]
+    options = PairOption.GROUP | (PairOption.FORCE if incomplete else PairOption.NONE)
+    command = PairControlOut(PairOut.TAKEOVER if forced else PairOut.SWAP_RESYNC, options)
+    addressed = (quorum or [unit for unit, _ in pending])[0]
+    claim = owner if forced and quorum else None
+    if exit_code := await _send_takeover_step(executor, addressed, command, timeout, report, claim, name=group):
+        return results | {unit.status.pair_name: exit_code for unit, _ in pending}
+    for unit, plan in pending:
+        status = unit.status
+        if status.is_stretched and (await report_pair_status(executor, unit.lun, timeout)).epoch == status.epoch:
+            exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=None)
+            results[status.pair_name] = exit_code or plan.result
+        elif forced:
+            _warn_of_data_loss(report, status)
+    return results
 
 
 def _warn_of_data_loss(report: Reporter, status: PairStatus) -> None:
@@ -338,12 +361,12 @@ async def _send_takeover_step(
         exit_code = takeover_exit_code(refused.refusal)
         text = _describe_refusal(refused, unit.status, name)
         text += refusal_hint("takeover", refused.refusal, unit.status, name)
-        _report_takeover_error(report, name or unit.status.pair_name, exit_code, text)
+        report_takeover_error(report, name or unit.status.pair_name, exit_code, text)
         return exit_code
     return 0
 
 
-def _report_takeover_error(report: Reporter, name: str, exit_code: int, text: str) -> None:
+def report_takeover_error(report: Reporter, name: str, exit_code: int, text: str) -> None:
     report(f"takeover {name}: {exit_code} {exit_code_text(exit_code)}: {text}")
 
 
@@ -412,5 +435,6 @@ def verify_outcome(status: PairStatus) -> tuple[int, str]:
     return (
         EX_VOLCUR,
         f"{name}: {compared} compared, {differing} in regions that differ{busy};"
-        f" to repair, run pairctl split {name}, then pairctl resync --good p {name} (or --good s)",
+        f" to repair, run pairctl split {status.selector},"
+        f" then pairctl resync --good p {status.selector} (or --good s)",
     )

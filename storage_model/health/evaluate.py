@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from storage_model.health.facts import Service, SiteFacts
+from storage_model.health.host_findings import check_hosts
 from storage_model.health.pair_findings import check_pair, check_protection
 from storage_model.health.report import Finding, Health, Kind, Level, SiteSummary, VolumeSummary, list_names
 from storage_model.health.service_findings import check_disks, check_service
@@ -20,7 +21,7 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_json import seconds_left
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
 
 _KIND_ORDER = {kind: position for position, kind in enumerate(Kind)}
 
@@ -36,6 +37,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
+    found += _merge(check_hosts(views, local, peer))
     if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
         found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
     found = _defer_to_split_brain(found)
@@ -68,6 +70,7 @@ def _command_names(volumes: Iterable[VolumeSummary]) -> set[str]:
 
 def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
     remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
+    pairs = dict(zip(pairs, mark_shared_names(pairs.values()), strict=True))
     return [
         VolumeView(local, volume)
         if local.link is None

@@ -32,6 +32,10 @@ class CauseKind(StrEnum):
     OTHER = "other"
     GROUP = "group"
     """The volume is intact, and is offline only because another member of its consistency group is."""
+    FOREIGN_STORE = "foreign_store"
+    """The path leads to a store that is not the recorded one."""
+    SIDE_FILES = "side_files"
+    """Serving the volume would destroy snapshots whose side files are unavailable."""
     RESTORE = "restore"
     """The restore of a snapshot has not finished."""
 
@@ -70,9 +74,41 @@ class VolumeFacts(Message, frozen=True):
     """The reason why the pair cannot grow, although both of its volumes have."""
     stale_lun_sessions: int = 0
     unfinished_command: str = ""
-    """``add`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
+    """``add``, ``set`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
     image_problem: str = ""
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
+    restore_command: str = ""
+    """The command that continues the volume's unfinished restore, if its snapshot is intact."""
+    has_snapshots: bool = False
+    """True if an operator's snapshot of the volume is valid at this site."""
+    hosts: tuple[str, ...] = ()
+    """For a stretched pair, the logged-in initiators that have identified or used the LU at this site."""
+    single_site_hosts: tuple[str, ...] = ()
+    """Those ``hosts`` that the connected peer has lacked for longer than a login or a reconnection takes."""
+
+
+class AccessFacts(Message, frozen=True):
+    """One access rule. ``initiator`` is a normalised name or a shell pattern, and ``luns`` None allows all LUNs."""
+
+    initiator: str
+    luns: tuple[int, ...] | None = None
+    has_addresses: bool = False
+    is_admin: bool = False
+
+    @property
+    def is_pattern(self) -> bool:
+        return "*" in self.initiator or "?" in self.initiator or "[" in self.initiator
+
+
+class GreetingFacts(Message, frozen=True):
+    """The reason why a running peer does not connect. Without a fingerprint, no exchange of certificates can help."""
+
+    is_outdated: bool
+    """True if the peer has seen a later state of this array, or has retired it."""
+    unknown_fingerprint: str = ""
+    """That of the peer's certificate, if this array does not accept it."""
+    refused_fingerprint: str = ""
+    """That of this array's certificate, if the peer does not accept it."""
 
 
 class LinkFacts(Message, frozen=True):
@@ -94,6 +130,7 @@ class LinkFacts(Message, frozen=True):
     """True from the join of a replacement for the peer until its array has connected."""
     settings_problem: str = ""
     """A message for the operator if the link is up, but a new connection with the current settings would fail."""
+    greeting: GreetingFacts | None = None
 
     @property
     def peer_name(self) -> str:
@@ -162,6 +199,13 @@ class SnapshotFacts(Message, frozen=True):
     """True if it became invalid during its restore. Its volumes are not ready until it is deleted."""
 
 
+class CatalogProblem(Message, frozen=True):
+    """A change of the catalog that an array has failed to apply. ``subject`` is "hosts" or "volume NAME"."""
+
+    subject: str
+    text: str
+
+
 class SiteFacts(Message, frozen=True):
     """One array. ``site`` is its configured name, or "". ``link`` is None if the array has no peer."""
 
@@ -183,6 +227,9 @@ class SiteFacts(Message, frozen=True):
     join_problem: str = ""
     """The reason why the array has not completed the join that ``pairvol join`` has left to it."""
     snapshots: tuple[SnapshotFacts, ...] = ()
+    access: tuple[AccessFacts, ...] | None = None
+    """The access rules. None just after a change, which the peer may not have applied or reported yet."""
+    catalog_problems: tuple[CatalogProblem, ...] = ()
 
     @property
     def name(self) -> str:
@@ -202,15 +249,17 @@ class SiteFacts(Message, frozen=True):
     def restrict_to(self, volumes: Collection[VolumeFacts]) -> "SiteFacts":
         """Return the facts that an initiator may see if LUN masking limits it to ``volumes``.
 
-        They contain no path, no address and no name of another volume.
+        They contain no path, no address, and no name of another volume or of a host.
         """
         pairs, link = {volume.pair for volume in volumes}, self.link
         if link is not None:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_site, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
         witness = replace(self.witness, reason="", endpoints=())
+        without_hosts = (replace(each, hosts=(), single_site_hosts=()) for each in volumes)
         visible = tuple(
-            replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="") for each in volumes
+            replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")
+            for each in without_hosts
         )
         isolation = self.isolation and "its state directory has failed"
         return SiteFacts(

@@ -65,8 +65,7 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
 
 def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
     if verb := view.volume.unfinished_command or (view.remote and view.remote.unfinished_command):
-        condition = "If it was interrupted" + ("" if verb == "remove" else ", repeat it, or run")
-        fix = Fix(condition, f"pairctl volume remove {view.volume.name}")
+        fix = Fix("If that lasts, repeat it, or run", f"pairctl volume remove {view.volume.name}")
         yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairctl volume {verb} has not finished", "", fix)
 
 
@@ -75,12 +74,12 @@ def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         text = f"{view.site} has no record of the pair, but it was created before"
         fix = Fix(f"For the command that rebuilds it, run at {view.peer}", "pairctl health")
         if view.has(StatusFlag.LINK_UP):
-            fix = Fix(f"If the pair was deleted at {view.peer}, run there", f"pairctl create {status.pair_name}")
+            fix = Fix(f"If the pair was deleted at {view.peer}, run there", f"pairctl create {status.selector}")
         yield view.report(Kind.ROLLED_BACK, text, "", fix, site=view.site)
         return
     text = "not replicated: the pair has not been created"
     if view.has(StatusFlag.LINK_UP) and not view.volume.mismatch:
-        fix = Fix("At the site that has the data", f"pairctl create {status.pair_name}")
+        fix = Fix("At the site that has the data", f"pairctl create {status.selector}")
         yield view.report(Kind.NOT_CREATED, text, "if pairctl volume add was interrupted, repeat it", fix)
     else:
         yield view.report(Kind.NOT_CREATED, text)
@@ -94,7 +93,7 @@ def _site_of(view: VolumeView, side: str) -> str:
 
 def _command_name(status: PairStatus) -> str:
     """Return the name by which to address the pair. The stretched pairs of a group fail over together."""
-    return (status.is_stretched and status.group_name) or status.pair_name
+    return (status.is_stretched and status.group_name) or status.selector
 
 
 def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> tuple[Fix, ...]:
@@ -116,7 +115,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
     """Yield a finding for a split brain. A disconnected array cannot tell whether its peer was promoted too."""
     if not view.has(StatusFlag.SPLIT_BRAIN):
         return
-    fixes, name = suggest_resync(view), status.pair_name
+    fixes, name = suggest_resync(view), status.selector
     if not view.has(StatusFlag.LINK_UP | StatusFlag.SUPERSEDED):
         condition = (
             "If both sites were promoted by force, stop the hosts, which lose their reservations, and run at the site"
@@ -160,7 +159,8 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
         if not view.is_armed:
             loss = f" and discard all writes at {_site_of(view, 's')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
-            fix = Fix(f"To resume{loss}, at {_site_of(view, 'p')}", f"pairctl resync {_command_name(status)}")
+            command = f"pairctl resync {_command_name(status)}{loss and ' --force'}"
+            fix = Fix(f"To resume{loss}, at {_site_of(view, 'p')}", command)
             yield view.report(Kind.SPLIT, "split: writes are not replicated", "", fix)
     elif inconsistent:
         text = f"inconsistent: the copy to {inconsistent[0]} was interrupted"

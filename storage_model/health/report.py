@@ -43,6 +43,7 @@ class Kind(StrEnum):
     RETIRED = "retired"
     PEER_LOST_STATE = "peer_lost_state"
     NOT_JOINED = "not_joined"
+    LINK_REFUSED = "link_refused"
     LINK_DOWN = "link_down"
     DISK_FAILED = "disk_failed"
     DISK_STALLED = "disk_stalled"
@@ -53,6 +54,7 @@ class Kind(StrEnum):
     IMAGE_RESTORE_FAILED = "image_restore_failed"
     RESYNC_IMAGE = "resync_image"
     STALE = "stale"
+    NOT_APPLIED = "not_applied"
     ONE_SITE_ONLY = "one_site_only"
     SETTINGS_DIFFER = "settings_differ"
     SIZES_DIFFER = "sizes_differ"
@@ -66,6 +68,8 @@ class Kind(StrEnum):
     WITNESS_ENDPOINT = "witness_endpoint"
     NOT_PROTECTED = "not_protected"
     ONLY_REPLICA = "only_replica"
+    HOST_NOT_ADMITTED = "host_not_admitted"
+    HOST_AT_ONE_SITE = "host_at_one_site"
     STALE_LUN_MAPPING = "stale_lun_mapping"
     DISK_SLOW = "disk_slow"
     LOW_SPACE = "low_space"
@@ -81,8 +85,10 @@ _CAUSES = frozenset(
         Kind.RETIRED,
         Kind.PEER_LOST_STATE,
         Kind.NOT_JOINED,
+        Kind.LINK_REFUSED,
         Kind.LINK_DOWN,
         Kind.LINK_SETTINGS,
+        Kind.NOT_APPLIED,
         Kind.ONE_SITE_ONLY,
         Kind.SETTINGS_DIFFER,
         Kind.WITNESS_UNUSABLE,

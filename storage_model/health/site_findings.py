@@ -2,7 +2,14 @@
 
 from collections.abc import Iterator, Sequence
 
-from storage_model.health.facts import CertificateFacts, EndpointFacts, FileSystemFacts, Service, SiteFacts
+from storage_model.health.facts import (
+    CertificateFacts,
+    EndpointFacts,
+    FileSystemFacts,
+    GreetingFacts,
+    Service,
+    SiteFacts,
+)
 from storage_model.health.report import Finding, Fix, Kind, list_names
 from storage_model.health.snapshot_findings import suggest_freeing_space
 from storage_model.options.sizes import format_bytes
@@ -26,6 +33,8 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.ISOLATED, name, "self-fenced", detail, site.isolation_since, site=name)
     if site.join_problem:
         yield Finding(Kind.NOT_JOINED, name, "has not joined the other site", site.join_problem, site=name)
+    for problem in site.catalog_problems:
+        yield Finding(Kind.NOT_APPLIED, problem.subject, f"a change is pending at {name}", problem.text, site=name)
     for message in site.orphans:
         yield Finding(Kind.OFFLINE, name, message, site=name)
     for each in site.file_systems:
@@ -75,6 +84,9 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     if link.retirement:
         yield Finding(Kind.RETIRED, local.name, link.retirement, site=local.name)
         return
+    if link.greeting is not None:
+        yield _report_refusal(local, peer, link.greeting)
+        return
     if link.rebuild_commands:
         text = "its state directory was lost or replaced"
         detail, condition = "a rebuild keeps the WWIDs and reservations", f"To rebuild it from {local.name}"
@@ -94,6 +106,25 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     replace_site = Fix(f"If {peer} is lost for good", f"pairctl site replace {link.peer_argument}")
     fixes = (replace_site,) if is_serving else ()
     yield Finding(Kind.LINK_DOWN, peer, "no answer", detail, link.since, site=peer, fixes=fixes)
+
+
+def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Finding:
+    """Return the finding for a running peer that refuses this site, or whose certificate this site refuses.
+
+    The outdated site must trust its peer first. That replaces its own certificate, which may have been revoked.
+    """
+    unknown, refused = greeting.unknown_fingerprint, greeting.refused_fingerprint
+    if unknown and (greeting.is_outdated or not refused):
+        text = "is running, but its certificate is unknown here"
+        fix = Fix(f"If pairctl grant list at {peer} shows this fingerprint", f"pairctl link trust {unknown}")
+    elif refused:
+        text = f"is running, but does not accept the certificate of {local.name}"
+        fix = Fix(f"At {peer}", f"pairctl link trust {refused}")
+    else:
+        text = f"is running, but no longer shares its pairs with this state of {local.name}"
+        fix = Fix(f"Stop this array. To rebuild it, at {peer}", f"pairctl site replace {local.argument}")
+    detail = f"the state of {local.name} is outdated, as after the restore of a backup" if greeting.is_outdated else ""
+    return Finding(Kind.LINK_REFUSED, peer, text, detail, site=peer, fixes=(fix,))
 
 
 def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
@@ -153,7 +184,7 @@ def check_pair_lists(local: SiteFacts, peer: SiteFacts | None) -> Iterator[Findi
         offline = {each.pair for each in other_facts.volumes if each.service is Service.OFFLINE} if other_facts else ()
         if missing := [name for name in names if name not in offline]:
             is_misnamed = link.pairs_only_here and link.pairs_only_at_peer
-            advice = "repeat the interrupted pairctl volume add or remove, or add the [[pairs]] section there"
+            advice = "if the pair is hand-written, add its [[pairs]] section there"
             yield Finding(
                 Kind.ONE_SITE_ONLY,
                 list_names(missing),

@@ -15,7 +15,7 @@ def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
     for each in site.snapshots:
         if each.problem and not each.is_resync_image:
             text = f"snapshot {each.name} at {site.name} is invalid"
-            risk = "To abandon the restore (an unpaired volume is then served half restored)"
+            risk = "To abort the restore (an unpaired volume is then served half restored)"
             fix = _suggest_deletion(site, each, risk if each.is_restore_failed else "To clear this finding")
             yield Finding(Kind.SNAPSHOT_INVALID, each.scope, text, each.problem, site=site.name, fixes=(fix,))
         elif each.export_problem:
@@ -33,7 +33,8 @@ def suggest_freeing_space(site: SiteFacts) -> tuple[Fix, ...]:
 
 
 def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) -> Fix:
-    command = _format_command("delete", site, snapshot)
+    has_loss = snapshot.is_restore_failed or not snapshot.problem
+    command = _format_command("delete", site, snapshot) + (" --force" if has_loss else "")
     if snapshot.exported_to:
         command = f"{_format_command('unexport', site, snapshot)} && {command}"
     return Fix(purpose, command)

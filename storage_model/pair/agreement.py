@@ -121,9 +121,10 @@ def epoch_to_adopt(record: PairRecord, value: PairEpoch, serials: tuple[str, str
     """Return the epoch to catch up with if the peer has committed ``value``. ``serials`` is (this array, peer).
 
     That is ``value``, except after a delete that the peer committed without this array. The result is then a later SMPL
-    epoch, which the peer adopts in turn, in two cases:
+    epoch, which the peer adopts in turn, in three cases:
 
     - The peer left the WWID to the local volume, which is not current or has already given it up.
+    - The peer left the WWID to the local volume, to which a restore has given a new one.
     - Both arrays deleted the pair in the same epoch. The leader picks an array that kept the WWID.
     """
     serial, peer_serial = serials
@@ -133,9 +134,13 @@ def epoch_to_adopt(record: PairRecord, value: PairEpoch, serials: tuple[str, str
     is_unpaired = record.state is PairState.SMPL
     if value.epoch > own.epoch:
         is_current = own.wwid_holder == serial or record.prepared is not None if is_unpaired else True
-        if value.wwid_holder != serial or (is_current and serial not in record.rolled_back):
+        if value.wwid_holder != serial:
             return value
-        return PairEpoch(value.epoch + 1, wwid=value.wwid)
+        if not is_current or serial in record.rolled_back:
+            return PairEpoch(value.epoch + 1, wwid=value.wwid)
+        if record.basis.wwid != value.wwid and record.pending_restore is not None:
+            return PairEpoch(value.epoch + 1, wwid=record.basis.wwid, wwid_holder=serial)
+        return value
     if not is_unpaired or serial != leader_serial(own, serials):
         return value
     kept = (each for each, holder in ((own, serial), (value, peer_serial)) if each.wwid_holder == holder)

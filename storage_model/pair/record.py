@@ -98,6 +98,11 @@ class PairEpoch(Stored, frozen=True):
     """
     should_rebuild: bool = False
     """True if the resync to the array ``empty_at`` starts automatically."""
+    is_survivor_stale: bool = False
+    """True if the predecessor of the array ``empty_at`` is known to have had writes that the survivor lacks.
+
+    The resync then needs force. Only the survivor has recorded those writes, but the empty array may be the leader.
+    """
     is_joining: bool = False
     """True if this stretched pair was added to an existing consistency group, and has yet to become a member.
 
@@ -145,6 +150,18 @@ def derive_wwid(wwid: str, number: int) -> str:
     It is used when hosts must treat a volume as a different disk, for example a former S-VOL after a delete.
     """
     return sha256(f"{wwid} {number}".encode()).hexdigest()[:32]
+
+
+class PendingRestore(Stored, frozen=True):
+    """The changes that an operator's restore of a suspended P-VOL makes to the following epochs.
+
+    The peer may be unreachable, so they apply to the P-VOL at once, and reach the S-VOL with the resync.
+    """
+
+    wwid: str = ""
+    """The WWID of the restored data, or "" if it is that of the committed epoch."""
+    should_arm: bool = False
+    """True for a quorum volume that was armed before the restore."""
 
 
 class PairRecord(Stored, frozen=True):
@@ -211,9 +228,25 @@ class PairRecord(Stored, frozen=True):
     """The reason why the inconsistent local replica has lost its resync image, or did not get one."""
     is_restoring: bool = False
     """True from a forced takeover until the local replica equals its resync image. It serves no host until then."""
+    pending_restore: PendingRestore | None = None
+    """Set at the P-VOL from the start of an operator's restore of a snapshot until the resync starts."""
 
     def validate(self) -> None:
         force_setattr(self, "mismatches", check_extents(self.mismatches))
+
+    @property
+    def basis(self) -> PairEpoch:
+        """The committed epoch with the changes of ``pending_restore``. This array's next epoch builds on it."""
+        committed, pending = self.committed, self.pending_restore
+        if pending is None:
+            return committed
+        should_arm = committed.should_arm or pending.should_arm
+        return replace(committed, wwid=pending.wwid or committed.wwid, should_arm=should_arm)
+
+    @property
+    def has_unshared_wwid(self) -> bool:
+        """True if a restore has given the P-VOL a WWID that the S-VOL does not have yet."""
+        return self.pending_restore is not None and self.basis.wwid != self.committed.wwid
 
     @property
     def is_blank(self) -> bool:
@@ -386,6 +419,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     stays_suspended = is_psue or value.state is record.state is PairState.PSUS
     ahead = (each for each in record.ahead if stays_suspended and value.superseded in ("", each))
     has_lost_writes = record.needs_rewrite or bool(record.disk_failed)
+    pending = record.pending_restore if stays_suspended and value.p_serial == record.committed.p_serial else None
     return PairRecord(
         value,
         value.state,
@@ -399,6 +433,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         mismatches=() if value.state is PairState.SMPL or value.is_repair else record.mismatches,
         is_clean=record.is_clean and value.state is PairState.PAIR,
         is_peer_ahead_assumed=record.is_peer_ahead_assumed and is_psue and not value.superseded,
+        pending_restore=pending and replace(pending, wwid=""),
     )
 
 

@@ -21,7 +21,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, is_quorum: 
     ``is_quorum`` is True for a quorum volume that is armed by a split. With ``rebuild``, the resync needs no command.
     """
     serial, peer_serial = serials
-    committed = record.committed
+    committed = record.basis
     if record.state is PairState.SMPL:
         return replace(record, prepared=None)
     is_split = record.state is PairState.PSUS
@@ -44,6 +44,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, is_quorum: 
         arbiter="",
         empty_at=peer_serial,
         should_rebuild=rebuild,
+        is_survivor_stale=record.is_known_stale(serial) and is_known_to_lack_data(record, serial),
         size_bytes=record.required_bytes,
     )
     return replace(

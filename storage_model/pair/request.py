@@ -84,7 +84,7 @@ def next_epoch(
     the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number.
     ``joins_group`` is True if a CREATE would add a stretched pair to a group that has other pairs. Raises PairRefused.
     """
-    committed = record.committed
+    committed = record.basis
     if request.expected_epoch and request.expected_epoch != committed.epoch:
         raise PairRefused(
             Refusal.EPOCH_CHANGED, f"expected epoch {request.expected_epoch}, current epoch {committed.epoch}"
@@ -134,9 +134,20 @@ def next_epoch(
     if request.verb is PairVerb.RELEASE:
         return _release_epoch(base, record, request)
     assert request.verb in _RESYNC_VERBS, f"unhandled verb {request.verb}"
-    if new_role is not role and committed.owner is not None and request.claim is None:
-        raise PairRefused(Refusal.OWNED, committed.owner)
+    _check_owner(record, request, is_swap=new_role is not role)
     return _resync_epoch(base, record, request, new_role, p_vol_written)
+
+
+def _check_owner(record: PairRecord, request: PairRequest, *, is_swap: bool) -> None:
+    """Raise PairRefused if a resync would take a quorum volume from its owner.
+
+    That is a swap without a claim, or a rival's claim while the pair is split only for a restore.
+    """
+    committed = record.committed
+    if committed.owner is None or committed.is_owned_by(request.serial, request.claim):
+        return
+    if is_swap if request.claim is None else record.pending_restore is not None:
+        raise PairRefused(Refusal.OWNED, committed.owner)
 
 
 def is_swap_in_pair(record: PairRecord, request: PairRequest) -> bool:
@@ -164,7 +175,7 @@ def make_delete_epoch(record: PairRecord, number: int, serials: Iterable[str]) -
 
     Only a current replica keeps the pair's WWID: the P-VOL, or else the S-VOL. If both may lack data, neither does.
     """
-    committed = record.committed
+    committed = record.basis
     candidates = sorted(serials, key=lambda serial: serial != committed.p_serial) if committed.wwid else []
     holder = next((serial for serial in candidates if not record.may_lack_data(serial)), "")
     return PairEpoch(epoch=number, wwid=committed.wwid, wwid_holder=holder)
@@ -207,7 +218,7 @@ def _release_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) ->
 def _resync_epoch(
     base: PairEpoch, record: PairRecord, request: PairRequest, new_role: PairRole, p_vol_written: bool
 ) -> PairEpoch:
-    committed = record.committed
+    committed = record.basis
     swapped = (new_role is PairRole.P_VOL) != (committed.role_at(request.serial) is PairRole.P_VOL)
     good = request.good_side or Side.P_VOL
     if swapped and request.good_side is Side.NONE and request.s_vol_written:
@@ -226,7 +237,7 @@ def _resync_epoch(
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
     arm = committed.should_arm and request.claim is None  # a fault delayed the split after a release
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
-    base = replace(base, is_restored=False)
+    base = replace(base, is_restored=False, is_survivor_stale=False)
     return replace(
         base, s_vol_writable=False, superseded="", is_repair=request.is_repair, empty_at="", should_rebuild=False
     )
@@ -235,6 +246,8 @@ def _resync_epoch(
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
     """Raise PairRefused if the resync source ``good`` is rolled back, inconsistent or has lost writes."""
     committed = record.committed
+    if committed.is_survivor_stale and request.claim is None:
+        raise PairRefused(Refusal.STALE)  # the lost array's volumes may still be recoverable
     rolled_back = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.rolled_back}
     if good in rolled_back and (len(rolled_back) == 1 or request.good_side is Side.NONE):
         raise PairRefused(Refusal.ROLLED_BACK, f"the {good.label}")
@@ -260,7 +273,7 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
     the WWID; with ``request.force``, it is treated as stale. A replica whose image is among ``request.images`` is
     accepted too, and gets a new WWID.
     """
-    committed = record.committed
+    committed = record.basis
     if committed.empty_at == request.serial:
         raise PairRefused(Refusal.RECORD_LOST)
     owner = committed.owner if committed.owner is not None and committed.owner.serial == request.serial else None

@@ -199,11 +199,12 @@ DISK_FLUSH_TIMEOUT_TICKS: Final = 24
 hosts wait longer for a flush than for other commands."""
 STATE_SAVE_TIMEOUT_TICKS: Final = 22
 """Time that a write to the state directory may take before the array isolates itself: it drops the replication link so
-that the peer can take over. A write that fails has the same effect at once."""
+that the peer can take over. A write that fails has the same effect at once. If a pair is protected, the limit also
+applies to the total time of consecutive slow writes."""
 
 SLOW_STATE_SAVE_TICKS: Final = 3
-"""Time after which a pending write to the state directory keeps the array out of tiebreaks. If a volume's disk is
-stalled too, the array isolates itself at this point, because hosts have already waited for that disk."""
+"""Time after which a pending write to the state directory is slow, and keeps the array out of tiebreaks. If a volume's
+disk is stalled too, the array isolates itself at this point, because hosts have already waited for that disk."""
 
 ISOLATION_MIN_SECONDS: Final = 2.0
 """Minimum time for which an array stays isolated, and the interval at which it then tests its state directory."""

@@ -8,6 +8,8 @@ from pathlib import Path
 ADMIN_SOCKET = "admin.sock"
 """The Unix socket on which the array accepts iSCSI sessions of local administrators."""
 SYSTEM_STATE_DIR = Path("/var/lib/pairvol")
+LOCK_FILE = "lock"
+"""The file that an array locks, because NFS cannot lock directories. It names the configuration file, if any."""
 
 
 def default_state_dir() -> Path:

@@ -19,11 +19,14 @@ from ipaddress import ip_address
 from typing import Any
 
 from storage_model.options.address import is_loopback
+from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import LogRateLimit
 
 ACCEPT_BATCH_SIZE = 1
 """The ``backlog`` argument for ``create_server``, which asyncio also uses as the number of accepts per wake-up."""
 _LISTEN_BACKLOG = 1024
+HTTP_CONNECTION_LIMITS = 128, 64
+"""The connections of one HTTP listener: in total, and from one address."""
 _LOG_LINES_PER_SECOND = 1 / 600
 _EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
@@ -46,6 +49,52 @@ async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, po
         server.close()
         raise
     return server
+
+
+async def listen_http(new_protocol: Callable[[], asyncio.Protocol], host: str, port: int) -> asyncio.Server:
+    """Like :func:`listen`, but a connection beyond ``HTTP_CONNECTION_LIMITS`` evicts the oldest of the busiest address.
+
+    An HTTP client reconnects, so idle clients can lock out neither other clients nor the users of other listeners.
+    """
+    pool = EvictingPool[asyncio.Transport](*HTTP_CONNECTION_LIMITS)
+    return await listen(lambda: _PooledProtocol(new_protocol(), pool), host, port)
+
+
+class _PooledProtocol(asyncio.Protocol):
+    """A wrapper of ``protocol`` that keeps its connection in ``pool``."""
+
+    def __init__(self, protocol: asyncio.Protocol, pool: EvictingPool[asyncio.Transport]) -> None:
+        self._protocol = protocol
+        self._pool = pool
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self._entry = get_remote_host(transport), transport
+        if (evicted := self._pool.add(*self._entry)) is not None:
+            evicted.abort()
+        self._protocol.connection_made(transport)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._pool.discard(*self._entry)
+        self._protocol.connection_lost(error)
+
+    def data_received(self, data: bytes) -> None:
+        self._protocol.data_received(data)
+
+    def eof_received(self) -> bool | None:
+        return self._protocol.eof_received()
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
+
+
+def get_remote_host(transport: asyncio.BaseTransport) -> str:
+    """Return the IP address of the other end, or "" if it has already disconnected."""
+    address = transport.get_extra_info("peername")
+    return str(address[0]) if address else ""
 
 
 async def start_accepting(server: asyncio.Server) -> None:

@@ -1,10 +1,12 @@
-"""The JSON payloads of HELLO, the first frame in each direction, and of PAIRS, which announces changed pairs.
+"""The JSON payloads of HELLO, the first frame in each direction, and of PAIRS and PORTALS, which announce changes.
 
 The link uses the highest protocol version that both arrays support. The receiver ignores unknown fields. Features that
 it must support are listed in ``required_features``.
 """
 
-from typing import Self
+from typing import Annotated, Self
+
+from msgspec import Meta
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.formats import JsonText, Message, required
@@ -73,6 +75,7 @@ class Hello(Payload, frozen=True):
     """True if the sender has no record of any pair, so that it can replace a lost array."""
     retired_peers: tuple[str, ...] = ()
     """The identities of the sender's former peers, which were replaced and are never accepted again."""
+    target_name: str = ""
 
     def accepts(self, other: "Hello") -> bool:
         """Return True if the sender of this HELLO accepts the sender of ``other`` as its peer."""
@@ -128,3 +131,19 @@ class PairsUpdate(Payload, frozen=True):
     def to_frame(self) -> Frame:
         """Encode the update as a frame."""
         return Frame(FrameType.PAIRS, payload=self.encode())
+
+
+_PortalAddress = Annotated[str, Meta(pattern=r"\A[!-~]{1,300}\Z")]
+_PortalGroupTag = Annotated[int, Meta(ge=1, le=0x7FFF)]
+
+
+class PortalList(Payload, frozen=True):
+    """The payload of PORTALS: the group tag of each ``host:port`` at which initiators reach the sender."""
+
+    label = "PORTALS"
+
+    portals: Annotated[dict[_PortalAddress, _PortalGroupTag], Meta(max_length=4096)]
+
+    def to_frame(self) -> Frame:
+        """Encode the list as a frame."""
+        return Frame(FrameType.PORTALS, payload=self.encode())

@@ -163,6 +163,8 @@ class FrameType(IntEnum):
     """Array-level notification with a call or a reply of a management command (``target.replication.link.rpc``)."""
     HEALTH = 50
     """Array-level notification of the sender's ``SiteFacts``, as JSON. It affects only health reports."""
+    PORTALS = 55
+    """Array-level notification between arrays that have the same target name. Payload: ``PortalList``."""
 
 
 _TYPES = {int(each): each for each in FrameType}

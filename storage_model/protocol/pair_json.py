@@ -108,13 +108,18 @@ def seconds_left(status: PairStatus) -> int | None:
     return left // status.bytes_per_second
 
 
+_STALE_SURVIVOR_FLAGS = (StatusFlag.STALE | StatusFlag.PEER_ROLLED_BACK, StatusFlag.PEER_STALE | StatusFlag.ROLLED_BACK)
+
+
 def advise_resync(status: PairStatus) -> dict[str, str]:
     """Return the options of ``pairctl resync`` for each reasonable source: ``p`` (P-VOL), ``s`` (S-VOL), or both.
 
     They include --force only if the array accepts neither source without it. Then a complete replica is preferred.
+    A stale replica needs it too if it is to overwrite one that was rolled back, which may be an empty replacement.
     """
     if accepted := [side for side in OTHER_SIDE if side not in sides_needing_force(status)]:
-        return {side: f"--good {side}" for side in accepted}
+        force = " --force" if any(flags in status.flags for flags in _STALE_SURVIVOR_FLAGS) else ""
+        return {side: f"--good {side}{force}" for side in accepted}
     complete = [side for flag, side in INCONSISTENT_SIDES.items() if not flag & status.flags]
     return {side: f"--good {side} --force" for side in complete or OTHER_SIDE}
 

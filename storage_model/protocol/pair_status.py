@@ -1,7 +1,7 @@
 """REPORT PAIR STATUS parameter data: the status of an array's replica, returned by PAIR CONTROL IN."""
 
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, replace
 from enum import IntEnum, IntFlag
 from typing import Any
 
@@ -182,6 +182,7 @@ class PairStatus:
     - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.
     - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
       rejected until they rescan.
+    - ``is_name_shared``: the pair's name also selects other pairs. It is not encoded; see :func:`mark_shared_names`.
     """
 
     role: PairRole
@@ -220,6 +221,7 @@ class PairStatus:
     site: str = ""
     peer_site: str = ""
     image: ImageStatus | None = None
+    is_name_shared: bool = False
 
     @property
     def sites(self) -> SiteNames:
@@ -230,6 +232,11 @@ class PairStatus:
     def peer_name(self) -> str:
         """The name of the peer's site, or else ``array SERIAL``."""
         return self.sites.of(self.peer_serial)
+
+    @property
+    def selector(self) -> str:
+        """The arguments of ``pairctl`` that select this pair, and not a group that is named after it."""
+        return f"-d {self.pair_name}" if self.is_name_shared else self.pair_name
 
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""
@@ -275,6 +282,12 @@ class PairStatus:
             raise ValueError("pair status data is truncated or has an unsupported version") from None
 
 
+def mark_shared_names(statuses: Collection[PairStatus]) -> list[PairStatus]:
+    """Return the statuses of an array's pairs, with ``is_name_shared`` set for those that a group is named after."""
+    shared = {each.group_name for each in statuses if each.group_name != each.pair_name}
+    return [replace(each, is_name_shared=True) if each.pair_name in shared else each for each in statuses]
+
+
 def _decode_image(fields: Mapping[str, Any]) -> ImageStatus:
     others = {name: fields[name] for name in ImageStatus.__slots__ if name != "state"}
     return ImageStatus(ImageState(fields["state"]), **others)
@@ -282,4 +295,4 @@ def _decode_image(fields: Mapping[str, Any]) -> ImageStatus:
 
 _CONVERTED_FIELDS = frozenset(
     "role state fence flags verify arbiter host_service protection owner unreadable mismatches".split()
-) | {"site", "peer_site", "image"}
+) | {"site", "peer_site", "image", "is_name_shared"}

@@ -57,8 +57,8 @@ else:
 class PrOutRequest(Stored, frozen=True):
     """One reservation request from a host.
 
-    ``nexus`` and ``target_ports`` (all ports of the receiving array) use that array's local port numbers.
-    ``port_offset`` is added to them in the reservation state. ``tag`` is the task tag of the command.
+    ``nexus`` and ``target_ports`` (all ports of the target) use the receiving array's local port numbers. Their
+    exclusive or with ``port_offset`` is used in the reservation state. ``tag`` is the task tag of the command.
     """
 
     label = "reservation request"
@@ -119,7 +119,7 @@ class PrOutRequest(Stored, frozen=True):
                 parameters.action_key,
                 aptpl=parameters.aptpl,
                 ignore_key=action is _Action.REGISTER_AND_IGNORE_EXISTING_KEY,
-                ports=None if ports is None else [self.port_offset + port for port in ports],
+                ports=None if ports is None else [self.port_offset ^ port for port in ports],
                 named=partial(self._resolve_transport_ids, isids, parameters.transport_ids, ports)
                 if parameters.spec_i_pt
                 else None,
@@ -176,12 +176,12 @@ class PrOutRequest(Stored, frozen=True):
         return [self._make_nexus(name.initiator_name, isid, parameters.relative_target_port) for isid in found]
 
     def _make_nexus(self, initiator_name: str, isid: bytes, target_port: int) -> ITNexus:
-        return ITNexus(initiator_name, isid, self.port_offset + target_port)
+        return ITNexus(initiator_name, isid, self.port_offset ^ target_port)
 
     def validate(self) -> None:
         actions = Scsi2Action if self.service_action >= min(Scsi2Action) else PersistentReserveOut
         force_setattr(self, "service_action", actions(self.service_action))
-        if not all(0 <= self.port_offset + port <= 0xFFFF for port in (*self.target_ports, self.nexus.target_port)):
+        if not all(0 <= self.port_offset ^ port <= 0xFFFF for port in (*self.target_ports, self.nexus.target_port)):
             raise ValueError("a relative target port does not fit in sixteen bits")
 
 

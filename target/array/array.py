@@ -112,8 +112,9 @@ class Array:
         self.portal: IscsiPortal = IscsiPortal(
             target, self.server, access=access, trace=config.trace, faults=self.server.faults
         )
+        self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)
-        self._health = HealthMonitor(self.volumes, self.remote)
+        self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators)
         self._management: ManagementHandlers = NO_MANAGEMENT
         self._started_at = time.time()
         self._has_crashed = False
@@ -211,6 +212,8 @@ class Array:
         for group in all_portal_groups(self.config.portals, self.config.portal_groups):
             self.portal.redirect(group.tag, group.redirect)
             self.portal.advertise(group.tag, group.advertise)
+        if self.peer is not None:
+            self.peer.shared_target.announce(self.peer.link.send)
 
     async def crash(self) -> None:
         """Vanish for hosts, the peer and the witness in one step, like a killed process. For tests.

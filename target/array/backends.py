@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
 
@@ -15,13 +15,15 @@ from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.snapshots.interfaces import SideFileStore
 from target.volumes.block_device import is_block_device
 from target.volumes.encrypted_volume import EncryptableVolume, EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.nbd_volume import NbdVolume
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, NetworkVolume
-from target.volumes.volume_identity import generate_volume_id
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
+from target.volumes.volume_identity import PairMarker, generate_volume_id
 
 if TYPE_CHECKING:
     from target.ceph.gateway import Gateway
@@ -48,6 +50,10 @@ class Backend:
     """The key of an encrypted volume."""
     gateway: Gateway | None = None
     """This array's gateway for an unpaired RBD image, through which it shares SCSI state with the other arrays."""
+    side_files: SideFileStore | None = None
+    """The storage for the snapshots, which ``open_store`` adds."""
+    marker: PairMarker | None = None
+    """The mark of a replica, if the store is a file or block device."""
 
     @property
     def persistent_id(self) -> str:
@@ -79,9 +85,13 @@ async def open_backend(
         assert config.size_bytes is not None, "the parser requires a size for an in-memory volume"
         memory, key = MemoryVolume(config.size_bytes, config.block_length), MemoryKey() if config.encrypted else None
         return Backend(memory, generate_volume_id(), is_persistent=False, key=key)
-    # In a thread, because creating a file waits for the disk, and full provisioning can take minutes.
     path = base_directory(array) / config.file
-    backend = await asyncio.to_thread(_open_file, config, path, old_size_bytes or config.size_bytes, free_space)
+    backend = await access_store(
+        path,
+        partial(_open_file, config, path, old_size_bytes or config.size_bytes, free_space),
+        CHANGE_TIMEOUT_SECONDS if config.thin else None,  # full provisioning can take minutes
+        discard=lambda late: cast(FileVolume, late.store).close_now(),
+    )
     if old_size_bytes is not None and config.size_bytes is not None:
         try:
             await backend.store.grow(config.size_bytes)
@@ -116,7 +126,8 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
         thin=config.thin,
         free_space=free_space,
     )
-    return Backend(store, store.volume_id, path=path, regular_file=None if is_block_device(path) else path, key=key)
+    regular_file = None if store.is_device else path
+    return Backend(store, store.volume_id, path=path, regular_file=regular_file, key=key, marker=PairMarker(path))
 
 
 async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
@@ -141,7 +152,7 @@ async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
 
 def has_atomic_writes(store: Volume) -> bool:
     """Return True if the backing store supports WRITE ATOMIC. A block device has no place for the log."""
-    return isinstance(store, AtomicVolume) and not (isinstance(store, FileVolume) and is_block_device(store.path))
+    return isinstance(store, AtomicVolume) and not (isinstance(store, FileVolume) and store.is_device)
 
 
 def is_stalled(store: Volume) -> bool:
@@ -158,15 +169,16 @@ def set_paired(store: Volume, paired: bool) -> None:
         store.timeout_seconds = None if paired else REQUEST_TIMEOUT_SECONDS
 
 
-def backing_size_bytes(store: BackingStore, config: VolumeConfig) -> int:
+def backing_size_bytes(store: BackingStore, config: VolumeConfig, file_bytes: int | None) -> int:
     """Return the current size of the backing store in bytes, which may exceed the size served to hosts.
 
-    For a block device, the result is capped at the configured size.
+    ``file_bytes`` is the size of its file or device, if that has responded. For a block device, the result is capped at
+    the configured size.
     """
     if isinstance(store, NetworkVolume):
         return store.backing_bytes
-    if not isinstance(store, FileVolume):
+    if not isinstance(store, FileVolume) or file_bytes is None:
         return store.size_bytes
-    if config.size_bytes is not None and is_block_device(store.path):
-        return min(store.file_bytes(), config.size_bytes)  # a volume may be smaller than its device
-    return store.file_bytes()
+    if config.size_bytes is not None and store.is_device:
+        return min(file_bytes, config.size_bytes)  # a volume may be smaller than its device
+    return file_bytes

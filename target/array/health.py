@@ -10,7 +10,7 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from storage_model.health.evaluate import evaluate_health
 from storage_model.health.facts import (
+    AccessFacts,
     CauseKind,
     CertificateFacts,
     DiskState,
@@ -33,9 +34,10 @@ from storage_model.health.facts import (
     WitnessFacts,
 )
 from storage_model.health.report import Health, Kind
+from storage_model.nexus import normalise_name
 from storage_model.pair.replica_state import DataState
-from storage_model.pair.states import PairRole
-from storage_model.protocol.pair_cdb import is_shim_name
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from target.array.offline_volumes import OfflineCause
@@ -43,15 +45,16 @@ from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
 from target.array.volumes import ServedVolumes
-from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.iscsi.access import AccessControl, AccessRule
 from target.replication.data_path.status_report import build_pair_status, get_host_service
 from target.replication.link.tls import list_expiry_dates
 from target.runtime.background_tasks import BackgroundTasks
-from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.lun_mask import NO_RULES, Role
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import StoreUnresponsive, access_store
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
@@ -71,6 +74,10 @@ log = logging.getLogger("pairvol.array")
 
 SAMPLE_SECONDS = 1.0
 SPACE_CHECK_SECONDS = 5.0
+SECOND_LOGIN_SECONDS = 30.0
+"""How long a host may use a stretched volume at only one site before that is reported."""
+ACCESS_CHANGE_SECONDS = 5.0
+"""How long after a change of the access rules they are not compared with the peer's."""
 _VOLUMES_PER_SECOND = 256
 """An array with more volumes samples less often, so that sampling takes at most a percent of its time."""
 _SERVICES = {
@@ -182,12 +189,24 @@ def _find_export_problem(snapshots: ArraySnapshots, exports: SnapshotExports, re
 
 
 class HealthMonitor:
-    """The health of the array that serves ``volumes`` and is connected to the ``remote`` sites."""
+    """The health of the array that serves ``volumes`` and is connected to the ``remote`` sites.
 
-    def __init__(self, volumes: ServedVolumes, remote: RemoteSites) -> None:
+    ``list_initiators`` returns the names of the initiators that use a LUN.
+    """
+
+    def __init__(
+        self,
+        volumes: ServedVolumes,
+        remote: RemoteSites,
+        access: AccessControl,
+        list_initiators: Callable[[int], Collection[str]],
+    ) -> None:
         self._volumes = volumes
         self._remote = remote
+        self._access = access
+        self._list_initiators = list_initiators
         self._history = History()
+        self._observe_access(0.0)  # the rules at the start are no recent change
         self._file_systems: tuple[FileSystemFacts, ...] = ()
         self._tasks = BackgroundTasks("health")
         self._is_running = False
@@ -213,7 +232,8 @@ class HealthMonitor:
 
     def evaluate(self, luns: Collection[int] | None = None) -> Health:
         """Return the health of both sites or, for an initiator that sees only ``luns``, of those volumes."""
-        local, peer = self._gather(), self._decode_peer_facts()
+        peer = self._decode_peer_facts()
+        local = self._gather(peer)
         if luns is not None:
             local = local.restrict_to([volume for volume in local.volumes if volume.lun in luns])
             pairs = {volume.pair for volume in local.volumes if volume.pair}
@@ -243,7 +263,7 @@ class HealthMonitor:
         sent: tuple[Peer, SiteFacts] | None = None
         while True:
             self._history.add_disk_sample({name for name, volume in self._volumes.items() if _is_blocked(volume)})
-            facts, peer = self._gather(), self._remote.peer
+            facts, peer = self._gather(self._decode_peer_facts()), self._remote.peer
             self._history.expire()
             if peer is not None and sent != (peer, facts):
                 sent = peer, facts
@@ -251,35 +271,51 @@ class HealthMonitor:
             await asyncio.sleep(SAMPLE_SECONDS * max(1, len(facts.volumes) / _VOLUMES_PER_SECOND))
 
     async def _measure_space_forever(self) -> None:
-        thread = WorkerThreads(1, "free-space")
-        try:
-            while True:
-                config = self._volumes.config
-                state_dir = None if config.state_dir is None else Path(config.state_dir)
-                base = base_directory(config)
-                files = [base / volume.file for volume in config.volumes if volume.file is not None]
-                side_files = self._volumes.list_side_file_directories()
-                if state_dir is not None or files:
-                    self._file_systems = await thread.run(partial(measure_file_systems, state_dir, files, side_files))
-                await asyncio.sleep(SPACE_CHECK_SECONDS)
-        finally:
-            thread.abandon()
+        while True:
+            self._file_systems = await self._measure_space()
+            await asyncio.sleep(SPACE_CHECK_SECONDS)
 
-    def _gather(self) -> SiteFacts:
+    async def _measure_space(self) -> tuple[FileSystemFacts, ...]:
+        """Measure each file system on its own, and leave out those that do not respond."""
+        state_dirs: dict[int, Path] = {}  # like the other two, by disk
+        if self._volumes.config.state_dir is not None:
+            with suppress(OSError, StoreUnresponsive):
+                path = Path(self._volumes.config.state_dir)
+                state_dirs[(await access_store(path, path.stat)).st_dev] = path
+        stores, side_files = self._volumes.group_files_by_disk(), dict[int, list[Path]]()
+        for each in self._volumes.list_side_files():
+            if each.device is not None:
+                side_files.setdefault(each.device, []).append(each.directory)
+        found: list[FileSystemFacts] = []
+        for disk in {**state_dirs, **stores, **side_files}:
+            files = [store.path for store in stores.get(disk, {}).values() if not store.is_device]
+            state_dir, directories = state_dirs.get(disk), side_files.get(disk, [])
+            if paths := [*files, *directories, *filter(None, [state_dir])]:
+                with suppress(StoreUnresponsive):
+                    found += await access_store(paths[0], partial(measure_file_systems, state_dir, files, directories))
+        return tuple(found)
+
+    def _gather(self, peer_facts: SiteFacts | None) -> SiteFacts:
         served, now = self._volumes, time.time()
         config, offline, peer = served.config, served.offline, self._remote.peer
+        records = served.snapshots.list_records()
+        with_snapshots = {each.volume for each in records if each.is_usable and each.kind is SnapshotKind.USER}
         volumes = [
-            self._observe_volume(volume, unit, offline.volumes.get(volume), now)
+            self._observe_volume(volume, unit, offline.volumes.get(volume), now, volume.name in with_snapshots)
             for volume in sorted((*config.volumes, *offline.volumes), key=lambda volume: volume.lun)
             if (unit := served.units.get(volume.lun)) is not None
         ]
         facts = SiteFacts(config.site, config.serial, tuple(volumes), file_systems=self._file_systems)
         facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=self._remote.join_problem)
+        facts = replace(facts, catalog_problems=self._remote.catalog_problems)
         facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
         if peer is None:
             return facts
+        at_peer = {} if peer_facts is None else {volume.pair: volume for volume in peer_facts.volumes}
         return replace(
             facts,
+            volumes=tuple(self._add_hosts(volume, at_peer.get(volume.pair), now) for volume in volumes),
+            access=self._observe_access(now),
             link=self._observe_link(peer, now),
             witness=self._observe_witness(peer, now),
             link_certificates=_observe_certificates(peer.certificates),
@@ -290,7 +326,7 @@ class HealthMonitor:
         )
 
     def _observe_volume(
-        self, config: VolumeConfig, unit: LogicalUnit, offline: OfflineCause | None, now: float
+        self, config: VolumeConfig, unit: LogicalUnit, offline: OfflineCause | None, now: float, has_snapshots: bool
     ) -> VolumeFacts:
         name, volume = config.name, self._volumes.get(config.name)
         store, control = (None, None) if volume is None else (volume.store, volume.control)
@@ -328,7 +364,31 @@ class HealthMonitor:
             stale_lun_sessions=_count_stale_hosts(unit),
             unfinished_command="" if config.pending is None else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
+            has_snapshots=has_snapshots,
+            restore_command=self._find_restore_command(name) if unit.is_restoring else "",
         )
+
+    def _find_restore_command(self, volume: str) -> str:
+        record = self._volumes.snapshots.find_unfinished_restore(volume)
+        if record is None or record.is_restore_failed:
+            return ""
+        return f"pairctl snapshot restore {record.scope} {record.name}"
+
+    def _add_hosts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:
+        """Return ``facts`` with the hosts of the volume, if it is stretched."""
+        volume = self._volumes.get(facts.name)
+        if volume is None or volume.control is None or not volume.control.replica.identity.is_stretched:
+            return facts
+        hosts = set(self._list_initiators(facts.lun)) - {PAIRCTL_INITIATOR_NAME}
+        is_in_sync = volume.control.replica.state is PairState.PAIR
+        missing = hosts.difference(at_peer.hosts) if at_peer is not None and is_in_sync else set()
+        since = {name: self._history.since(("single site", facts.name, name), True, now) for name in missing}
+        overdue = (name for name in missing if now - since[name] >= SECOND_LOGIN_SECONDS)
+        return replace(facts, hosts=tuple(sorted(hosts)), single_site_hosts=tuple(sorted(overdue)))
+
+    def _observe_access(self, now: float) -> tuple[AccessFacts, ...] | None:
+        rules = tuple(map(_describe_rule, self._access.rules))
+        return rules if now - self._history.since("access", rules, now) >= ACCESS_CHANGE_SECONDS else None
 
     def _find_service(self, unit: LogicalUnit, control: PairControl | None) -> tuple[Service, str]:
         """Return the service of a volume that is online, and its cause if there is one to report."""
@@ -355,6 +415,7 @@ class HealthMonitor:
             is_replacement_awaited=peer.replacement.is_awaited,
             retirement=peer.replacement.retirement,
             settings_problem=link.probe.problem,
+            greeting=peer.greeting,
         )
 
     def _observe_witness(self, peer: Peer, now: float) -> WitnessFacts:
@@ -369,6 +430,12 @@ class HealthMonitor:
 
 def _observe_certificates(certificates: Mapping[str, Sequence[bytes]]) -> tuple[CertificateFacts, ...]:
     return tuple(CertificateFacts(name, expiry.timestamp()) for name, expiry in list_expiry_dates(certificates))
+
+
+def _describe_rule(rule: AccessRule) -> AccessFacts:
+    mask = rule.mask or NO_RULES
+    luns = None if mask.luns is None else tuple(sorted(mask.luns))
+    return AccessFacts(normalise_name(rule.initiator), luns, bool(rule.addresses), is_admin=mask.role is Role.ADMIN)
 
 
 def _is_blocked(volume: ServedVolume) -> bool:

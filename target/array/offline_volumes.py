@@ -18,12 +18,20 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Buffer, NotReady
 from target.array.served_volume import make_identity
 from target.array.storage import Storage
+from target.array.store_identity import ForeignStore
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
+from target.snapshots.file_store import SnapshotsUnavailable
 from target.state.metadata_store import MetadataStore
 from target.volumes.volume_identity import generate_volume_id
+
+DOUBTS: dict[type[Exception], CauseKind] = {
+    ForeignStore: CauseKind.FOREIGN_STORE,
+    SnapshotsUnavailable: CauseKind.SIDE_FILES,
+}
+"""The errors that an operator can overrule with ``pairctl volume accept``, for which the array must be running."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +95,9 @@ def find_offline(
     ``find_conflicts``, by pair name. ``failures`` has the error of each store that did not open, by volume name.
     """
     causes = {volume_of[name]: OfflineCause(error) for name, error in conflicts.items()}
-    causes |= {volume: OfflineCause(error) for volume, error in failures.items()}
+    causes |= {
+        volume: OfflineCause(error, DOUBTS.get(type(error), CauseKind.OTHER)) for volume, error in failures.items()
+    }
     causes = _extend_to_groups(config, stored, volume_of, causes)
     configured = {volume.name for volume in config.volumes}
     return OfflineSet(
@@ -134,7 +144,7 @@ def _make_unit(metadata: MetadataStore, volume: VolumeConfig, name: str) -> Logi
     unit = LogicalUnit(
         volume.lun,
         AbsentVolume(parameters.size_bytes, parameters.block_length),
-        UnitIdentity(record.committed.wwid_at(metadata.serial, parameters.volume)),
+        UnitIdentity(record.basis.wwid_at(metadata.serial, parameters.volume)),
         thin=parameters.provisioning == "thin",
         physical_block_length=parameters.physical,
     )

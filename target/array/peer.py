@@ -9,6 +9,8 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from storage_model.errors import UserError
+from storage_model.health.facts import GreetingFacts
+from storage_model.pair.generation import Generation
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
 from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT_PERIOD_SECONDS
@@ -16,6 +18,7 @@ from storage_model.protocol.hello_frames import AdvertisedPair, Hello, PairsUpda
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
+from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.control.alua_sync import AluaSync
 from target.replication.control.control import PairControl
@@ -32,7 +35,7 @@ from target.replication.link.rpc import RpcConnection, RpcHandler
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
-from target.replication.witness.registers import KeyValueStore, WitnessRegisters
+from target.replication.witness.registers import KeyValueStore, StoreUnreachable, WitnessRegisters
 from target.runtime.machine_identity import read_boot_id
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
@@ -81,14 +84,17 @@ class Peer:
         tls: LinkTls | None,
         ports: TargetPortGroups,
         peer_ports: TargetPortGroups,
+        shared_target: SharedTarget,
         witness: KeyValueStore,
         rpc_handler: RpcHandler,
+        on_rpc_opened: Callable[[], None],
         on_hold_changed: Callable[[], None],
     ) -> None:
         self.sites = sites
         self.rpc: RpcConnection | None = None
         """The channel for management commands; None while the link is down."""
         self._rpc_handler = rpc_handler
+        self._on_rpc_opened = on_rpc_opened
         self.controls: dict[str, PairControl] = {}
         self._by_ldev: dict[int, PairControl] = {}
         self._config = config
@@ -97,11 +103,15 @@ class Peer:
         self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
         """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
         self._barrier = EventBarrier()
-        self.link = self._create_link(Hello(sites.serial, config.peer_serial, (), identity=store.identity), tls)
+        self.shared_target = shared_target
+        hello = Hello(sites.serial, config.peer_serial, (), identity=store.identity, target_name=shared_target.name)
+        self.link = self._create_link(hello, tls)
         self.replacement = Replacement(self, store, sites, time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
         self.first_contact = FirstContact(witness, sites, store.identity, asyncio.sleep, on_hold_changed)
+        self.greeting: GreetingFacts | None = None
+        """The reason why the peer does not connect although it is running, if the management service has found one."""
         self._has_crashed = False
         self._delayed_start: asyncio.Task[None] | None = None
         self._intent_timer: asyncio.Task[None] | None = None
@@ -122,7 +132,9 @@ class Peer:
             EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
             self.replacement,
         )
-        self._self_fencing = SelfFencing(store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep)
+        self._self_fencing = SelfFencing(
+            store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep, self._registers.read
+        )
         self._failover = FailoverMonitor(
             self.controls,
             self.link,
@@ -164,6 +176,11 @@ class Peer:
     def identity(self) -> str | None:
         """The peer's identity; None before the first contact, and ``ANY_BLANK_ARRAY`` while it is being replaced."""
         return self._peer_identity
+
+    @property
+    def generation(self) -> Generation:
+        """The stored generation numbers. This array's increases with every connection."""
+        return self._generations.generation
 
     @property
     def is_witness_responding(self) -> bool:
@@ -306,6 +323,15 @@ class Peer:
         """True if both arrays can use the witness, so that it becomes the arbiter of a pair that reaches PAIR."""
         return self._registers.is_usable and self._registers.is_usable_by_peer
 
+    async def exchange_retirements(self) -> None:
+        """Learn of this array's retirement at the witness, and publish those of its peers. Raises VolumeError.
+
+        The polls of the witness do so too, but only an array with stretched pairs runs them.
+        """
+        if self.replacement.retired_peers or not self.link.is_up:
+            with suppress(StoreUnreachable):
+                await self._registers.exchange_retirements()
+
     def poll_witness_now(self) -> None:
         """Start the next poll of the witness and send the next heartbeat without waiting for their intervals.
 
@@ -389,10 +415,10 @@ class Peer:
 
     async def _handle_refusal(self, hello: Hello) -> None:
         """Stop serving the volumes that the peer's refusal of this array shows to be empty or stale."""
-        await self._detect_lost_records(hello)
         if hello.identity == self._peer_identity and self._store.identity in hello.retired_peers:
             with suppress(VolumeError):  # the next refusal retries
                 await self.replacement.on_retired()
+        await self._detect_lost_records(hello)
 
     async def _detect_lost_records(self, hello: Hello) -> None:
         """Stop serving each volume that has no record of a pair that the peer has created. Ends the initial hold."""
@@ -435,6 +461,8 @@ class Peer:
                 ", ".join(replica.identity.name for replica in replicas),
             )
         for replica in replicas:
+            if replica.identity.serial in serials:
+                await replica.save_state_rollback()
             await replica.save_rolled_back(serials)
         if hello.peer_serial in serials and self.offline_pairs:  # the peer marks its own offline replicas
             records = {name: self._store.load_pair(name) for name in self.offline_pairs}
@@ -444,11 +472,16 @@ class Peer:
         self._start_handshakes(hello)
 
     def _start_handshakes(self, hello: Hello) -> None:
+        self.greeting = None
+        self.first_contact.on_contact()
         self.rpc = RpcConnection(self.link.send, self._rpc_handler)
+        self._on_rpc_opened()
         self._peer_pairs = {pair.name: pair for pair in hello.pairs}
         for group in self.groups:
             group.on_link_up(self._peer_pairs)
         self._alua_sync.send_states()
+        self.shared_target.on_link_up(hello)
+        self.shared_target.announce(self.link.send)
         self._failover.send_heartbeat()
         self._generations.on_link_up(hello)
         self.publish_facts(self._published_facts)
@@ -502,6 +535,8 @@ class Peer:
         await self._barrier.admit()
         if frame.type is FrameType.PORT_GROUPS:
             self._alua_sync.receive(frame)
+        elif frame.type is FrameType.PORTALS:
+            self.shared_target.receive(frame)
         elif frame.type is FrameType.HEARTBEAT:
             self._failover.on_heartbeat(frame)
         elif frame.type is FrameType.RPC:

@@ -23,7 +23,6 @@ from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.backends import backing_size_bytes
 from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
@@ -35,14 +34,13 @@ from target.configuration.reload import (
     PairChanges,
     access_state_changes,
     changed_copy_rates,
-    check_new_size,
     describe_changes,
+    omit_moved_volumes,
     pair_changes,
     volume_changes,
 )
 from target.configuration.schema import Document
-from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
-from target.configuration.volumes import VolumeConfig
+from target.configuration.volume_files import keep_equivalent_paths
 from target.replication.link.tls import LinkTls
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
@@ -58,8 +56,8 @@ log = logging.getLogger("pairvol.array")
 MAX_LOGGED_CHANGES = 8
 
 
-ConfigReader = Callable[[Mapping[str, Document]], ArrayConfig]
-"""A function that reads the configuration file, and merges the given drop-ins and the options. Raises UserError."""
+ConfigBuilder = Callable[[Document, Mapping[str, Document]], ArrayConfig]
+"""A function that merges the parsed configuration file, the drop-ins and the options. Raises UserError."""
 Preparation = Callable[[ArrayConfig], Awaitable[None]]
 
 
@@ -87,11 +85,15 @@ class Reloader:
     """The only path for changes of the configuration: SIGHUP and the management commands call :meth:`apply`.
 
     It runs one reload at a time. ``config`` is the latest accepted configuration, which includes offline volumes.
+    ``read_file`` returns the parsed configuration file. Only :meth:`reload` reads the files again, so that no command
+    applies an operator's unfinished edit.
     """
 
-    def __init__(self, array: Array, read_config: ConfigReader) -> None:
+    def __init__(self, array: Array, build_config: ConfigBuilder, read_file: Callable[[], Document] = dict) -> None:
         self._array = array
-        self._read_config = read_config
+        self._build_config = build_config
+        self._read_file = read_file
+        self._file = read_file()
         self._lock = asyncio.Lock()
         self._threads = WorkerThreads(1, "pairvol-config")
         self._config = array.config
@@ -117,15 +119,17 @@ class Reloader:
             with suppress(UserError):  # it has been logged
                 await self.reload()
 
-    async def reload(self) -> list[str]:
+    async def reload(self, prepare: Preparation | None = None) -> list[str]:
         """Read the configuration again, and return the result of :meth:`apply`. Logs and raises UserError."""
         try:
-            return await self.apply({})
+            return await self.apply({}, prepare, should_reread=True)
         except UserError as error:
             log.error("%s", error)
             raise
 
-    async def apply(self, changes: DropInChanges, prepare: Preparation | None = None) -> list[str]:
+    async def apply(
+        self, changes: DropInChanges, prepare: Preparation | None = None, *, should_reread: bool = False
+    ) -> list[str]:
         """Make ``changes`` to the drop-ins and reload. Return one line for each setting that has changed.
 
         The drop-ins are written before they take effect, so a restart after a crash completes the change. If the reload
@@ -133,8 +137,9 @@ class Reloader:
         """
         async with self._lock:
             before, digests = self.config, self._array.secrets.digests
+            was_offline = self._array.volumes.offline.volume_names
             try:
-                await self._apply(changes, prepare)
+                await self._apply(changes, prepare, should_reread=should_reread)
             except (UserError, VolumeError, OSError) as error:
                 cause, context = UserError.of(error), "configuration not reloaded (the old one remains in effect)"
                 raise cause if changes else cause.within(context) from None
@@ -146,20 +151,27 @@ class Reloader:
                 f"{key}: the contents have changed" for key in changed_secrets(digests, self._array.secrets.digests)
             ]
             lines = await self._threads.run(partial(describe_changes, before, self.config)) + reread
+            lines += [f"volume {name}: offline -> online" for name in self._array.volumes if name in was_offline]
             logged = lines if len(lines) <= MAX_LOGGED_CHANGES else [*lines[:MAX_LOGGED_CHANGES], "and more"]
             log.info("configuration reloaded%s", f": {'; '.join(logged)}" if logged else "")
             return lines
 
-    async def _apply(self, changes: DropInChanges, prepare: Preparation | None) -> None:
+    async def _apply(self, changes: DropInChanges, prepare: Preparation | None, *, should_reread: bool) -> None:
         drop_ins = self.drop_ins if changes else self._drop_ins
-        old = {} if drop_ins is None else await self._threads.run(drop_ins.store.read_all)
+        file, old = self._file, {} if drop_ins is None else drop_ins.documents
+        if should_reread:
+            file = await self._threads.run(self._read_file)
+            old = {} if drop_ins is None else await self._threads.run(drop_ins.store.read_all)
         new = {name: document for name, document in {**old, **changes}.items() if document is not None}
-        config = await self._threads.run(partial(self._read_config, new))
+        config = await self._threads.run(partial(self._build_config, file, new))
         if prepare is not None:
             await prepare(config)
         sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
+        without_moved = omit_moved_volumes(self._array.config, config) if changes else config
         try:
             await self._write(changes)
+            if without_moved is not config:
+                await _reload_array(self._array, without_moved)
             await _reload_array(self._array, config)
         except Exception:
             # A volume that has grown keeps its drop-in, because it could not be opened again with the old size.
@@ -168,10 +180,12 @@ class Reloader:
             await self._write({name: old.get(name) for name in reversed(list(changes)) if name not in grown})
             if drop_ins is not None:
                 drop_ins.documents |= {name: new[name] for name in grown if name in new}
+            if without_moved is not config:
+                await _reload_array(self._array, self._config)
             raise
         if drop_ins is not None:
             drop_ins.documents = new
-        self._config = config
+        self._config, self._file = config, file
         await self.record_luns()
 
     async def record_luns(self) -> None:
@@ -196,14 +210,13 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
     """
     old, volumes = array.config, array.volumes
     config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
-    config = keep_equivalent_paths(old, config)
-    check_no_misplaced_files(config)
+    config = await keep_equivalent_paths(old, config)
     volumes.exports.check_luns_free(config.volumes)
     secrets = load_secrets(config)
     offline = await volumes.probe_offline(config)
     config = offline.remove_from(config)
     changes = volume_changes(old, config)
-    sizes = {each.name: _new_size_bytes(volumes[each.name], each, config.source) for each in changes.retained}
+    sizes = await volumes.find_new_sizes(changes.retained, config.source)
     pairs = pair_changes(old, config)
     async with _changing_connections(array, config, secrets), volumes.staging(config, changes.added, sizes):
         await _change_pairs(array, config, pairs, sizes)
@@ -219,11 +232,6 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
     _apply_settings(array, old, {each.lun for each in changes.retained})
     await volumes.record_files()
     array.restores.resume()
-
-
-def _new_size_bytes(volume: ServedVolume, config: VolumeConfig, source: str) -> int:
-    """Return the size that a volume has under its new ``config``. Raises UserError if it cannot change to that size."""
-    return check_new_size(config, volume.size_bytes, backing_size_bytes(volume.store, config), source)
 
 
 def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> None:
@@ -318,7 +326,7 @@ def _check_pairs_can_change(volumes: ServedVolumes, pairs: PairChanges, source: 
             raise UserError(
                 f"{source}: pair {pair.name} is in state {replica.state.name}, so its settings and its group cannot"
                 " change",
-                fix=f"run pairctl delete {pair.name}, reload, and create the pair again",
+                fix=f"run pairctl delete -d {pair.name}, reload, and create the pair again",
             )
         if replica.change_lock.locked() or not replica.has_nothing_prepared:
             raise UserError(

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
+from storage_model.health.facts import CatalogProblem
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
@@ -37,15 +39,32 @@ class RemoteSites:
         self.witness = ReplaceableWitness()
         self.join_problem = ""
         """The reason why a pending join has not completed."""
+        self.catalog_problems: tuple[CatalogProblem, ...] = ()
+        """The parts of the catalog that this array has failed to apply."""
+        self.has_connected = asyncio.Event()
+        """Set whenever ``peer.rpc`` has opened. Its one waiter clears it."""
 
     def create_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> Peer:
         """Set ``peer``, which the caller prepares and starts."""
         from target.array.peer import Peer  # see import_deferred_modules
+        from target.array.shared_target import SharedTarget
 
         ports = self._server.port_groups, self._server.peer_port_groups
         sites, metadata = self._server.sites, self._metadata
         sites.peer_serial, sites.peer_site = config.peer_serial, config.peer_site  # a reload sets them only at its end
-        self.peer = Peer(sites, config, metadata, tls, *ports, self.witness, self._execute_call, self._apply_holds)
+        target = SharedTarget(lambda: self._volumes.config, self._server.peer_portals)
+        self.peer = Peer(
+            sites,
+            config,
+            metadata,
+            tls,
+            *ports,
+            target,
+            self.witness,
+            self._execute_call,
+            self.has_connected.set,
+            self._apply_holds,
+        )
         return self.peer
 
     def _apply_holds(self) -> None:

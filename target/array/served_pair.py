@@ -39,7 +39,6 @@ from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import MetadataStore
 from target.volumes.file_volume import FileVolume
-from target.volumes.volume_identity import PairMarker
 
 log = logging.getLogger("pairvol.array")
 
@@ -135,7 +134,7 @@ class ServedPair:
         self.peer = peer
         self._store = backend.store
         self._on_changed = on_changed
-        self._marker = None if backend.path is None else PairMarker(backend.path)
+        self._marker = backend.marker
         identity = _make_identity(array, volume_config, config, unit.identity.serial, volume, peer.sites)
         record = self._load_record(storage.metadata, identity, backend, volume_config)
         parameters = configured_parameters(
@@ -209,19 +208,40 @@ class ServedPair:
         ``was_served`` is True if hosts could use the volume before the array had a peer.
         """
         contact, replica = self.peer.first_contact, self.control.replica
-        if not replica.record.is_blank or replica.is_rolled_back or (was_served and contact.hold is Hold.STARTING):
+        hold = contact.hold
+        is_affected = replica.role is not PairRole.SMPL if hold.is_for_replicas else replica.record.is_blank
+        if hold is Hold.NONE or not is_affected or replica.is_rolled_back or (was_served and hold is Hold.STARTING):
             return None
-        return {
-            Hold.STARTING: Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait),
-            Hold.PREDECESSOR: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
-            Hold.REQUIRED: Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED),
-        }.get(contact.hold)
+        if hold.is_brief:
+            return Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait)
+        return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED)
 
     async def grow(self, size_bytes: int) -> None:
         """Extend the bitmap file, and then the local store, to ``size_bytes``. Raises UserError."""
         await self._bitmap_file.reserve_in_thread(size_bytes)
         await self.control.growth.grow_volume(lambda: self._store.grow(size_bytes))
         self.peer.advertise((), ())
+
+    async def try_set_wwid(self, wwid: str) -> bool:
+        """Durably give restored data the WWID ``wwid``. Return False if the volume is in SMPL. Raises MediumFailure.
+
+        A replica that a takeover has superseded during the restore keeps the WWID of the peer's data.
+        """
+        replica = self.control.replica
+        async with replica.change_lock:
+            if (pending := replica.record.pending_restore) is not None:
+                await replica.save_pending_restore(replace(pending, wwid=wwid))
+            return replica.role is not PairRole.SMPL
+
+    async def adopt_own_wwid(self, wwid: str) -> None:
+        """Continue in SMPL with the volume's new WWID, which a later pair then gets. Raises MediumFailure."""
+        replica, name = self.control.replica, self.config.name
+        async with replica.change_lock:
+            replica.identity = replace(replica.identity, volume_id=wwid)
+            record = _reset_if_other_volume(replica.record, replica.identity.serial, wwid)
+            await replica.group.save(lambda _: {name: record}, [name])
+        replica.hooks.on_wwid_changed()
+        self.peer.advertise([name], ())
 
     def detach(self) -> None:
         """Unregister the pair, whose control has been retired or never started, and close its bitmap."""

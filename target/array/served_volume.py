@@ -19,10 +19,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -30,13 +31,15 @@ from typing import TYPE_CHECKING
 from storage_model.errors import UserError
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import PairRole
+from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, BackingStore, has_atomic_writes, is_stalled
 from target.array.storage import Storage
+from target.array.store_identity import StoreIdentity
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair, check_backing_store
 from target.configuration.pairs import PairConfig
-from target.configuration.volume_files import base_directory
+from target.configuration.volume_files import base_directory, check_not_misplaced
 from target.configuration.volumes import VolumeConfig
 from target.faults.write_cache import add_write_cache
 from target.replication.replica.throttle import Throttle
@@ -45,10 +48,12 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.file_store import SideFileDirectory, check_has_no_side_files
+from target.snapshots.interfaces import SideFileStore
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import VolumeReservationStore
 from target.volumes.block_device import is_missing_device
 from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import read_volume_id
 
 if TYPE_CHECKING:
@@ -60,6 +65,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("pairvol.array")
 
 DRAIN_TIMEOUT_SECONDS = 5.0  # how long a change of a volume waits for the commands in flight on its LU
+OPEN_TIMEOUT_SECONDS = 10.0  # how long a disk may take to spin up, or a file system to be mounted on demand
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +128,8 @@ class ServedVolume:
         ``stored`` is the metadata of its ``pair``, if that has been created. The volume owns ``backend`` once
         this returns. Call ``ClosedVolumes.clear`` before its first write.
         """
-        has_changed = context.storage.closed_volumes.has_changed(backend.volume_id, backend.regular_file)
+        compare = partial(context.storage.closed_volumes.has_changed, backend.volume_id, backend.regular_file)
+        has_changed = backend.regular_file is not None and await access_store(backend.regular_file, compare)
         if has_changed and pair and stored and _save_rolled_back(context.storage, pair, stored):
             log.error(
                 "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
@@ -180,6 +187,14 @@ class ServedVolume:
         """True while I/O to the backing store is stalled, or to a side file, for which writes wait."""
         return is_stalled(self.store) or (self.side_files is not None and self.side_files.is_stalled)
 
+    async def check_responds(self) -> None:
+        """Raise StoreUnresponsive if the volume's disk hangs. A command calls this before it starts I/O to it."""
+        if self.is_stalled:
+            raise StoreUnresponsive(f"volume {self.name}: disk I/O is stalled", fix="see pairctl health")
+        if isinstance(self.store, FileVolume):
+            with suppress(OSError):  # the I/O reports a failed disk
+                await access_store(self.store.path, partial(os.statvfs, self.store.real_path))
+
     def attach_pair(self, config: PairConfig, array: ArrayConfig, peer: Peer) -> None:
         """Route the LU's I/O and reservations through the pair's local replica. Raises UserError.
 
@@ -213,7 +228,7 @@ class ServedVolume:
         self._emulate_write_cache()
 
     def apply_hold(self) -> None:
-        """If this array has no saved state for the pair, keep the LU offline until the peer first answers.
+        """If the saved state of the pair may be missing or outdated, keep the LU offline until the peer first answers.
 
         Call this again when that has happened, to bring the LU online.
         """
@@ -275,6 +290,16 @@ class ServedVolume:
             self.unit.on_capacity_changed()
         log.info("volume %s has grown to %d bytes", self.name, size_bytes)
 
+    async def set_wwid(self, wwid: str) -> None:
+        """Durably start a new data generation: hosts that know the old WWID must rescan. Raises MediumFailure."""
+        if self.pair is not None and await self.pair.try_set_wwid(wwid):
+            return
+        await self._context.storage.metadata.save_wwid(self.backend.volume_id, wwid)
+        if self.pair is None:
+            self._context.server.set_identity(self.unit, make_identity(self.config, wwid))
+        else:
+            await self.pair.adopt_own_wwid(wwid)
+
     async def replace_store(
         self, config: VolumeConfig, array: ArrayConfig, guard: AbstractAsyncContextManager[None]
     ) -> None:
@@ -287,7 +312,7 @@ class ServedVolume:
         context, metadata, old_pair = self._context, self._context.storage.metadata, self.pair
         assert old_pair is not None
         old_store, old_filter, old_files = self.store, self.filter, self.side_files
-        backend = await open_store(context, config, array, metadata.load_known_pairs(), array.volumes)
+        backend = await open_store(context, config, array, metadata.load_known_pairs(), array.volumes, is_new=True)
         try:
             async with guard:
                 await context.storage.closed_volumes.clear({config.name: backend.volume_id})
@@ -307,10 +332,10 @@ class ServedVolume:
             unused = (old_store, old_pair.control) if self.backend is backend else (backend.store, None)
             context.tasks.add(asyncio.create_task(_discard_store(*unused)))
 
-    async def close(self, *, has_crashed: bool = False) -> None:
+    async def close(self, *, has_crashed: bool = False, is_removed: bool = False) -> None:
         """Close the snapshots and the backing store. The pair must have been stopped or detached. Raises VolumeError.
 
-        Unless ``has_crashed`` is set, records the file's mtime if a replica or a snapshot depends on it.
+        Records the file's mtime, unless ``has_crashed`` is set, or the volume ``is_removed`` and nothing depends on it.
         """
         context, backend = self._context, self.backend
         try:
@@ -324,7 +349,7 @@ class ServedVolume:
         is_replica = self._was_replica if self.control is None else self.control.replica.role is not PairRole.SMPL
         if not backend.is_persistent:
             await context.snapshots.forget(self.name)
-        elif has_snapshots or (is_replica and backend.regular_file is not None):
+        elif has_snapshots or (backend.regular_file is not None and (is_replica or not is_removed)):
             await context.storage.closed_volumes.record(self.name, backend.volume_id, backend.regular_file)
 
 
@@ -343,33 +368,96 @@ async def open_store(
     array: ArrayConfig,
     stored: Mapping[str, StoredPair],
     served: tuple[VolumeConfig, ...],
+    *,
+    is_new: bool = False,
 ) -> Backend:
     """Open the backing store of a volume of ``array``, and check it against the ``stored`` pairs, by name.
 
-    ``served`` lists the volumes of the configuration in effect. If the file is preallocated or grows, call this inside
-    ``ClosedVolumes.opening``. Raises UserError, VolumeError or OSError.
+    ``served`` lists the volumes of the configuration in effect. With ``is_new``, an operator has chosen the store as
+    a replacement. If the file is preallocated or grows, call this inside ``ClosedVolumes.opening``. Raises UserError,
+    such as ForeignStore and SnapshotsUnavailable, VolumeError or OSError.
     """
-    storage, pair = context.storage, array.find_pair(config)
-    path = None if config.file is None else base_directory(array) / config.file
-    if path is not None and pair is not None and pair.name in stored:
-        _check_replica_file(storage, path, pair, stored[pair.name], array)
-    storage.served_files.check(config, served)
-    if path is not None and not storage.is_durable and not config.write_protected:
-        check_has_no_side_files(config.name, path)
-    old_size_bytes = storage.served_files.size_before_growth(config)
+    storage, old_size_bytes, found_id = context.storage, None, None
+    identity = StoreIdentity(storage, config, array, stored)
+    if config.file is not None:
+        path = base_directory(array) / config.file
+
+        def examine() -> tuple[str | None, int | None]:
+            _check_file(storage, path, config, array, stored, served)
+            return None if is_new else identity.examine_file(path), storage.served_files.size_before_growth(config)
+
+        found_id, old_size_bytes = await access_store(path, examine, OPEN_TIMEOUT_SECONDS)
     backend = await storage.open_backend(config, array, old_size_bytes, context.free_space)
     try:
         check_backing_store(array, config, backend.persistent_id, backend.store.size_bytes, stored)
-    except UserError:
+        was_served = not is_new and bool(identity.list_recorded_ids())
+        if config.remote_url is not None:
+            await identity.examine_remote_store(backend)
+        elif found_id and backend.regular_file is not None:
+            await identity.separate_wwid(found_id)
+        elif was_served and found_id is None and backend.path is not None:  # the operator has created an empty file
+            await storage.served_files.confirm(config, backend.volume_id)
+        return replace(backend, side_files=await _open_side_files(context, config, backend, was_served=was_served))
+    except (UserError, VolumeError):
         await close_unused_store(storage, backend)
         raise
-    return backend
+
+
+async def _open_side_files(
+    context: VolumeContext, config: VolumeConfig, backend: Backend, *, was_served: bool
+) -> SideFileStore:
+    """Return the storage of the store's snapshots. Raises UserError. A new volume expects no side files."""
+    files = await context.storage.open_side_files(config, backend)
+    if isinstance(files, SideFileDirectory) and context.storage.is_durable and backend.volume_id:
+        snapshots, records = context.snapshots, list[SnapshotRecord]()
+        if config.rbd is None and (was_served or context.storage.served_files.has_served(backend.volume_id)):
+            records = snapshots.list_records(volume=_find_former_name(context, config.name, backend) or config.name)
+        scan = partial(files.scan, records, is_writable=not config.write_protected)
+        await access_store(files.directory, scan, CHANGE_TIMEOUT_SECONDS, discard=lambda _: files.close_unclaimed())
+    return files
+
+
+def _find_former_name(context: VolumeContext, name: str, backend: Backend) -> str | None:
+    """Return the name that the snapshots of a renamed volume still have."""
+    snapshots, old_name = context.snapshots, context.storage.closed_volumes.get_name(backend.volume_id)
+    return None if old_name in (name, *snapshots.volumes) or snapshots.list_records(volume=name) else old_name
 
 
 async def close_unused_store(storage: Storage, backend: Backend) -> None:
     """Close a result of :func:`open_store` that no volume owns."""
+    if isinstance(backend.side_files, SideFileDirectory):
+        backend.side_files.close()
     with suppress(VolumeError):  # the storage remembers lost writes for the next open
         await storage.close_backend(backend)
+
+
+def _check_file(
+    storage: Storage,
+    path: Path,
+    config: VolumeConfig,
+    array: ArrayConfig,
+    stored: Mapping[str, StoredPair],
+    served: tuple[VolumeConfig, ...],
+) -> None:
+    """Raise UserError if the file ``path`` must not be opened or created. Blocks."""
+    pair = array.find_pair(config)
+    try:
+        if pair is not None and pair.name in stored:
+            _check_replica_file(storage, path, pair, stored[pair.name], array)
+    finally:
+        _note_truncation(storage, path, config)
+    storage.served_files.check_file(config, served)
+    check_not_misplaced(array, config)
+    if not storage.is_durable and not config.write_protected:
+        check_has_no_side_files(config.name, path)
+
+
+def _note_truncation(storage: Storage, path: Path, config: VolumeConfig) -> None:
+    """Record a truncated file as changed, so that nothing depends on the data that is put in its place. Blocks."""
+    served = storage.served_files.find(config)
+    with suppress(OSError):  # opening the file reports it
+        if served and 0 < path.stat().st_size < served.size_bytes and read_volume_id(path) == served.volume_id:
+            storage.closed_volumes.mark_changed(config.name, served.volume_id)
 
 
 def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: StoredPair, array: ArrayConfig) -> None:
@@ -419,10 +507,12 @@ async def _open_filter(
     name, store, snapshots = config.name, backend.store, context.snapshots
     if not backend.is_persistent:
         await snapshots.forget(name)  # the data of its snapshots ended with the previous process
-    old_name = context.storage.closed_volumes.get_name(backend.volume_id)
-    if old_name and old_name not in (name, *snapshots.volumes) and not snapshots.list_records(volume=name):
+    if old_name := _find_former_name(context, name, backend):
         await snapshots.rename(old_name, name)
-    files, native = await context.storage.open_side_files(config, backend), None
+    files, native = backend.side_files, None
+    assert files is not None
+    if isinstance(files, SideFileDirectory):
+        await files.delete_obsolete()
     if config.rbd is not None:  # copy-before-write would miss the writes of other gateways
         from target.ceph.rbd_snapshots import RbdSnapshots  # see import_deferred_modules
         from target.ceph.rbd_volume import RbdVolume
@@ -435,6 +525,8 @@ async def _open_filter(
         files,
         native=native,
         problem=problem,
+        is_verified=backend.regular_file is not None
+        and bool(context.storage.closed_volumes.get_name(backend.volume_id)),
         has_atomic_writes=has_atomic_writes(store),
         is_writing_now=lambda: isinstance(store, FileVolume) and store.is_writing,
     )

@@ -1,28 +1,35 @@
 """The storage of an array: its state directory, and the opening of backing stores, side files and bitmaps. [IO]"""
 
 import asyncio
+import logging
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from target.array.backends import Backend, open_backend
 from target.configuration.array_identity import choose_serial
 from target.configuration.config import ArrayConfig
-from target.configuration.volume_files import base_directory, check_no_misplaced_files
+from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, directory_beside
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
 from target.state.metadata_store import MetadataStore
+from target.state.reserve import fill_reserve
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
 from target.volumes.bitmap_file import BitmapFile
 from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import access_store
 from target.volumes.unflushed_writes import UnflushedWrites
+from target.volumes.volume_identity import write_volume_id
+
+log = logging.getLogger("pairvol.array")
 
 METADATA_FILE = "metadata.sqlite"
 
@@ -50,9 +57,11 @@ class Storage:
             directory = None if config.state_dir is None else StateDirectory(Path(config.state_dir))
             if directory is not None:
                 opened.callback(directory.close)
-                check_no_misplaced_files(config)
             path = None if directory is None else directory.path / METADATA_FILE
             metadata = opened.enter_context(MetadataStore(path, choose_serial(config), given=bool(config.serial)))
+            if directory is not None:
+                directory.record_config_file(config.source)
+                fill_reserve(directory.path, should_create=True)
             storage = cls(config, metadata, directory)
             opened.pop_all()
         return storage
@@ -68,7 +77,7 @@ class Storage:
         """Open a backing store as ``backends.open_backend`` does, with the writes that it had lost when it closed."""
         backend = await open_backend(config, array, old_size_bytes, free_space)
         if self._lost_writes and isinstance(store := backend.store, FileVolume):
-            store.unflushed = self._lost_writes.pop(store.path.resolve(), store.unflushed)
+            store.unflushed = self._lost_writes.pop(store.real_path, store.unflushed)
         return backend
 
     async def close_backend(self, backend: Backend) -> None:
@@ -81,19 +90,23 @@ class Storage:
             await store.close()
         finally:
             if isinstance(store, FileVolume) and store.has_lost_writes:
-                self._lost_writes[store.path.resolve()] = store.unflushed
+                self._lost_writes[store.real_path] = store.unflushed
 
     async def open_side_files(self, config: VolumeConfig, backend: Backend) -> SideFileStore:
-        """Return the storage for the side files of a volume's snapshots. Raises UserError."""
+        """Return the storage for the side files of a volume's snapshots, not yet scanned. Raises UserError."""
         if not backend.is_persistent:
             return MemorySideFiles()
-        beside = None if backend.regular_file is None else directory_beside(backend.regular_file)
+        file = backend.regular_file
+        beside = None if file is None else await access_store(file, partial(directory_beside, file))
         if self.state_dir is None:
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
         directory = beside or self.state_dir / "snapshots" / backend.volume_id
-        files = SideFileDirectory(directory, f"{self.metadata.identity[:8]}-{backend.volume_id}")
-        await asyncio.to_thread(files.scan, is_writable=not config.write_protected)
-        return files
+        return SideFileDirectory(directory, f"{self.metadata.identity[:8]}-{backend.volume_id}")
+
+    def restore_volume_id(self, path: Path, volume_id: str) -> None:
+        """Give a file the ID that it has lost. Blocks; raises UserError."""
+        write_volume_id(path, volume_id)
+        log.warning("volume file %s: its extended attributes were lost; its volume ID is restored", path)
 
     def open_bitmap(self, pair: str) -> BitmapFile:
         """Return the file of a pair's dirty bitmap, which the caller loads and closes."""

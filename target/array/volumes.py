@@ -14,14 +14,14 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Itera
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
-from target.array.backends import Backend
+from target.array.backends import Backend, backing_size_bytes
 from target.array.offline_volumes import (
+    DOUBTS,
     OfflineSet,
     check_none_added,
     fence_offline_pairs,
@@ -40,14 +40,18 @@ from target.array.storage import Storage
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import check_sizes, check_state_directory, find_conflicts
 from target.configuration.pairs import PairConfig
+from target.configuration.reload import check_new_size
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.runtime.background_tasks import BackgroundTasks
+from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.file_store import SideFileDirectory
 from target.state.metadata_store import ServedFile
+from target.volumes.file_volume import FileVolume
 from target.volumes.shutdown import close_volumes, flush_all
+from target.volumes.store_access import StoreUnresponsive, access_store
 from target.volumes.volume_identity import check_unique_volume_ids
 
 if TYPE_CHECKING:
@@ -58,6 +62,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("pairvol.array")
 
 START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after a crash, before it continues in parallel
+CLOSE_TIMEOUT_SECONDS = 5.0  # how long a reload waits for the disk of a volume that it removes
 
 
 class ServedVolumes(Mapping[str, ServedVolume]):
@@ -136,10 +141,11 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     async def start(self, peer: Peer | None) -> None:
         """Open all volumes that can be served, and start their pairs. Raises UserError, VolumeError or OSError."""
         async with self._opening_stores(self.config, self.config.volumes) as (offline, backends):
-            if offline.volumes and not (backends or offline.pairs):  # nothing to serve, and no pair to report
+            has_doubt = any(type(cause.error) in DOUBTS for cause in offline.volumes.values())
+            if offline.volumes and not (backends or offline.pairs or has_doubt):  # nothing to serve, report or accept
                 raise next(iter(offline.volumes.values())).error
             self.config = config = offline.remove_from(self.config)
-            self._check_wwids_and_sizes(config, backends, {})
+            await self._check_wwids_and_sizes(config, backends, {})
             await self._create_volumes(config, backends)
         for pair in config.pairs:
             if self[pair.volume].unit.reservation.persistent.registrations:
@@ -161,7 +167,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """Open and close the stores, and raise UserError unless :meth:`start` would serve all volumes and pairs."""
         async with self._opening_stores(self.config, self.config.volumes) as (offline, backends):
             check_none_added(OfflineSet(), offline)
-            self._check_wwids_and_sizes(self.config, backends, {})
+            await self._check_wwids_and_sizes(self.config, backends, {})
 
     async def probe_offline(self, config: ArrayConfig) -> OfflineSet:
         """Try the offline volumes again for a reload, and return the part of ``config`` that stays offline.
@@ -173,6 +179,38 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         async with self._opening_stores(config, retried) as (offline, _):
             check_none_added(self.offline, offline)
         return offline
+
+    async def find_new_sizes(self, retained: Iterable[VolumeConfig], source: str) -> dict[str, int]:
+        """Return the size in bytes that each volume has after a reload of the file ``source``, by name.
+
+        Raises UserError if a volume cannot change to that size. A disk that does not respond affects only its volumes.
+        """
+        file_bytes, errors = dict[str, int](), dict[str, UserError]()
+
+        async def measure(files: Mapping[str, FileVolume]) -> None:
+            try:
+                path = next(iter(files.values())).path
+                file_bytes.update(await access_store(path, lambda: {name: files[name].file_bytes() for name in files}))
+            except (StoreUnresponsive, OSError) as error:
+                errors.update(dict.fromkeys(files, UserError.of(error)))
+
+        await gather_all(map(measure, self.group_files_by_disk().values()))
+        sizes = {}
+        for config in retained:
+            name, store = config.name, self[config.name].store
+            backing_bytes = backing_size_bytes(store, config, file_bytes.get(name))
+            sizes[name] = check_new_size(config, store.size_bytes, backing_bytes, source)
+            if name in errors and sizes[name] > store.size_bytes:
+                raise errors[name].within(f"volume {name} cannot grow")
+        return sizes
+
+    def group_files_by_disk(self) -> dict[int, dict[str, FileVolume]]:
+        """Return the stores that are files or block devices, by ``FileVolume.disk_id`` and then by volume name."""
+        disks: dict[int, dict[str, FileVolume]] = {}
+        for name, volume in self.items():
+            if isinstance(volume.store, FileVolume):
+                disks.setdefault(volume.store.disk_id, {})[name] = volume.store
+        return disks
 
     @asynccontextmanager
     async def staging(
@@ -188,7 +226,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             async with self._allowing_allocation(config, added):
                 for volume in added:
                     backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
-            sizes = self._check_wwids_and_sizes(config, backends, retained_sizes)
+            sizes = await self._check_wwids_and_sizes(config, backends, retained_sizes)
             attached = {volume.pair.config.name for volume in self.values() if volume.pair is not None}
             for pair in config.pairs:
                 if pair.name not in attached and pair.name not in stored:
@@ -225,7 +263,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                     try:
                         backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
                     except (UserError, VolumeError, OSError) as error:
-                        if volume.name not in volume_of.values() and context.storage.served_files.find(volume) is None:
+                        is_known = volume.name in volume_of.values() or context.storage.served_files.find(volume)
+                        if not is_known and type(error) not in DOUBTS:
                             raise
                         failures[volume.name] = UserError.of(error)
             offline = find_offline(config, stored, volume_of, conflicts, failures)
@@ -254,7 +293,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         for backend in backends.values():
             await close_unused_store(self._context.storage, backend)
 
-    def _check_wwids_and_sizes(
+    async def _check_wwids_and_sizes(
         self, config: ArrayConfig, backends: Mapping[VolumeConfig, Backend], retained_sizes: Mapping[str, int]
     ) -> dict[str, int]:
         """Raise UserError if two files would show the same WWID, or a group is too large. Return all sizes by name."""
@@ -262,7 +301,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         every = [*(volume.backend for volume in self.values()), *backends.values()]
         # If one file has kept the WWID of a deleted pair, the error names the other file as the duplicate.
         every.sort(key=lambda each: wwid_for(each.volume_id) == each.volume_id)
-        check_unique_volume_ids((each.path, wwid_for(each.volume_id)) for each in every if each.path and each.volume_id)
+        await check_unique_volume_ids(
+            (each.path, wwid_for(each.volume_id)) for each in every if each.path and each.volume_id
+        )
         sizes = {**retained_sizes, **{volume.name: each.store.size_bytes for volume, each in backends.items()}}
         check_sizes(config, sizes)
         return sizes
@@ -361,17 +402,25 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.update_visibility(volume.config)
         server.faults.remove(server.faults.list_for_lun(lun))  # or they would hit the next volume
         if not await volume.try_drain():
-            await server.abort_all(volume.unit)
+            with suppress(TimeoutError):  # a command hangs on the disk, and the store waits for it before it closes
+                async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
+                    await server.abort_all(volume.unit)
         await self._context.storage.sanitize.detach(volume.unit)
         await self._close(volume)
         log.info("volume %s: removed from LUN %d", volume.name, lun)
 
     async def _close(self, volume: ServedVolume) -> None:
+        """Close a volume, in the background if its disk hangs. Its file stays locked until then."""
+
+        async def close() -> None:
+            try:
+                await volume.close(is_removed=True)
+            except VolumeError as error:
+                log.error("volume %s: close failed during removal: %s", volume.name, error)
+
         del self._served[volume.name]
-        try:
-            await volume.close()
-        except VolumeError as error:
-            log.error("volume %s: close failed during removal: %s", volume.name, error)
+        self._context.tasks.add(closing := asyncio.create_task(close()))
+        await asyncio.wait([closing], timeout=CLOSE_TIMEOUT_SECONDS)
 
     async def close(self, *, has_crashed: bool) -> bool:
         """Close all volumes at shutdown, after their pairs have stopped. Return True if no close has failed."""
@@ -385,10 +434,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     # Services for the snapshots
 
-    def list_side_file_directories(self) -> list[Path]:
+    def list_side_files(self) -> list[SideFileDirectory]:
         """Return the directories with the side files of the snapshots that are not lost."""
         names = {record.volume for record in self.snapshots.list_records() if not record.problem}
-        return [each.side_files.directory for each in self.values() if each.side_files and each.name in names]
+        return [each.side_files for each in self.values() if each.side_files and each.name in names]
 
     def _is_sanitizing(self, name: str) -> bool:
         running = self[name].unit.operation if name in self else None

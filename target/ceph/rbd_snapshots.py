@@ -129,6 +129,9 @@ class RbdSnapshots:
         self._valid.add(number)
         self._start_polling()
 
+    async def measure_merge(self, number: int) -> int:
+        return 0
+
     async def merge(self, number: int) -> None:
         """Do nothing, because RBD snapshots are independent of each other."""
 
@@ -230,11 +233,15 @@ class RbdSnapshots:
             )
         await self.read(number, 0, self._volume.block_length)
 
-    async def restore(self, number: int, on_progress: Callable[[int], None]) -> None:
+    async def restore(
+        self, number: int, on_progress: Callable[[int], None], marker_offset_bytes: int | None = None
+    ) -> None:
         """Write the changed ranges back. Ceph's own rollback would shrink a grown image, and cannot be interrupted."""
         self._is_restoring = True
         try:
-            await write_back(self, number, self._require(number).size_bytes, self._volume, on_progress)
+            await write_back(
+                self, number, self._require(number).size_bytes, self._volume, on_progress, marker_offset_bytes
+            )
         finally:
             self._is_restoring = False
 

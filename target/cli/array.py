@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -35,6 +36,7 @@ from target.configuration.options import apply_options, parse_volume_option
 from target.configuration.schema import Document, parse_address, write_table
 from target.configuration.volume_files import make_paths_absolute
 from target.management.context import Context
+from target.management.monitoring import fetch_peer_report
 from target.management.service import ManagementService
 from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import tune_gc, tune_malloc
@@ -45,6 +47,7 @@ from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 DEFERRED_MODULES = (
     "target.ceph.gateway_unit",
     "target.ceph.rbd_snapshots",
+    "target.management.catalog.reconciler",
     "target.management.join_service",
     "target.management.table",
     "target.array.served_pair",
@@ -251,27 +254,29 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def load_configuration(
-    arguments: list[str] | None, drop_ins: Mapping[str, Document] | None = None
-) -> tuple[ArrayConfig, str]:
+def load_configuration(arguments: list[str] | None) -> tuple[ArrayConfig, str]:
     """Return the configuration and the log level for these arguments (None: ``sys.argv``). Raises UserError."""
     options = argument_parser().parse_args(arguments)
-    return build_configuration(options, drop_ins), options.log_level
+    return build_configuration(options), options.log_level
 
 
-def build_configuration(options: argparse.Namespace, drop_ins: Mapping[str, Document] | None = None) -> ArrayConfig:
+def build_configuration(
+    options: argparse.Namespace, file: Document | None = None, drop_ins: Mapping[str, Document] | None = None
+) -> ArrayConfig:
     """Return the configuration for the parsed arguments. Raises UserError.
 
-    The ``drop_ins`` (None: those in the state directory) override the ``--config`` file, and options override both.
+    The ``drop_ins`` override the parsed ``--config`` ``file``, and options override both. By default, both are read.
     """
     if options.config and options.volume:
         raise UserError("--volume: volumes come from the file when --config is given")
-    return apply_options(_read_files(options, drop_ins), vars(options))
+    document = _read_file(options) if file is None else deepcopy(file)
+    return apply_options(_merge_files(options, document, drop_ins), vars(options))
 
 
-def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | None) -> ArrayConfig:
+def _merge_files(
+    options: argparse.Namespace, document: Document, drop_ins: Mapping[str, Document] | None
+) -> ArrayConfig:
     """Parse the drop-ins merged over ``--config`` or ``--volume``. With ``--access``, omit the file's access rules."""
-    document = _read_document(options.config) if options.config else {"array": {}}
     state_dir = _find_state_dir(options, document)
     if drop_ins is None:
         drop_ins = {} if state_dir is None else DropInStore(Path(state_dir)).read_all()
@@ -298,7 +303,9 @@ def _read_files(options: argparse.Namespace, drop_ins: Mapping[str, Document] | 
     return parse_document(document, source, os.path.abspath(credentials) if credentials else None, labels)
 
 
-def _read_document(name: str) -> Document:
+def _read_file(options: argparse.Namespace) -> Document:
+    if not (name := options.config):
+        return {"array": {}}
     try:
         return parse_toml(Path(name).read_text(encoding="utf-8"), name)
     except (OSError, UnicodeDecodeError) as error:
@@ -348,7 +355,7 @@ async def running_array(
     testbed = Testbed(records=control_address is not None)
     running = RunningArray(array := Array.open(config, testbed.faults), testbed, "")
     testbed.attach(array)
-    reloader = Reloader(array, partial(build_configuration, options))
+    reloader = Reloader(array, partial(build_configuration, options), partial(_read_file, options))
     management = ManagementService(array, reloader)
     await array.start(management.handlers)
     tune_gc()
@@ -441,7 +448,7 @@ async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIter
         raise UserError(
             f"the web UI ([http], --http) needs {error.name}", fix="run pip install '.[web]' in the checkout"
         ) from None
-    server = WebServer(context.array, config.peer_url, partial(context.query_peer, "array.read"))
+    server = WebServer(context.array, config.peer_url, partial(fetch_peer_report, context))
     try:
         log.info("web UI: listening at %s", await server.start(config.address))
         yield

@@ -12,6 +12,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,13 +27,14 @@ from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_configured_witness, load_secrets
 from target.configuration.portals import all_portal_groups
-from target.configuration.volume_files import base_directory, check_no_misplaced_files
+from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.scsi.device_server import DeviceServer
 from target.state.metadata_store import MetadataStore
 from target.state.state_directory import probe_state_directory
 from target.volumes.encrypted_volume import KeyFile
 from target.volumes.file_opening import probe_file
+from target.volumes.store_access import access_store
 from target.volumes.system_modules import import_system_module
 
 
@@ -42,8 +44,6 @@ async def check_start(config: ArrayConfig) -> None:
     load_configured_witness(config)
     state_dir = None if config.state_dir is None else Path(config.state_dir)
     is_running = state_dir is not None and probe_state_directory(state_dir)
-    if state_dir is not None:
-        check_no_misplaced_files(config)
     with _copy_metadata(state_dir, config.serial) as metadata:
         storage = _ProbingStorage(config, metadata, is_running)
         identified = replace(config, serial=metadata.serial)
@@ -88,6 +88,14 @@ class _ProbingStorage(Storage):
     def __init__(self, config: ArrayConfig, metadata: MetadataStore, is_running: bool) -> None:
         super().__init__(config, metadata)
         self._is_running = is_running
+        self._state_dir = None if config.state_dir is None else Path(config.state_dir)
+
+    @property
+    def state_dir(self) -> Path | None:
+        return self._state_dir
+
+    def restore_volume_id(self, path: Path, volume_id: str) -> None:
+        """Leave that to the start."""
 
     async def open_backend(
         self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None, free_space: Callable[[int], None]
@@ -102,9 +110,11 @@ class _ProbingStorage(Storage):
         if path is None:
             volume_id, size_bytes = "", self._assume_size_bytes(config, array)
         else:
-            volume_id, size_bytes = _probe_file(config, array, path, old_size_bytes or config.size_bytes, is_served)
+            probe = partial(_probe_file, config, array, path, old_size_bytes or config.size_bytes, is_served)
+            volume_id, size_bytes = await access_store(path, probe)
         store = AbsentVolume(max(size_bytes, config.size_bytes or 0), config.block_length)
-        return Backend(cast(BackingStore, store), volume_id, path=path)
+        is_file = path is not None and await access_store(path, path.is_file)
+        return Backend(cast(BackingStore, store), volume_id, path=path, regular_file=path if is_file else None)
 
     def _assume_size_bytes(self, config: VolumeConfig, array: ArrayConfig) -> int:
         """Return the size that a store has if it still fits its pair, for one that cannot be examined."""

@@ -70,6 +70,7 @@ def argument_parser() -> argparse.ArgumentParser:
     init, join, token = (verbs.add_parser(name, help=text, description=text) for name, text in helps.items())
     for verb in (init, join):
         _add_site_arguments(verb)
+    init.add_argument("--target-name", metavar="IQN", help="one iSCSI target name for both sites (default: one each)")
     init.add_argument("--witness", action="append", metavar="URL", help="a member of an etcd cluster; repeatable")
     for key, (option, metavar, text) in WITNESS_OPTIONS.items():
         init.add_argument(option, dest=key, metavar=metavar, help=text)

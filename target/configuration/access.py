@@ -60,7 +60,8 @@ def _parse_volume_names(names: list[object], where: str) -> tuple[str, ...]:
     return tuple(sorted(set(map(str, names))))
 
 
-def _check_user(text: str, where: str) -> str:
+def check_chap_user(text: str, where: str) -> str:
+    """Return ``text`` if it is a valid CHAP name; otherwise raise UserError."""
     if not 0 < len(text.encode(errors="replace")) <= MAX_NAME_BYTES or not text.isprintable():
         raise UserError(f"{where} must be 1 to {MAX_NAME_BYTES} bytes of printable text")
     return text
@@ -76,13 +77,13 @@ class AccountConfig(NamedTuple):
 class ChapConfig(Table, frozen=True, kw_only=True):
     """The CHAP accounts of an access rule, or of discovery sessions."""
 
-    chap_user: Annotated[str | None, Converted(_check_user)] = None
+    chap_user: Annotated[str | None, Converted(check_chap_user)] = None
     """The initiator's CHAP name. Setting it makes CHAP mandatory."""
     chap_secret_file: OptionalPath = None
     """The file with the initiator's secret."""
     chap_secret_env: OptionalVariable = None
     """The environment variable with the initiator's secret."""
-    mutual_user: Annotated[str | None, Converted(_check_user)] = None
+    mutual_user: Annotated[str | None, Converted(check_chap_user)] = None
     """The array's name for mutual CHAP. Requires `chap_user`."""
     mutual_secret_file: OptionalPath = None
     """The file with the array's secret."""

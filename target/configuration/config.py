@@ -150,6 +150,20 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
         link = self.remote_copy
         return SiteNames(self.serial, self.site, *(() if link is None else (link.peer_serial, link.peer_site)))
 
+    def find_serial(self, site: str, option: str) -> str:
+        """Return the serial number of the array that ``option`` names by its site or its number. Raises UserError."""
+        names = self.site_names
+        known = {names.serial: names.site, **({} if self.remote_copy is None else {names.peer_serial: names.peer_site})}
+        for serial in known:
+            if site in (serial, names.of(serial)):
+                return serial
+        choices = " or ".join(name or serial for serial, name in known.items())
+        raise UserError(f"{option} {site[:40]}: no such site", fix=f"use {choices}")
+
+    def is_this_site(self, site: str) -> bool:
+        """Return True if the value of ``--site`` names this array, and False if it names the peer. Raises UserError."""
+        return self.find_serial(site, "--site") == self.serial
+
     def is_paired(self, volume: VolumeConfig) -> bool:
         """Return True if ``volume`` belongs to a configured pair."""
         return self.find_pair(volume) is not None

@@ -25,7 +25,7 @@ from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
-from target.replication.link.tls import LinkTls, read_certificates
+from target.replication.link.tls import ARRAY_URI_PREFIX, LinkTls, names_array, read_certificates
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.machine_identity import is_this_machine
 from target.scsi.unit.lun_mask import LunMask, Role
@@ -88,8 +88,8 @@ def _check_secrets_differ(configs: Sequence[ChapConfig], rules: Sequence[AccessR
             raise UserError(f"{config.origin}: the mutual secret is also the CHAP secret of {other}: they must differ")
 
 
-def load_link_tls(link: RemoteCopyConfig) -> LinkTls | None:
-    """Read the TLS files of the replication link, or return None if it has none. Raises UserError."""
+def load_link_tls(link: RemoteCopyConfig, serial: str) -> LinkTls | None:
+    """Read the link's TLS files at the array ``serial``, or return None if it has none. Raises UserError."""
     if (config := link.tls) is None:
         return None
     check_private_key(config.private_key_file, link.origin.label("private_key_file"))
@@ -99,11 +99,18 @@ def load_link_tls(link: RemoteCopyConfig) -> LinkTls | None:
         except OSError as error:
             raise UserError(f"{link.origin.label(key)}: {file}: {error.strerror}") from None
     try:
-        return LinkTls.from_files(config.certificate_file, config.private_key_file, config.ca_file)
+        tls = LinkTls.from_files(config.certificate_file, config.private_key_file, config.ca_file)
     except (ssl.SSLError, ValueError) as error:
         files = f"{config.certificate_file}, {config.private_key_file}, {config.ca_file}"
         reason = getattr(error, "reason", None) or error
         raise UserError(f"{link.origin.label(*config._fields)}: {files}: {reason}") from None
+    if not names_array(tls.certificate, serial):
+        owner = "the peer" if names_array(tls.certificate, link.peer_serial) else "another subject"
+        raise UserError(
+            f"{link.origin.label('certificate_file')}: {config.certificate_file} is the certificate of {owner}",
+            fix=f"use one with the subjectAltName URI:{ARRAY_URI_PREFIX}{serial}",
+        )
+    return tls
 
 
 log = logging.getLogger("pairvol.witness")
@@ -184,7 +191,7 @@ def load_secrets(config: ArrayConfig) -> Secrets:
     return Secrets(
         digest_secrets(config),
         *load_access_rules(config.access, config.discovery, config.volumes),
-        None if config.remote_copy is None else load_link_tls(config.remote_copy),
+        None if config.remote_copy is None else load_link_tls(config.remote_copy, config.serial),
         None if config.web is None else load_web_token(config.web),
     )
 

@@ -7,6 +7,7 @@ The merged document goes through the same parser as a single file. Drop-ins appl
   ``overlay = true`` only changes an existing entry, and is ignored once that entry has been removed. Of its
   ``size`` and that of the entry, the larger one applies.
 - ``[[access]]`` rules of drop-ins precede the hand-written rules, because they name single initiators.
+- ``[catalog]`` is a note of the reconciler, and not a setting.
 """
 
 from collections.abc import Mapping
@@ -30,6 +31,8 @@ def merge_drop_ins(base: Document, drop_ins: Mapping[str, Document], state_dir: 
     for name in sorted(drop_ins):
         for section, value in _resolve_paths(drop_ins[name], state_dir).items():
             try:
+                if section == "catalog":
+                    continue
                 if section == "access":
                     rules += [dict(rule) for rule in value]
                 elif section in _IDENTIFYING_KEYS:

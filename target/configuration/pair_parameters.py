@@ -98,7 +98,7 @@ def _describe_missing_pair(source: str, name: str, stored: StoredPair) -> UserEr
     return UserError(
         f"{source}: [[pairs]] has no {name}, but this array holds a replica of that pair in state {stored.state.name}",
         fix=f'restore the section (name = "{name}", volume = "{stored.parameters.volume_name}"). To remove the pair,'
-        f" run pairctl delete {name} before removing the section",
+        f" run pairctl delete -d {name} before removing the section",
     )
 
 
@@ -113,7 +113,8 @@ def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, st
             return UserError(
                 f"{config.source}: {location} = {_format_toml(value)}, but pair {pair.name} ({stored.state.name}) was"
                 f" created with {_format_toml(expected)}",
-                fix=f"restore that value. To change it, run pairctl delete {pair.name} first, and create the pair again"
+                fix=f"restore that value. To change it, run pairctl delete -d {pair.name} first, and create the pair"
+                " again"
                 " afterwards",
             )
     return None

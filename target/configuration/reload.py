@@ -52,6 +52,19 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
     return VolumeChanges(tuple(volume for volume in new.volumes if volume.name in before), added, removed)
 
 
+def omit_moved_volumes(old: ArrayConfig, new: ArrayConfig) -> ArrayConfig:
+    """Return ``new`` without the unpaired volumes whose LUN has changed, or ``new`` itself if there are none.
+
+    A volume cannot change its LUN while it is served. A reload of the result closes it, and one of ``new`` reopens it.
+    """
+    luns = {volume.name: volume.lun for volume in old.volumes}
+    moved = {each.name for each in new.volumes if luns.get(each.name, each.lun) != each.lun}
+    if not (moved := moved.difference(pair.volume for pair in old.pairs)):
+        return new
+    volumes = tuple(volume for volume in new.volumes if volume.name not in moved)
+    return replace(new, volumes=volumes, pairs=tuple(pair for pair in new.pairs if pair.volume not in moved))
+
+
 @dataclass(frozen=True, slots=True)
 class PairChanges:
     """The pairs that a reload attaches (``added``) and detaches (``removed``).

@@ -9,6 +9,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from target.configuration.config import ArrayConfig
 from target.configuration.volumes import VolumeConfig
+from target.volumes.store_access import access_store
 
 _AUTO_NAMED_FILE = re.compile(r"volume[0-9]+\.img")
 """The default file names of ``--volume`` options without ``name=``, as chosen by ``config.assign_default_files``."""
@@ -25,23 +26,22 @@ def base_directory(config: ArrayConfig) -> Path:
     return Path(config.source).parent if config.state_dir is None else Path(config.state_dir)
 
 
-def check_no_misplaced_files(config: ArrayConfig) -> None:
-    """Raise UserError if a volume's file is missing and a file that probably holds its data exists elsewhere.
+def check_not_misplaced(config: ArrayConfig, volume: VolumeConfig) -> None:
+    """Raise UserError if a volume's file is missing and a file that probably holds its data exists elsewhere. Blocks.
 
     Without this check, the array would create and serve an empty volume.
     """
     base = base_directory(config)
-    used = {(base / volume.file).name for volume in config.volumes if volume.file is not None}
-    for volume in config.volumes:
-        if volume.file is None or os.path.exists(base / volume.file):
-            continue
-        for candidate in _candidate_paths(config, volume.file, used):
-            if os.path.isfile(candidate):
-                raise UserError(
-                    f"volume {volume.name}: {base / volume.file} is missing, but {candidate} exists."
-                    f" To serve the existing file, set file={os.path.abspath(candidate)}; to create an empty volume,"
-                    f" run touch {base / volume.file}"
-                )
+    if volume.file is None or config.state_dir is None or os.path.exists(base / volume.file):
+        return
+    used = {(base / each.file).name for each in config.volumes if each.file is not None}
+    for candidate in _candidate_paths(config, volume.file, used):
+        if os.path.isfile(candidate):
+            raise UserError(
+                f"volume {volume.name}: {base / volume.file} is missing, but {candidate} exists."
+                f" To serve the existing file, set file={os.path.abspath(candidate)}; to create an empty volume,"
+                f" run touch {base / volume.file}"
+            )
 
 
 def _candidate_paths(config: ArrayConfig, file: str, used: set[str]) -> Iterator[Path]:
@@ -56,25 +56,28 @@ def _candidate_paths(config: ArrayConfig, file: str, used: set[str]) -> Iterator
         yield Path(config.source).parent / file  # the file's location before a state directory was configured
 
 
-def keep_equivalent_paths(old: ArrayConfig, new: ArrayConfig) -> ArrayConfig:
+async def keep_equivalent_paths(old: ArrayConfig, new: ArrayConfig) -> ArrayConfig:
     """Return the configuration ``new``, with a volume's path from ``old`` if both paths name the same file.
 
-    A reload then does not mistake a different spelling of the path for a change of the backing store.
+    A reload then does not mistake a different spelling of the path for a change of the backing store. Raises
+    StoreUnresponsive.
     """
     before = {volume.name: volume.file for volume in old.volumes}
-    volumes = (
+    volumes = [
         replace(volume, file=before[volume.name])
-        if _is_path_alias(old, before.get(volume.name), new, volume.file)
+        if await _is_path_alias(old, before.get(volume.name), new, volume.file)
         else volume
         for volume in new.volumes
-    )
+    ]
     return replace(new, volumes=tuple(volumes))
 
 
-def _is_path_alias(old: ArrayConfig, before: str | None, new: ArrayConfig, after: str | None) -> bool:
+async def _is_path_alias(old: ArrayConfig, before: str | None, new: ArrayConfig, after: str | None) -> bool:
     if before is None or after is None or before == after:
         return False
+    old_path, new_path = base_directory(old) / before, base_directory(new) / after
     try:
-        return os.path.samefile(base_directory(old) / before, base_directory(new) / after)
+        status = await access_store(old_path, old_path.stat)
+        return os.path.samestat(status, await access_store(new_path, new_path.stat))
     except OSError:
         return False

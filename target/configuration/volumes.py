@@ -35,12 +35,14 @@ class Pending(Enum):
     """``volume add`` has created the file, which is therefore known to be empty."""
     IMPORT = "import"
     """``volume add`` was given an existing file or device."""
+    REPLACE = "replace"
+    """``volume set`` has deleted the pair of this S-VOL, and will overwrite it with a new one."""
     REMOVE = "remove"
 
     @property
     def command(self) -> str:
         """The verb of the ``pairctl volume`` command."""
-        return "remove" if self is Pending.REMOVE else "add"
+        return {Pending.REMOVE: "remove", Pending.REPLACE: "set"}.get(self, "add")
 
 
 def check_name(text: str, where: str) -> str:
@@ -114,7 +116,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     quorum: Annotated[bool, RecordedAs("quorum")] = False
     """Whether the volume is a [quorum disk](quorum-disk.md)."""
     pending: Annotated[Pending | None, _PENDING, RELOADABLE, FILE_ONLY] = None
-    """Set by an unfinished `pairctl volume add` or `volume remove`. Hosts cannot see the volume."""
+    """Set by an unfinished `pairctl volume add`, `set` or `remove`. Hosts cannot see the volume."""
     vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT")] = None
     """The vendor in the INQUIRY data: 1 to 8 printable ASCII characters. Default: PAIRVOL."""
     product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT")] = None

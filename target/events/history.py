@@ -26,16 +26,10 @@ from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Annotated, Any
-
-from msgspec import Meta
-from msgspec.structs import asdict, force_setattr
 
 from storage_model import __version__
-from storage_model.formats import Message
+from storage_model.management.events import Event, make_printable
 
-MAX_TEXT_LENGTH = 1000
-_MAX_TIME = 1 << 35  # in the year 3058; later times cannot be formatted everywhere
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 
 log = logging.getLogger("pairvol.history")
@@ -58,38 +52,6 @@ _CLOSE_POLL_SECONDS = 0.002
 _STOPPED, _START_FAILED = "array stopped", "array failed to start"
 
 _current: ContextVar["EventHistory | None"] = ContextVar("history", default=None)
-
-
-class Event(Message, frozen=True):
-    """One event. The fields are the keys of ``pairctl events --json``."""
-
-    id: str
-    time: Annotated[float, Meta(ge=0, lt=_MAX_TIME)]
-    """Unix seconds, by the clock of ``site``."""
-    site: str
-    level: str
-    """The log level: info, warning or error."""
-    category: str
-    """The last part of the logger's name, such as link, pair or management."""
-    kind: str
-    """An opaque key that is equal for all events with the same message template."""
-    text: str
-
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)  # faster than the general conversion, because a command can return thousands of events
-
-    def validate(self) -> None:
-        """Make the texts printable, because they come from a file or from the peer."""
-        for name in self.__struct_fields__:
-            if isinstance(value := getattr(self, name), str):
-                force_setattr(self, name, make_printable(value))
-
-
-def make_printable(text: str) -> str:
-    """Limit the length of ``text`` and escape its control characters, because hosts choose parts of it."""
-    if not text.isprintable():
-        text = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:MAX_TEXT_LENGTH])
-    return text if len(text) <= MAX_TEXT_LENGTH else f"{text[: MAX_TEXT_LENGTH - 3]}..."
 
 
 def select_events(events: Sequence[Event], since: float = 0.0, names: Collection[str] = ()) -> list[Event]:

@@ -7,7 +7,7 @@ import os
 import pwd
 import socket
 import struct
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -122,6 +122,8 @@ class IscsiPortal:
         """The buffer for fast-path responses. All connections share it because responses are sent immediately."""
         self.buffer_usage = BufferUsage()
         self.groups: dict[int, PortalGroup] = {}
+        self.peer_portals: Mapping[str, int] = {}
+        """The group tags of this target's portals at another array, by address. SendTargets reports them last."""
         self.sessions: SessionTable[PortalConnection] = SessionTable()
         self._servers: list[asyncio.Server] = []
         self._listeners: list[_Listener] = []
@@ -228,7 +230,7 @@ class IscsiPortal:
 
     def describe_target(self, tag: int, local_address: str) -> TargetDescription:
         """Describe the target for an initiator that connected to ``local_address`` in portal group ``tag``."""
-        portals = target_addresses(self.groups.values(), tag, local_address)
+        portals = (*target_addresses(self.groups.values(), tag, local_address), *self.peer_portals.items())
         return replace(self.target, tpgt=tag, portals=portals, redirect=self.groups[tag].redirect)
 
     def new_connection_limits(self) -> Limits:

@@ -1,52 +1,91 @@
 """The commands ``reload``, ``config show``, ``profile`` and ``portal set``. [IO]"""
 
+import asyncio
+from dataclasses import replace
+
 from storage_model.errors import UserError
+from storage_model.management.command import Request
+from storage_model.management.configuration import (
+    CONFIG_SHOW,
+    PORTAL_SET,
+    PROFILE,
+    RELOAD,
+    PortalSetRequest,
+    PortalSetResult,
+    Profile,
+    ProfileEntry,
+    ReloadResult,
+)
+from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.address import Address, split_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
+from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.schema import Document
-from target.management.context import Arguments, Context
-from target.management.host_rules import is_link_private
+from target.configuration.volume_files import keep_equivalent_paths
+from target.management.context import Context, handles, is_link_trusted, step
 from target.management.portals import list_portals
 from target.scsi.unit.lun_mask import Privilege
 
 
-async def reload(context: Context, arguments: Arguments) -> JsonObject:
+@handles(RELOAD)
+async def reload(context: Context, request: Request) -> ReloadResult:
     """Read the configuration files again, and apply them.
 
-    Like SIGHUP, this does not take the command lock, which the peer can hold for any time.
+    Like SIGHUP, this does not take the command lock, so it works while another command is stuck.
     """
-    return {"site": context.array.config.site_name, "changes": await context.reloader.reload()}
+
+    async def present(config: ArrayConfig) -> None:
+        await context.present(await _plan_reload(context, config))
+
+    with context.job.protected():
+        return ReloadResult(context.site, tuple(await context.reloader.reload(present)))
 
 
-async def show_config(context: Context, arguments: Arguments) -> JsonObject:
+async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
+    array, old = context.array, context.reloader.config
+    new = replace(new, iqn=new.iqn or old.iqn, serial=new.serial or old.serial)
+    removed = volume_changes(array.config, await keep_equivalent_paths(array.config, new)).removed
+    losses = tuple(
+        Loss(LossKind.HOST_DISK, f"host {host} loses volume {volume.name} at {context.site}")
+        for volume in removed
+        for host in sorted(set(array.list_initiators(volume.lun)) - {PAIRCTL_INITIATOR_NAME})
+    )
+    changes = await asyncio.to_thread(describe_changes, old, new)
+    return Plan((*(f"apply: {change}" for change in changes), "read the secrets and certificates again"), losses)
+
+
+@handles(CONFIG_SHOW)
+async def show_config(context: Context, request: Request) -> JsonObject:
     """Return the configuration in effect, including offline volumes."""
     return config_document(context.reloader.config)
 
 
-async def build_profile(context: Context, arguments: Arguments) -> JsonObject:
+@handles(PROFILE)
+async def build_profile(context: Context, request: Request) -> Profile:
     """Return a profile of ``pairctl``. The peer is omitted, with a progress line, if its account is unavailable."""
     arrays = [_describe_array(context)]
     if context.array.peer is not None:
         try:
-            arrays.append(await context.query_peer("profile.read"))
+            arrays.append(await context.peer.run(read_account, Request()))
         except UserError as error:
             context.progress(f"warning: the profile lacks {context.array.config.peer_site_name}: {error}")
-    return {"arrays": arrays}
+    return Profile(tuple(arrays))
 
 
-async def read_account(context: Context, arguments: Arguments) -> JsonObject:
+@step("profile.read", is_read_only=True)
+async def read_account(context: Context, request: Request) -> ProfileEntry:
     """Return this site's part of the peer's profile."""
-    if not is_link_private(context):
+    if not is_link_trusted(context.array):
         raise UserError(
             "the link has no TLS to protect the secret", fix="run pairctl profile there, and append its output"
         )
     return _describe_array(context)
 
 
-def _describe_array(context: Context) -> JsonObject:
+def _describe_array(context: Context) -> ProfileEntry:
     config = context.array.config
     for rule in context.array.portal.access.rules:
         if (
@@ -61,8 +100,8 @@ def _describe_array(context: Context) -> JsonObject:
                 raise UserError(
                     f"the secret of {rule.chap.user} is not text", fix="use chap_secret_file in a profile"
                 ) from None
-            url = f"iscsi://{list_portals(context.array)[0]['address']}/{config.iqn}"
-            return {"site": config.site_name, "url": url, "chap_user": rule.chap.user, "chap_secret": secret}
+            url = f"iscsi://{list_portals(context.array)[0].address}/{config.iqn}"
+            return ProfileEntry(config.site_name, url, rule.chap.user, secret)
     raise UserError(
         "no administrator account exists",
         fix=f"add an [[access]] rule for {PAIRCTL_INITIATOR_NAME} with admin = true, chap_user and chap_secret_file,"
@@ -70,14 +109,19 @@ def _describe_array(context: Context) -> JsonObject:
     )
 
 
-async def set_portals(context: Context, arguments: Arguments) -> JsonObject:
+@handles(PORTAL_SET)
+async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetResult:
     """Make ``addresses`` the portals of the group ``tag``, or of the array's only group."""
     async with context.this_site():
         groups = _list_groups(context.array.config)
-        tag = arguments.take("tag", int, next(iter(groups)) if len(groups) == 1 else None)
-        if tag not in groups:
+        tag = next(iter(groups)) if request.tag is None and len(groups) == 1 else request.tag
+        if tag is None or tag not in groups:
             raise UserError(f"choose a portal group with --tag; this array has {', '.join(map(str, groups))}")
-        addresses = _parse(arguments.take("addresses", list, required=True), groups[tag][0].port)
+        addresses = _parse(request.addresses, groups[tag][0].port)
+        removed = tuple(str(address) for address in groups[tag] if address not in addresses)
+        actions = [f"accept logins at {address}" for address in addresses if address not in groups[tag]]
+        actions += [f"stop accepting logins at {address}; its sessions stay open" for address in removed]
+        await context.present(Plan(tuple(actions)))
         name = "portals" if context.drop_ins.read("site") is None else "site"
         before = context.drop_ins.read(name)
         await context.apply({name: _with_portals(before or {}, tag, list(map(str, addresses)))})
@@ -86,21 +130,16 @@ async def set_portals(context: Context, arguments: Arguments) -> JsonObject:
             raise UserError(
                 "the array runs with --portal, which overrides the portals", fix="restart it without that option"
             )
-    return {
-        "site": context.array.config.site_name,
-        "tag": tag,
-        "portals": list(map(str, addresses)),
-        "removed": [str(address) for address in groups[tag] if address not in addresses],
-    }
+    return PortalSetResult(context.site, tag, tuple(map(str, addresses)), removed)
 
 
 def _list_groups(config: ArrayConfig) -> dict[int, tuple[Address, ...]]:
     return {group.tag: group.portals for group in all_portal_groups(config.portals, config.portal_groups)}
 
 
-def _parse(texts: list[object], default_port: int) -> tuple[Address, ...]:
+def _parse(texts: tuple[str, ...], default_port: int) -> tuple[Address, ...]:
     try:
-        addresses = tuple(dict.fromkeys(split_address(str(text), default_port, brackets=True) for text in texts))
+        addresses = tuple(dict.fromkeys(split_address(text, default_port, brackets=True) for text in texts))
     except ValueError as error:
         raise UserError(f"ADDRESS: {error}") from None
     if not addresses:

@@ -4,20 +4,27 @@ import asyncio
 import json
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
-from typing import Any
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from dataclasses import dataclass, field, replace
+from typing import Any, Generic, Protocol, TypeAlias, get_type_hints
 
 from storage_model.errors import UserError, did_you_mean
+from storage_model.formats import Message, from_json_value, to_json_value
+from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, Request, RequestT, ResultT
+from storage_model.management.plan import Plan, SpaceNeed
 from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import DropIns, Reloader
 from target.configuration.schema import TYPE_NAMES
+from target.management.catalog.shared import SharedCatalog
+from target.management.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
+from target.management.space import SpaceLedger
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 from target.state.drop_in_store import DropInChanges
 
 QUERY_TIMEOUT_SECONDS = 3.0
+STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds the locks
 FIRST_CONNECTION_SECONDS = 5.0
 PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
 LOCK, UNLOCK, STEP = "lock", "unlock", "step"
@@ -65,9 +72,14 @@ class PeerUnavailable(UserError):
     """The peer is not connected, or the link was lost during a command."""
 
 
+def is_link_trusted(array: Array) -> bool:
+    """Return True if the peer may change this array. Without authentication, any client can be the peer."""
+    return array.peer is not None and array.peer.link.is_trusted
+
+
 def require_trusted_link(array: Array) -> None:
-    """Raise UserError unless the peer may change this array. Without authentication, any client can be the peer."""
-    if array.peer is None or not array.peer.link.is_trusted:
+    """Raise UserError unless the peer may change or lock this array."""
+    if not is_link_trusted(array):
         raise UserError(
             f"the link to {array.config.peer_site_name} is not authenticated, so it carries no configuration changes",
             fix="at both sites, set remote_copy.certificate_file, private_key_file and ca_file and run pairctl reload,"
@@ -77,22 +89,64 @@ def require_trusted_link(array: Array) -> None:
 
 @dataclass(frozen=True, slots=True)
 class PeerSession:
-    """The peer array, whose command lock this array holds until the block of :meth:`Context.both_sites` ends."""
+    """The peer array. Without its lock, which :meth:`Context.both_sites` takes, it runs only read-only steps."""
 
     site: str
     _connection: RpcConnection
-    _lock_id: str
-    _origin: str
+    _lock_id: str | None
+    _context: "Context"
+    timeout_seconds: float = QUERY_TIMEOUT_SECONDS
+
+    @property
+    def is_closed(self) -> bool:
+        """True once the connection has ended, and with it the lock."""
+        return self._connection.closed.is_set()
+
+    async def run(self, step: "Step[RequestT, ResultT]", request: RequestT) -> ResultT:
+        """Run a step at the peer. Raises its UserError, or PeerUnavailable."""
+        if not step.is_read_only:
+            self._context.require_plan()
+        reply = await self.call(step.name, **request.as_json())
+        try:
+            return from_json_value(step.result, reply.get("value"))
+        except ValueError as error:
+            problem = f"{self.site} returned a malformed result of step {step.name}: {error}"
+            raise UserError(problem, fix="upgrade both arrays to the same version") from None
 
     async def call(self, step: str, /, **arguments: Any) -> JsonObject:
-        """Run a row of ``PEER_STEPS`` at the peer. Raises its UserError, or PeerUnavailable."""
-        message = {"step": step, "arguments": arguments, "origin": self._origin, "lock": self._lock_id}
+        """Run an untyped row of ``PEER_STEPS`` at the peer. Raises its UserError, or PeerUnavailable."""
+        origin = self._context.origin_for_peer
+        message = {"step": step, "arguments": arguments, "origin": origin, "lock": self._lock_id}
         try:
-            return await self._connection.call(STEP, message)
-        except LinkDown:
+            with self._context.job.waiting_for_peer():
+                async with asyncio.timeout(self.timeout_seconds):
+                    return await self._connection.call(STEP, message)
+        except (LinkDown, TimeoutError) as error:
+            if self._lock_id is None:
+                raise PeerUnavailable(f"{self.site} does not respond") from None
+            if isinstance(error, TimeoutError):
+                problem = f"{self.site} has not finished step {step} in {self.timeout_seconds:.0f} s"
+                raise PeerUnavailable(problem, fix="repeat the command when its job there has ended") from None
             raise PeerUnavailable(
                 f"the link to {self.site} was lost during the command", fix="repeat the command when the link is up"
             ) from None
+
+
+@dataclass(slots=True)
+class _Approval:
+    """The options that decide on a command's plan. ``is_granted`` is set when the command may execute it."""
+
+    is_dry_run: bool = False
+    is_forced: bool = False
+    is_granted: bool = False
+    reservations: ExitStack = field(default_factory=ExitStack)
+
+
+class _DryRunEnded(BaseException):
+    """The end of a dry run. Like a cancellation, it passes the ``except`` clauses of a handler."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,37 +163,94 @@ class Context:
     origin: str
     is_local: bool
     progress: Callable[[str], None]
-    _lock: asyncio.Lock
+    job: Job
+    jobs: Jobs
+    _space: SpaceLedger
+    _catalog: SharedCatalog | None
+    _approval: _Approval | None = None  # None in a step, which the plan of its command covers
+
+    @property
+    def site(self) -> str:
+        """The name of this array's site."""
+        return self.array.config.site_name
+
+    @property
+    def peer(self) -> PeerSession:
+        """The peer without its lock, for read-only steps. Raises PeerUnavailable."""
+        return PeerSession(self.array.config.peer_site_name, self._require_peer(), None, self)
+
+    @property
+    def origin_for_peer(self) -> str:
+        return f"{self.origin} at {self.site}"
+
+    @property
+    def is_forced(self) -> bool:
+        """Whether the command has ``--force``. To have a loss confirmed, put it into the plan instead."""
+        return self._approval is not None and self._approval.is_forced
+
+    async def present(self, plan: Plan) -> None:
+        """Return if the command may execute ``plan``, and reserve its space at this site until the command ends.
+
+        Ends the command if it is a dry run. Raises UserError if a site lacks the space, or if the plan has losses and
+        the command lacks ``--force``.
+        """
+        approval = self._approval
+        assert approval is not None, "only a command that changes something has a plan"
+        await self._space.reserve((need for need in plan.space if need.site == self.site), approval.reservations)
+        if needs_at_peer := tuple(need for need in plan.space if need.site != self.site):
+            await self.peer.run(check_space, _SpaceRequest(needs_at_peer))
+        if approval.is_dry_run:
+            raise _DryRunEnded(plan)
+        plan.require_confirmation(is_forced=approval.is_forced)
+        approval.is_granted = True
+
+    def require_plan(self) -> None:
+        """Raise RuntimeError if this is a command that has not passed :meth:`present`, and so must change nothing."""
+        if self._approval is not None and not self._approval.is_granted:
+            raise RuntimeError("the command has not presented a plan")
+
+    async def run(self, step: "Step[RequestT, ResultT]", request: RequestT) -> ResultT:
+        """Run a step at this array. Raises its UserError."""
+        if not step.is_read_only:
+            self.require_plan()
+        with self.job.protected():
+            return await step.function(self, request)
 
     @property
     def drop_ins(self) -> DropIns:
         """The array's drop-ins and secrets. Raises UserError if it has no state directory."""
         return self.reloader.drop_ins
 
+    @property
+    def catalog(self) -> SharedCatalog:
+        """The array's copy of the catalog. Raises UserError if it has no state directory."""
+        if self._catalog is None:
+            raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
+        return self._catalog
+
     async def apply(self, changes: DropInChanges) -> list[str]:
         """Change drop-ins and reload. Return a description of the changes, or raise UserError and change nothing."""
-        return await self.reloader.apply(changes)
+        self.require_plan()
+        with self.job.protected():
+            return await self.reloader.apply(changes)
 
     @asynccontextmanager
     async def this_site(self) -> AsyncIterator[None]:
-        """Exclude other commands at this array for the duration of the block."""
-        await self._wait_for_lock(self._lock.acquire())
-        try:
+        """Exclude other commands at this array for the duration of the block. Raises UserError after a long wait."""
+        async with AsyncExitStack() as lock:
+            await self._wait_for_lock(lock.enter_async_context(self.jobs.locked(self.job)))
             yield
-        finally:
-            self._lock.release()
 
     @asynccontextmanager
-    async def both_sites(self, *, changes_peer: bool = True) -> AsyncIterator[PeerSession]:
+    async def both_sites(self) -> AsyncIterator[PeerSession]:
         """Exclude other commands at both arrays for the duration of the block. Raises PeerUnavailable.
 
-        The array with the lower serial number is locked first, which prevents a deadlock. If ``changes_peer`` is set,
-        an untrusted link raises UserError before the block changes anything here.
+        The array with the lower serial number is locked first, which prevents a deadlock. An untrusted link raises
+        UserError before the block changes anything here.
         """
         await self._wait_for_first_connection()
         connection, config, lock_id = self._require_peer(), self.array.config, uuid.uuid4().hex
-        if changes_peer:
-            require_trusted_link(self.array)
+        require_trusted_link(self.array)
         assert config.remote_copy is not None
         is_first = config.serial < config.remote_copy.peer_serial
         async with AsyncExitStack() as locks:
@@ -147,25 +258,40 @@ class Context:
                 await locks.enter_async_context(self.this_site())
             locks.callback(connection.notify, UNLOCK, {"lock": lock_id})
             try:
-                await self._wait_for_lock(connection.call(LOCK, {"lock": lock_id}))
-            except LinkDown:
+                with self.job.waiting_for_peer():
+                    async with asyncio.timeout(LOCK_TIMEOUT_SECONDS + QUERY_TIMEOUT_SECONDS):
+                        request = {"lock": lock_id, "command": self.job.command, "origin": self.origin_for_peer}
+                        await self._wait_for_lock(connection.call(LOCK, request))
+            except (LinkDown, TimeoutError):
                 raise self._not_connected() from None
             if not is_first:
                 await locks.enter_async_context(self.this_site())
-            yield PeerSession(config.peer_site_name, connection, lock_id, self._origin_for_peer)
+            yield PeerSession(config.peer_site_name, connection, lock_id, self, STEP_TIMEOUT_SECONDS)
+
+    @asynccontextmanager
+    async def all_sites(self) -> AsyncIterator[tuple["Site", ...]]:
+        """Enter :meth:`both_sites` or, if the array has no peer, :meth:`this_site`. Yield the sites, this one first."""
+        if self.array.peer is None:
+            async with self.this_site():
+                yield (self,)
+        else:
+            async with self.both_sites() as peer:
+                yield self, peer
 
     async def query_peer(self, step: str, /, **arguments: Any) -> JsonObject:
-        """Run a read-only row of ``PEER_STEPS`` at the peer, without a lock. Raises UserError or PeerUnavailable."""
-        message = {"step": step, "arguments": arguments, "origin": self._origin_for_peer}
-        try:
-            async with asyncio.timeout(QUERY_TIMEOUT_SECONDS):
-                return await self._require_peer().call(STEP, message)
-        except (LinkDown, TimeoutError):
-            raise PeerUnavailable(f"{self.array.config.peer_site_name} does not respond") from None
+        """Run an untyped read-only step at the peer, without a lock. Raises UserError or PeerUnavailable."""
+        return await self.peer.call(step, **arguments)
 
-    @property
-    def _origin_for_peer(self) -> str:
-        return f"{self.origin} at {self.array.config.site_name}"
+    @asynccontextmanager
+    async def observing_peer(self) -> AsyncIterator[PeerSession]:
+        """Like :meth:`both_sites`, for a block with only read-only steps. An untrusted peer is not locked."""
+        await self._wait_for_first_connection()
+        if is_link_trusted(self.array):
+            async with self.both_sites() as peer:
+                yield peer
+        else:
+            async with self.this_site():
+                yield replace(self.peer, timeout_seconds=LOCK_TIMEOUT_SECONDS)
 
     async def _wait_for_first_connection(self) -> None:
         """Give sites that have just been set up and started a moment to connect, so that a script need not poll."""
@@ -200,12 +326,127 @@ class Context:
             timer.cancel()
 
 
+Site: TypeAlias = Context | PeerSession
+"""An array at which a command can ``run`` a step. ``site`` is its name."""
+
+
+class Operation(Protocol):
+    """One row of ``COMMANDS`` or ``PEER_STEPS``."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def is_read_only(self) -> bool: ...
+
+    @property
+    def local_only(self) -> bool: ...
+
+    async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
+        """Check the arguments, run the operation, and return its encoded result. Raises UserError."""
+
+
+@dataclass(frozen=True, slots=True)
+class CommandHandler(Generic[RequestT, ResultT]):
+    """A command and the function that executes it."""
+
+    spec: CommandSpec[RequestT, ResultT]
+    function: Callable[[Context, RequestT], Awaitable[ResultT]]
+
+    @property
+    def name(self) -> str:
+        return self.spec.name
+
+    @property
+    def is_read_only(self) -> bool:
+        return self.spec.is_read_only
+
+    @property
+    def local_only(self) -> bool:
+        return self.spec.local_only
+
+    async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
+        """Run the command, and return its encoded result or, in a dry run, its plan."""
+        arguments, approval = dict(arguments), _Approval()
+        if not self.is_read_only:
+            approval.is_dry_run = _decode(f"{self.name}: {DRY_RUN}", bool, arguments.pop(DRY_RUN, False))
+            approval.is_forced = _decode(f"{self.name}: {FORCE}", bool, arguments.pop(FORCE, False))
+        request, context = _decode(self.name, self.spec.request, arguments), replace(context, _approval=approval)
+        try:
+            with approval.reservations:
+                result = await self.function(context, request)
+        except _DryRunEnded as ended:
+            return ended.plan.as_json()
+        if not self.is_read_only:
+            context.require_plan()
+        document: JsonObject = result.as_json() if isinstance(result, Message) else to_json_value(result)
+        return document
+
+
+@dataclass(frozen=True, slots=True)
+class Step(Generic[RequestT, ResultT]):
+    """A part of a command that can run at either array. A read-only step needs neither the lock nor a trusted link."""
+
+    name: str
+    request: type[RequestT]
+    result: type[ResultT]
+    function: Callable[[Context, RequestT], Awaitable[ResultT]]
+    is_read_only: bool
+    local_only: bool = False
+
+    async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
+        """Run the step for the peer."""
+        return {"value": to_json_value(await self.function(context, _decode(self.name, self.request, arguments)))}
+
+
+def handles(
+    spec: CommandSpec[RequestT, ResultT],
+) -> Callable[[Callable[[Context, RequestT], Awaitable[ResultT]]], CommandHandler[RequestT, ResultT]]:
+    """Make the decorated function the handler of a command."""
+    return lambda function: CommandHandler(spec, function)
+
+
+def step(
+    name: str, *, is_read_only: bool = False
+) -> Callable[[Callable[[Context, RequestT], Awaitable[ResultT]]], Step[RequestT, ResultT]]:
+    """Make the decorated function a step. The annotations of its ``request`` and its result define the wire format."""
+
+    def declare(function: Callable[[Context, RequestT], Awaitable[ResultT]]) -> Step[RequestT, ResultT]:
+        types = get_type_hints(function, include_extras=True)
+        return Step(name, types["request"], types["return"], function, is_read_only)
+
+    return declare
+
+
+def _decode(label: str, kind: type[ResultT], document: object) -> ResultT:
+    """Convert a request or a result from another program. Raises UserError, prefixed with ``label``."""
+    try:
+        json.dumps(document, ensure_ascii=False).encode()
+        return from_json_value(kind, document)
+    except UnicodeEncodeError:  # a drop-in cannot store it
+        raise UserError(f"{label}: an argument is not valid UTF-8", fix="use another name or path") from None
+    except ValueError as error:
+        raise UserError(f"{label}: {error}") from None
+
+
+class _SpaceRequest(Request, frozen=True):
+    needs: tuple[SpaceNeed, ...]
+
+
+@step("space.check", is_read_only=True)
+async def check_space(context: Context, request: _SpaceRequest) -> None:
+    """Raise UserError unless this array has the space for its part of the peer's plan."""
+    require_trusted_link(context.array)  # the answer reveals file systems
+    with ExitStack() as reservations:
+        await context._space.reserve(request.needs, reservations)
+
+
 Handler = Callable[[Context, Arguments], Awaitable[JsonObject]]
 
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One row of ``COMMANDS`` or ``PEER_STEPS``. The handler returns the result, or raises UserError.
+    """A command or a step that is not typed yet. The handler returns the result, or raises UserError.
 
     ``local_only`` restricts a command to the admin socket, because it takes a path or returns a secret.
     ``is_read_only`` commands are not logged, and such steps need no lock.

@@ -1,349 +1,326 @@
-"""The commands ``host add``, ``host remove`` and ``host list``, and their steps at the peer. [IO]
+"""The commands ``host add``, ``host remove`` and ``host list``. [IO]
 
-A command reads the state of both sites, computes the host's rule for each, and stores it. Only the secrets, addresses
-and ``read_only`` are the same at both: ``near`` is opposite, and each site lists its own replicas.
+They change the hosts of the catalog, also while the peer is not connected.
 """
 
 import secrets
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from ipaddress import ip_network
 
 from storage_model.errors import UserError, did_you_mean
+from storage_model.formats import Message
+from storage_model.management.catalog import Account, Catalog, Host, VolumeMapping
+from storage_model.management.command import Request
+from storage_model.management.hosts import (
+    HOST_ADD,
+    HOST_LIST,
+    HOST_REMOVE,
+    HostAddRequest,
+    HostAddResult,
+    HostListResult,
+    HostPaths,
+    HostRemoveRequest,
+    HostRemoveResult,
+    HostVolume,
+    ListedHost,
+    SiteHosts,
+)
+from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.nexus import normalise_name
-from storage_model.protocol.management import JsonObject
+from storage_model.options.address import peer_address
+from storage_model.options.secret import make_secret
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
-from target.configuration.access import AccessConfig, parse_network
+from target.configuration.access import MAX_RULES, check_chap_user, parse_network
 from target.configuration.config import check_iqn
-from target.management import host_rules
-from target.management.context import Arguments, Command, Context, PeerSession, PeerUnavailable
-from target.management.host_rules import Host
+from target.iscsi.access import AccessRule
+from target.iscsi.transport import PortalConnection
+from target.management.catalog.change import CatalogChange, changing_catalog
+from target.management.catalog.host_drop_in import NOBODY, check_rules_can_change
+from target.management.catalog.volume_drop_in import VolumeDropIn
+from target.management.context import Context, PeerUnavailable, handles, step
 from target.management.portals import list_portals
 
+MUTUAL_USER = "pairvol"
+"""The name with which both arrays authenticate in mutual CHAP."""
 _SECRET_BYTES = 12  # 16 characters, the longest secret that Windows accepts
 
 
-async def _describe_step(context: Context, arguments: Arguments) -> JsonObject:
-    state = _describe(context, arguments.take("name", str, required=True))
-    if (host := state["host"]) and not host_rules.is_link_private(context):
-        host |= {key: host[key] and "withheld" for key in ("secret", "mutual_secret")}
-    return state
+class _PairName(Message, frozen=True):
+    name: str
+    group: str
 
 
-def _describe(context: Context, name: str) -> JsonObject:
-    """Return this site's volumes, portals and sessions, and its state of the host ``name``."""
-    config, host = context.reloader.config, host_rules.read_host(context, name)
-    pairs = {pair.volume: pair for pair in config.pairs}
-    return {
-        "site": config.site_name,
-        "serial": config.serial,
-        "target": config.iqn,
-        "portals": list_portals(context.array),
-        "luns": {volume.name: volume.lun for volume in config.volumes},
-        "pairs": {volume: pair.name for volume, pair in pairs.items()},
-        "groups": {volume: pair.group for volume, pair in pairs.items()},
-        "has_rules": bool(config.access),
-        "logged_in": sorted(host_rules.list_sessions(context)),
-        "reserved": host_rules.list_reserved_volumes(context, name),
-        "host": host and host.as_json(),
-    }
+class _SiteFacts(Message, frozen=True):
+    """The state of one site. ``paths`` has all of its volumes, and ``pairs`` their pairs by volume name."""
 
-
-async def _check_step(context: Context, arguments: Arguments) -> JsonObject:
-    host_rules.check_undisturbed(context, Host.from_json(arguments.take("host", dict, required=True)))
-    return {}
-
-
-async def _write_step(context: Context, arguments: Arguments) -> JsonObject:
-    hosts = [Host.from_json(host) for host in arguments.take("hosts", list, required=True)]
-    await host_rules.write_hosts(context, hosts, arguments.take("removed", list, []))
-    return {}
-
-
-async def _list_step(context: Context, arguments: Arguments) -> JsonObject:
-    """Return this site's access rules, each with the number of its sessions."""
-    config, portal = context.reloader.config, context.array.portal
-    matched = (
-        portal.access.find_rule(name, connection.host)
-        for name, connections in host_rules.list_sessions(context).items()
-        for connection in connections
-    )
-    in_use = Counter((rule.initiator, rule.addresses) for rule in matched if rule is not None)
-    managed = set(host_rules.list_host_names(context))
-    rules = []
-    for rule in config.access:
-        if rule.initiator != host_rules.NOBODY:
-            sessions = in_use.pop((rule.initiator, rule.addresses), 0)
-            rules.append(_describe_rule(context, rule) | {"managed": rule.initiator in managed, "sessions": sessions})
-            managed.discard(rule.initiator)  # a later rule for the same name is hand-written
-    return {"site": config.site_name, "has_rules": bool(config.access), "hosts": rules}
-
-
-def _describe_rule(context: Context, rule: AccessConfig) -> JsonObject:
-    config = context.reloader.config
-    by_lun = None if rule.luns is None else [volume.name for volume in config.volumes if volume.lun in rule.luns]
-    return {
-        "name": rule.initiator,
-        "volumes": by_lun if rule.volumes is None else list(rule.volumes),
-        "near": None if rule.near is None else config.site_name if rule.near else config.peer_site_name,
-        "read_only": rule.read_only,
-        "admin": rule.admin,
-        "chap": "mutual" if rule.mutual else "one-way" if rule.chap else "none",
-        "addresses": [str(network) for network in rule.addresses],
-    }
-
-
-PEER_STEPS = {
-    "host.describe": Command(_describe_step, is_read_only=True),
-    "host.check": Command(_check_step, is_read_only=True),
-    "host.write": Command(_write_step),
-    "host.list": Command(_list_step, is_read_only=True),
-}
-
-
-@dataclass(frozen=True, slots=True)
-class _Site:
-    """One site during a command: this array if ``peer`` is None. ``state`` is the result of ``host.describe``."""
-
-    context: Context
-    peer: PeerSession | None
-    state: JsonObject
-
-    async def call(self, step: str, /, **arguments: object) -> JsonObject:
-        if self.peer is not None:
-            return await self.peer.call(step, **arguments)
-        return await PEER_STEPS[step].handler(self.context, Arguments(step, arguments))
+    serial: str
+    paths: HostPaths
+    pairs: dict[str, _PairName]
+    rule_count: int
+    logged_in: tuple[str, ...]
 
     @property
-    def name(self) -> str:
-        return str(self.state["site"])
-
-    @property
-    def host(self) -> Host | None:
-        return None if self.state["host"] is None else Host.from_json(self.state["host"])
-
-    def find_replicas(self, volumes: Collection[str], other: "_Site") -> set[str]:
-        """Return this site's replicas of the ``other`` site's ``volumes``. A missing replica gets its peer's name."""
-        own = {pair: volume for volume, pair in self.state["pairs"].items()}
-        paired = {volume: pair for volume, pair in other.state["pairs"].items() if volume in volumes}
-        unrelated = self.state["luns"]
-        return {own.get(pair, volume) for volume, pair in paired.items() if pair in own or volume not in unrelated}
+    def volumes(self) -> set[str]:
+        return {volume.name for volume in self.paths.volumes}
 
 
-@asynccontextmanager
-async def _lock_sites(context: Context, name: str) -> AsyncIterator[list[_Site]]:
-    """Lock and describe this site and, if it has one, its peer."""
-    async with context.this_site() if context.array.peer is None else context.both_sites() as peer:
-        others = [] if peer is None else [_Site(context, peer, await peer.call("host.describe", name=name))]
-        yield [_Site(context, None, _describe(context, name)), *others]
+class _HostRequest(Request, frozen=True):
+    """The initiator ``name`` and, for a check, its future settings without accounts, and its volumes at the site."""
+
+    name: str
+    host: Host | None = None
+    volumes: tuple[str, ...] = ()
+    has_new_account: bool = False
 
 
-def _take_name(arguments: Arguments) -> str:
-    name = check_iqn(normalise_name(arguments.take("name", str, required=True)[:1024]), "IQN")
-    if name in (PAIRCTL_INITIATOR_NAME, host_rules.NOBODY):
+def list_sessions(context: Context) -> dict[str, list[PortalConnection]]:
+    """Return the sessions of hosts and shims, by initiator name."""
+    sessions: dict[str, list[PortalConnection]] = {}
+    for connection in context.array.portal.logged_in:
+        nexus = connection.nexus
+        if nexus is not None and connection.local_user is None and nexus.initiator_name != PAIRCTL_INITIATOR_NAME:
+            sessions.setdefault(nexus.initiator_name, []).append(connection)
+    return sessions
+
+
+@step("host.inspect", is_read_only=True)
+async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
+    config, units, logged_in = context.reloader.config, context.array.units, tuple(sorted(list_sessions(context)))
+    check_rules_can_change(config)
+    known = (volume for volume in config.volumes if volume.lun in units)
+    volumes = tuple(HostVolume(each.name, each.lun, units[each.lun].identity.linux_wwid) for each in known)
+    paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in logged_in)
+    pairs = {pair.volume: _PairName(pair.name, pair.group) for pair in config.pairs}
+    return _SiteFacts(config.serial, paths, pairs, len(config.access), logged_in)
+
+
+@step("host.check", is_read_only=True)
+async def list_losses(context: Context, request: _HostRequest) -> Plan:
+    """Return what the initiator would lose at this site with the given settings, or without a rule."""
+    name, texts = request.name, list[str]()
+    for connection in list_sessions(context).get(name, ()):
+        if cause := _find_disturbance(context, request, connection):
+            texts.append(f"{name}, which is logged in at {context.site}, {cause}")
+    catalog = context.catalog.version.catalog
+    granted = catalog.list_host_volumes(catalog.hosts.get(name, Host()), context.array.config.serial)
+    for volume in (VolumeDropIn(context.array, context.reloader, each) for each in granted):
+        if volume.name not in request.volumes and volume.config and name in volume.list_reserving_hosts():
+            texts.append(f"{name} loses volume {volume.name}, on which it keeps a reservation or registration")
+    return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, text) for text in texts))
+
+
+def _find_disturbance(context: Context, request: _HostRequest, connection: PortalConnection) -> str:
+    host, mask = request.host, connection.mask
+    if host is None:
+        return "is disconnected"
+    if request.has_new_account:
+        return "cannot log in without the new CHAP account"
+    if not AccessRule(addresses=tuple(map(ip_network, host.addresses))).matches_address(peer_address(connection.host)):
+        return f"is disconnected, because --address lacks {connection.host}"
+    if host.is_read_only and not mask.read_only:
+        return "is disconnected, because it has write access"
+    visible = (volume.name for volume in context.array.config.volumes if mask.luns is None or volume.lun in mask.luns)
+    lost = [name for name in visible if name not in request.volumes]
+    return f"loses volume {', '.join(lost)}" if lost else ""
+
+
+async def _inspect(change: CatalogChange, name: str) -> list[_SiteFacts]:
+    return [await site.run(inspect_site, _HostRequest(name)) for site in change.sites]
+
+
+async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: str, host: Host | None) -> Plan:
+    """Return the plan for giving the initiator ``name`` the settings ``host``, or for removing it."""
+    catalog, plan, before = change.catalog, Plan(), change.catalog.hosts.get(name)
+    if host == before:
+        return plan
+    old, public = before or Host(), host and replace(host, chap=None, mutual=None)
+    has_new_account = bool(host and host.chap and (host.chap, host.mutual) != (old.chap, old.mutual))
+    for site, facts in zip(change.sites, sites, strict=True):
+        volumes = () if host is None else tuple(catalog.list_host_volumes(host, facts.serial))
+        action = f"remove {name}" if host is None else f"give {name} {', '.join(volumes) or 'no volume'}"
+        plan += Plan((f"{action} at {site.site}",))
+        plan += await site.run(list_losses, _HostRequest(name, public, volumes, has_new_account))
+    if (absent := change.absent_site) and before is not None and before.loses_access(host):
+        text = f"{name} may be using {absent}, which is not connected, and applies the change when it learns of it"
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+    elif absent and not sites[0].rule_count:
+        text = f"hosts that use {absent} without an access rule are locked out when that site connects"
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+    return plan
+
+
+def _check_name(text: str) -> str:
+    name = check_iqn(normalise_name(text[:1024]), "IQN")
+    if name in (PAIRCTL_INITIATOR_NAME, NOBODY):
         raise UserError(f"{name} is reserved", fix="use the name in the host's /etc/iscsi/initiatorname.iscsi")
     return name
 
 
-def _select_volumes(sites: Sequence[_Site], volumes: Sequence[str], groups: Sequence[str]) -> list[set[str]]:
-    """Return the named volumes, by site. A name that both sites have means this site's volume. Raises UserError."""
-    selected = [{volume for volume, group in site.state["groups"].items() if group in groups} for site in sites]
-    known_groups = {group for site in sites for group in site.state["groups"].values() if group}
+def _select_volumes(
+    context: Context, sites: Sequence[_SiteFacts], volumes: Collection[str], groups: Collection[str] = ()
+) -> Iterator[VolumeMapping]:
+    """Yield the named volumes and their replicas. A name that both sites have means this site's. Raises UserError."""
+    known_groups = {pair.group for site in sites for pair in site.pairs.values()}
     for group in set(groups) - known_groups:
         raise UserError(f"--group {group}: no such group{_suggest(group, known_groups)}")
-    for volume in volumes:
-        position = next((number for number, site in enumerate(sites) if volume in site.state["luns"]), None)
-        if position is None:
-            known = {name for site in sites for name in site.state["luns"]}
-            raise UserError(f"--volume {volume}: no such volume{_suggest(volume, known)}")
-        selected[position].add(volume)
-    return selected
+    members = [volume for site in sites for volume, pair in site.pairs.items() if pair.group in groups]
+    for name in (*volumes, *members):
+        if (site := next((site for site in sites if name in site.volumes), None)) is None:
+            known = {volume for site in sites for volume in site.volumes}
+            raise UserError(f"--volume {name}: no such volume{_suggest(name, known)}")
+        yield VolumeMapping(site.serial, name)
+        if (pair := site.pairs.get(name)) is None:
+            continue
+        if len(sites) == 1:  # the name of a hand-written replica is unknown, but is usually the same
+            yield VolumeMapping(context.array.sites.peer_serial, name)
+        for other in sites:
+            yield from (VolumeMapping(other.serial, each) for each, its in other.pairs.items() if its.name == pair.name)
 
 
 def _suggest(name: str, known: Collection[str]) -> str:
     return did_you_mean(name, known) or "; see pairctl volume list"
 
 
-def _add_replicas(sites: Sequence[_Site], volumes: Sequence[set[str]]) -> list[set[str]]:
-    """Extend each site's ``volumes`` with its replicas of the other site's."""
-    if len(sites) == 1:
-        return list(volumes)
-    return [volumes[own] | sites[own].find_replicas(volumes[1 - own], sites[1 - own]) for own in (0, 1)]
+def _merge_settings(context: Context, before: Host | None, name: str, request: HostAddRequest) -> Host:
+    """Return the existing host, or a new one, with the options of ``request``. Raises UserError."""
+    host, config = before or Host(), context.array.config
+    uses_chap = (before is None or bool(host.chap or request.chap_account)) if request.chap is None else request.chap
+    is_mutual = (
+        bool(request.mutual_account or (uses_chap and host.mutual)) if request.mutual is None else request.mutual
+    )
+    if not uses_chap and (is_mutual or request.chap_account or request.new_secret):
+        raise UserError("--mutual, --new-secret and --chap-user require CHAP", fix="add --chap")
+    if request.mutual_account and not is_mutual:
+        raise UserError("--mutual-user contradicts --no-mutual", fix="omit one of them")
 
+    def choose_account(given: Account | None, old: Account | None, user: str) -> Account:
+        if given is not None:
+            secret = make_secret(given.secret.encode(), f"the secret of {given.user[:40]}").value.decode()
+            return Account(check_chap_user(given.user, "a CHAP user"), secret)
+        if old is not None and not request.new_secret:
+            return old
+        return Account(user if old is None else old.user, secrets.token_urlsafe(_SECRET_BYTES))
 
-def _merge_settings(sites: Sequence[_Site], name: str, arguments: Arguments) -> Host:
-    """Return the host for the first site: the existing one, or a new one, with the options in ``arguments``."""
-    existing = sites[0].host or (_mirror(sites[-1].host) if sites[-1].host else None)
-    host = existing or Host(name)
-    near = arguments.take("near", str)
-    if near is not None:
-        if not any(near in (site.name, site.state["serial"]) for site in sites):
-            raise UserError(f"--near {near}: no such site", fix=f"use {' or '.join(site.name for site in sites)}")
-        host = replace(host, near=near in (sites[0].name, sites[0].state["serial"]))
-    uses_chap = arguments.take("chap", bool, existing is None or bool(host.secret))
-    is_mutual = arguments.take("mutual", bool, uses_chap and bool(host.mutual_secret))
-    if is_mutual and not uses_chap:
-        raise UserError("--mutual requires CHAP", fix="add --chap")
-    addresses = [str(parse_network(text, "--address")) for text in arguments.take("addresses", list, [])]
     return replace(
         host,
-        read_only=arguments.take("read_only", bool, host.read_only),
-        addresses=addresses or host.addresses,
-        secret=(host.secret or secrets.token_urlsafe(_SECRET_BYTES)) if uses_chap else "",
-        mutual_secret=(host.mutual_secret or secrets.token_urlsafe(_SECRET_BYTES)) if is_mutual else "",
+        near=host.near if request.near is None else config.find_serial(request.near, "--near"),
+        is_read_only=host.is_read_only if request.read_only is None else request.read_only,
+        addresses=tuple(str(parse_network(text, "--address")) for text in request.addresses) or host.addresses,
+        chap=choose_account(request.chap_account, host.chap, name) if uses_chap else None,
+        mutual=choose_account(request.mutual_account, host.mutual, MUTUAL_USER) if is_mutual else None,
     )
 
 
-def _mirror(host: Host) -> Host:
-    """Return the settings of ``host`` for the other site."""
-    return replace(host, near=None if host.near is None else not host.near)
-
-
-def _plan_hosts(sites: Sequence[_Site], host: Host, added: Sequence[set[str]]) -> list[Host]:
-    """Return ``host`` for each site, with the volumes that it has at either site and those in ``added``."""
-    volumes = [new.union(site.host.volumes if site.host else ()) for site, new in zip(sites, added, strict=True)]
-    by_site = zip((host, _mirror(host)), _add_replicas(sites, volumes), strict=False)
-    return [replace(settings, volumes=sorted(own)) for settings, own in by_site]
-
-
-def _check_link(context: Context, host: Host) -> None:
-    if host.secret and not host_rules.is_link_private(context):
-        raise UserError(
-            f"the link to {context.array.config.peer_site_name} has no TLS, so it would expose the CHAP secret of"
-            f" {host.name}",
-            fix="add certificates to [remote_copy] and run pairctl link reconnect, or use --no-chap with --address"
-            " NETWORK",
-        )
-
-
-def _find_bystanders(sites: Sequence[_Site], name: str, *, force: bool) -> list[str]:
-    """Return the other initiators that are logged in to a site without rules, which its first rule would lock out."""
-    names = []
-    for other in sorted({each for site in sites if not site.state["has_rules"] for each in site.state["logged_in"]}):
+def _keep_bystanders(sites: Sequence[_SiteFacts], name: str) -> tuple[dict[str, Host], Plan]:
+    """Return a rule for each other initiator that is logged in to a site without rules, which admits everyone."""
+    open_sites = [site for site in sites if not site.rule_count]
+    everything = frozenset(VolumeMapping(site.serial, volume) for site in open_sites for volume in site.volumes)
+    hosts, plan = {}, Plan()
+    for other in sorted({each for site in open_sites for each in site.logged_in} - {name}):
         try:
-            names.append(check_iqn(other, "the first access rule would lock out a host that is logged in"))
-        except UserError as error:
-            if not force:
-                raise error.followed_by("write an [[access]] rule for it, or add --force") from None
-    return [other for other in names if other != name]
-
-
-async def _write_sites(sites: Sequence[_Site], name: str, hosts: Sequence[Sequence[Host]]) -> None:
-    """Store each site's ``hosts``, and remove the host ``name`` if they lack it. Undo all if the peer refuses."""
-    for site, own in zip(sites, hosts, strict=True):
-        removed = [] if any(host.name == name for host in own) else [name]
-        try:
-            await site.call("host.write", name=name, hosts=[host.as_json() for host in own], removed=removed)
-        except PeerUnavailable:
-            raise  # the peer may have stored them; repeating the command completes it
+            hosts[_check_name(other)] = Host(everything)
+            plan += Plan((f"give {other}, which is logged in, all volumes without CHAP",))
         except UserError:
-            if site.peer is not None:
-                await _undo(sites[0], [host.name for host in hosts[0]])
-            raise
+            text = f"{other!r} is locked out, because it has no [[access]] rule and is not an iSCSI name"
+            plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+    return hosts, plan
 
 
-async def _undo(site: _Site, written: Sequence[str]) -> None:
-    old = site.host
-    removed = [name for name in written if old is None or name != old.name]
-    await host_rules.write_hosts(site.context, [old] if old else [], removed, may_open=not site.state["has_rules"])
+def _check_hosts(catalog: Catalog, added_count: int, sites: Sequence[_SiteFacts]) -> None:
+    """Raise UserError if a site could not load the rules for ``catalog``."""
+    if max(site.rule_count for site in sites) + added_count > MAX_RULES:
+        raise UserError(f"a site can have at most {MAX_RULES} access rules", fix="remove a host first")
+    hosts = catalog.hosts.values()
+    if {host.chap.secret for host in hosts if host.chap} & {host.mutual.secret for host in hosts if host.mutual}:
+        raise UserError("a CHAP secret cannot also be a mutual CHAP secret", fix="give the host another one")
 
 
-async def add_host(context: Context, arguments: Arguments) -> JsonObject:
-    """Create or extend the rule of a host at both sites, and return what the host needs to log in."""
-    name, force = _take_name(arguments), arguments.take("force", bool, False)
-    async with _lock_sites(context, name) as sites:
-        added = _select_volumes(sites, arguments.take("volumes", list, []), arguments.take("groups", list, []))
-        hosts = _plan_hosts(sites, _merge_settings(sites, name, arguments), added)
-        _check_link(context, hosts[0])
-        for site, host in () if force else zip(sites, hosts, strict=True):
-            await site.call("host.check", host=host.as_json())
-        bystanders = _find_bystanders(sites, name, force=force)
-        kept = [
-            [] if site.state["has_rules"] else [Host(other, list(site.state["luns"])) for other in bystanders]
-            for site in sites
-        ]
-        await _write_sites(sites, name, [[*others, host] for others, host in zip(kept, hosts, strict=True)])
-    host = hosts[0]
-    return {
-        "name": name,
-        "near": next((site.name for site, each in zip(sites, hosts, strict=True) if each.near), None),
-        "read_only": host.read_only,
-        "addresses": host.addresses,
-        "chap": {"user": name, "secret": host.secret} if host.secret else None,
-        "mutual": {"user": host_rules.MUTUAL_USER, "secret": host.mutual_secret} if host.mutual_secret else None,
-        "sites": [_describe_paths(site, each) for site, each in zip(sites, hosts, strict=True)],
-        "kept_hosts": bystanders,
-    }
+@handles(HOST_ADD)
+async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
+    """Create or extend a host, and return what it needs to log in."""
+    name = _check_name(request.name)
+    async with changing_catalog(context, needs_peer=False) as change:
+        sites, catalog = await _inspect(change, name), change.catalog
+        host = _merge_settings(context, catalog.hosts.get(name), name, request)
+        added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
+        host = replace(host, mappings=host.mappings | added)
+        bystanders, plan = _keep_bystanders(sites, name)
+        hosts = {**bystanders, name: host}
+        _check_hosts(catalog.with_hosts(hosts), len(hosts.keys() - catalog.hosts.keys()), sites)
+        await context.present(await _plan_host(change, sites, name, host) + plan)
+        await change.commit_hosts(hosts)
+    paths = []
+    for site in sites:
+        granted = set(catalog.list_host_volumes(host, site.serial))
+        paths.append(replace(site.paths, volumes=tuple(each for each in site.paths.volumes if each.name in granted)))
+    near = context.array.sites.of(host.near) if host.near else None
+    accounts = host.chap, host.mutual
+    return HostAddResult(
+        name, near, host.is_read_only, host.addresses, *accounts, tuple(paths), tuple(bystanders), change.absent_site
+    )
 
 
-def _describe_paths(site: _Site, host: Host) -> JsonObject:
-    state = site.state
-    volumes = [{"name": name, "lun": lun} for name, lun in state["luns"].items() if name in host.volumes]
-    paths = {key: state[key] for key in ("site", "target", "portals")}
-    return paths | {"volumes": volumes, "logged_in": host.name in state["logged_in"]}
-
-
-async def remove_host(context: Context, arguments: Arguments) -> JsonObject:
-    """Delete the rule of a host at both sites, or take some volumes out of it."""
-    name, volumes = _take_name(arguments), arguments.take("volumes", list, [])
-    force, changed = arguments.take("force", bool, False), []
-    async with _lock_sites(context, name) as sites:
-        if not any(site.host for site in sites):
-            _check_not_hand_written(context, name)
-        granted = {volume for site in sites if site.host for volume in site.host.volumes}
-        _select_volumes(sites, [volume for volume in volumes if volume not in granted], ())  # rejects unknown names
-        remaining: list[list[Host]] = []
-        for site, selected in zip(sites, _add_replicas(sites, [set(volumes)] * len(sites)), strict=True):
-            remaining.append([])
-            if (host := site.host) is None:
-                continue
-            lost = selected.intersection(host.volumes) if volumes else set(host.volumes)
-            if volumes:
-                _check_link(context, host)
-                remaining[-1].append(replace(host, volumes=sorted(set(host.volumes) - lost)))
-            if lost or not volumes:
-                changed.append(site.name)
-                if not force:
-                    _check_unused(site, name, lost)
-        await _write_sites(sites, name, remaining)
-    rules = () if volumes else context.array.portal.access.rules
+@handles(HOST_REMOVE)
+async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemoveResult:
+    """Remove a host, or take some volumes from it."""
+    name, config = _check_name(request.name), context.reloader.config
+    async with changing_catalog(context, needs_peer=False) as change:
+        sites, before, host = await _inspect(change, name), change.catalog.hosts.get(name), None
+        if before is None and any(normalise_name(rule.initiator) == name for rule in config.access):
+            raise UserError(
+                f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairctl reload"
+            )
+        mappings = frozenset() if before is None else before.mappings
+        missing = {each.volume for each in mappings}.difference(*(site.volumes for site in sites))
+        lost = set(_select_volumes(context, sites, set(request.volumes) - missing))
+        if before is not None and request.volumes:
+            kept = (each for each in mappings - lost if each.volume not in request.volumes)
+            host = replace(before, mappings=frozenset(kept))
+        await context.present(await _plan_host(change, sites, name, host))
+        await change.commit_hosts({name: host})
+    rules = () if request.volumes else context.array.portal.access.rules
     other = next((rule.initiator for rule in rules if rule.matches_name(name)), None)
-    return {"name": name, "volumes": volumes, "sites": changed, "still_admitted_by": other}
+    changed = () if host == before else tuple(site.site for site in change.sites)
+    return HostRemoveResult(name, request.volumes, changed, other, change.absent_site)
 
 
-def _check_not_hand_written(context: Context, name: str) -> None:
-    config = context.reloader.config
-    if any(normalise_name(rule.initiator) == name for rule in config.access):
-        raise UserError(f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairctl reload")
-
-
-def _check_unused(site: _Site, name: str, volumes: Collection[str]) -> None:
-    for volume in set(site.state["reserved"]).intersection(volumes):
-        raise UserError(
-            f"{name} has a reservation or registration on volume {volume}",
-            fix="release it at the host, or add --force, which leaves persistent reservations in place",
+@step("host.list", is_read_only=True)
+async def list_rules(context: Context, request: Request) -> SiteHosts:
+    """Return this site's access rules, each with the number of its sessions."""
+    config, portal = context.reloader.config, context.array.portal
+    matched = (
+        portal.access.find_rule(name, connection.host)
+        for name, connections in list_sessions(context).items()
+        for connection in connections
+    )
+    in_use = Counter((rule.initiator, rule.addresses) for rule in matched if rule is not None)
+    managed = set() if config.state_dir is None else set(context.catalog.version.catalog.hosts)
+    hosts = []
+    for rule in (rule for rule in config.access if rule.initiator != NOBODY):
+        by_lun = None if rule.luns is None else tuple(each.name for each in config.volumes if each.lun in rule.luns)
+        listed = ListedHost(
+            rule.initiator,
+            volumes=by_lun if rule.volumes is None else rule.volumes,
+            near=None if rule.near is None else config.site_name if rule.near else config.peer_site_name,
+            read_only=rule.read_only,
+            admin=rule.admin,
+            chap="mutual" if rule.mutual else "one-way" if rule.chap else "none",
+            addresses=tuple(map(str, rule.addresses)),
+            managed=rule.initiator in managed,
+            sessions=in_use.pop((rule.initiator, rule.addresses), 0),
         )
-    if name in site.state["logged_in"]:
-        raise UserError(
-            f"{name} is logged in at {site.name} and may be using {', '.join(sorted(volumes)) or 'its session'}",
-            fix="log it out, or stop that use and add --force",
-        )
+        hosts.append(listed)
+        managed.discard(rule.initiator)  # a later rule for the same name is hand-written
+    return SiteHosts(context.site, bool(config.access), tuple(hosts))
 
 
-async def list_hosts(context: Context, arguments: Arguments) -> JsonObject:
+@handles(HOST_LIST)
+async def list_hosts(context: Context, request: Request) -> HostListResult:
     """Return the access rules of this site and, if it responds, of the peer."""
-    sites, absent = [await _list_step(context, arguments)], None
-    if context.array.peer is not None:
-        absent = context.array.config.peer_site_name
-        with suppress(PeerUnavailable):
-            sites.append(await context.query_peer("host.list"))
-            absent = None
-    return {"sites": sites, "absent_site": absent}
-
-
-COMMANDS = {
-    "host add": Command(add_host, local_only=True),
-    "host list": Command(list_hosts, is_read_only=True),
-    "host remove": Command(remove_host),
-}
+    here = await context.run(list_rules, request)
+    with suppress(PeerUnavailable):
+        return HostListResult((here, await context.peer.run(list_rules, request)), None)
+    return HostListResult((here,), None if context.array.peer is None else context.array.config.peer_site_name)

@@ -20,6 +20,8 @@ from storage_model.volume import VolumeError
 from target.configuration.schema import parse_address
 from target.configuration.volumes import check_name
 from target.management.context import Context
+from target.management.grants import replace_admin_secret
+from target.management.greeting import build_greeting, watch_peer
 from target.management.setup.bundle import build_bundle
 from target.management.setup.exchange import (
     IssuerUnavailable,
@@ -35,6 +37,7 @@ from target.management.setup.site_directory import (
     PEER_CERTIFICATE,
     PRIVATE_KEY,
     IssuedToken,
+    Outage,
     SetupRecord,
     SiteDirectory,
     digest,
@@ -52,6 +55,7 @@ log = logging.getLogger("pairvol.join")
 
 RETRY_SECONDS = 0.5
 REFUSED_RETRY_SECONDS = 5.0  # a refusal can end too, for example when the operator forces a takeover
+MAX_CLOCK_SKEW_SECONDS = 3600
 
 
 class JoinService:
@@ -76,6 +80,7 @@ class JoinService:
             self._record = self._directory.load_record()
             await self._follow_link()
             self._tasks.add(asyncio.create_task(self._run()))
+            self._tasks.add(asyncio.create_task(watch_peer(self._context.array)))
 
     async def stop(self) -> None:
         """Stop listening, and cancel the joins in progress."""
@@ -134,6 +139,7 @@ class JoinService:
         async with context.this_site():
             await asyncio.to_thread(self._directory.store_secrets, bundle.list_secrets())
             await context.apply(bundle.drop_ins)
+            await context.catalog.reread()
             await context.drop_ins.write_secret(PEER_CERTIFICATE, certificate)
             await context.apply({})
             self._record = await asyncio.to_thread(record_joined, self._directory, token)
@@ -156,9 +162,12 @@ class JoinService:
         return await asyncio.to_thread(server_context, *self._own_files)
 
     async def _handle(self, message: JsonObject) -> JsonObject:
-        """Authenticate a request, and then admit its sender in a task that outlives the connection."""
+        """Return the greeting, or authenticate a request and admit its sender in a task that outlives the socket."""
+        if not message:
+            return (await build_greeting(self._context.array)).as_json()
         request = _parse_request(message)
         await self._check_token(request)
+        _check_clock(request, self._context.array.config.site)
         task = asyncio.create_task(self._admit(request))
         self._tasks.add(task)
         task.add_done_callback(self._on_admit_done)
@@ -188,12 +197,6 @@ class JoinService:
         async with context.this_site():
             record, token = await self._check_token(request)  # again, because another join may have used it
             is_trusted = await self._is_trusted(request.certificate)
-            peer = context.array.peer
-            if token.is_replacement and not is_trusted and peer is not None and peer.link.is_up:
-                # Otherwise an array that retries its join would retire the peer at a link flap.
-                issued = [replace(each, expires_at=0) if each is token else each for each in record.issued]
-                record = replace(record, issued=issued)
-                await asyncio.to_thread(self._directory.save_record, record)
             await self._check_request(context, request, token, is_trusted=is_trusted)
             used_by = digest(request.retry_secret.encode())
             record = replace(record, issued=[replace(each, used_by=used_by) for each in record.issued])
@@ -201,7 +204,7 @@ class JoinService:
                 await asyncio.to_thread(self._directory.save_record, record)
                 if not request.has_joined:
                     await self._adopt_peer(context, request, is_trusted=is_trusted)
-                elif token.is_replacement:
+                elif token.outage is not None:
                     log.info("site %s: not replaced; it has used the token with its existing state", request.site)
                 return await self._build_reply(context)
             except (UserError, VolumeError, OSError) as error:  # not a refusal: the token is now bound to the sender
@@ -222,7 +225,7 @@ class JoinService:
         parse_address(request.listen, "--address")
         if not is_certificate_for(request.certificate, peer_serial_of(config.serial)) or request.site == config.site:
             raise UserError(f"the join request is not for the peer of {config.site}", fix="repeat pairvol join")
-        if link is not None and not (token.is_replacement or is_trusted):
+        if link is not None and token.outage is None and not is_trusted:
             raise UserError("the join token has already been used", fix=renewal_hint(config.site, link.peer_site))
         if link is not None and request.site != link.peer_site:
             raise UserError(f"this token is for site {link.peer_site}", fix=f"run pairvol join {link.peer_site}")
@@ -232,14 +235,15 @@ class JoinService:
                 fix="choose an empty directory with --state-dir",
             )
         _check_stores(context, request)
-        if link is not None and not is_trusted:
-            await check_can_rebuild(context)
+        if token.outage is not None and not is_trusted:
+            await _check_outage(context, token, token.outage)
 
     async def _adopt_peer(self, context: Context, request: JoinRequest, *, is_trusted: bool) -> None:
         """Make the sender of ``request`` this array's peer, in place of any predecessor."""
         config = context.array.config
         if config.remote_copy is not None and not is_trusted:
             await accept_replacement(context)
+            await replace_admin_secret(context)  # the lost machine has it
         serial = peer_serial_of(config.serial)
         link = self._link_table or link_document(self._record.listen, "", request.site, serial)["remote_copy"]
         link.pop("second_peer", None)  # left by an interrupted move
@@ -251,9 +255,37 @@ class JoinService:
 
     async def _build_reply(self, context: Context) -> JsonObject:
         sizes = {name: volume.size_bytes for name, volume in context.array.volumes.items()}
-        bundle = await asyncio.to_thread(build_bundle, context.reloader.config, context.drop_ins.documents, sizes)
+        settings = context.reloader.config, context.drop_ins.documents, context.catalog.version
+        bundle = await asyncio.to_thread(build_bundle, *settings, sizes)
         certificate = await asyncio.to_thread(read_file, self._own_files[0])
         return JoinReply(bundle.drop_ins, bundle.secrets, certificate.decode()).as_json()
+
+
+def _check_clock(request: JoinRequest, site: str) -> None:
+    """Raise UserError unless the sites agree on the time, by which their certificates and tokens expire."""
+    skew_seconds = request.sent_at - int(time.time())
+    if abs(skew_seconds) > MAX_CLOCK_SKEW_SECONDS:
+        relation = "ahead of" if skew_seconds > 0 else "behind"
+        raise UserError(
+            f"the clock of the joining machine is {abs(skew_seconds) // 3600} h {relation} that of {site}",
+            fix="compare the output of date -u on both machines, and set the wrong clock",
+        )
+
+
+async def _check_outage(context: Context, token: IssuedToken, outage: Outage) -> None:
+    """Raise UserError unless the use of a replacement token has only the effects that the operator has confirmed."""
+    config, peer = context.array.config, context.array.peer
+    if peer is None:
+        raise UserError(f"{config.site} no longer has a site to replace", fix=renewal_hint(config.site, ""))
+    lost = config.peer_site_name
+    if token.has_outage_ended(peer.generation.own):
+        raise UserError(
+            f"the token is void, because {lost} has returned since it was issued",
+            fix=f"if {lost} is lost again, run at {config.site}: pairctl site replace {lost}",
+        )
+    unusable = await check_can_rebuild(context)
+    for name in sorted(unusable.keys() - outage.abandoned_pairs):
+        raise UserError(f"the replica of {name} at {config.site} {unusable[name]}", fix=renewal_hint(config.site, lost))
 
 
 def _check_stores(context: Context, request: JoinRequest) -> None:

@@ -1,4 +1,4 @@
-"""The commands ``link move``, ``link reconnect`` and ``link rekey``. [IO]
+"""The commands ``link move``, ``link reconnect``, ``link rekey`` and ``link trust``. [IO]
 
 A move takes three steps. After a crash at any point, the connecting array still tries the address on which its peer
 listens:
@@ -15,19 +15,36 @@ import re
 import secrets
 import ssl
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Annotated
+
+from msgspec import Meta
 
 from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.management.command import Request
+from storage_model.management.link import (
+    LINK_MOVE,
+    LINK_RECONNECT,
+    LINK_REKEY,
+    LINK_TRUST,
+    LinkMoveRequest,
+    LinkMoveResult,
+    LinkReconnectResult,
+    LinkRekeyResult,
+    LinkTrustRequest,
+    LinkTrustResult,
+)
+from storage_model.management.plan import Plan
 from storage_model.options.address import Address, is_wildcard_address, split_address
 from storage_model.pair.states import FenceLevel, PairState
-from storage_model.protocol.management import JsonObject
 from target.array.peer import Peer
 from target.configuration.config import config_document
-from target.configuration.remote_copy import RemoteCopyConfig
-from target.management.context import Arguments, Command, Context, PeerSession, PeerUnavailable
-from target.replication.link.tls import SiteCertificate, generate_certificate, is_self_signed
+from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
+from target.management.context import Context, PeerSession, PeerUnavailable, Site, handles, step
+from target.management.greeting import fetch_greeting, format_fingerprint
+from target.replication.control.first_contact import Hold
+from target.replication.link.tls import LinkTls, generate_certificate, is_self_signed
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
 CONNECT_WAIT_SECONDS = 3.0
@@ -38,6 +55,31 @@ _TAG = "[0-9a-f]{8}"
 """The random part of the names of the files that one attempt writes."""
 _GENERATED_FILES = re.compile(rf"link-{_TAG}[.-].*")
 _SETUP_FILES = re.compile(r"link\.(crt|key)|link-peer\.crt")
+
+
+class _Probe(Message, frozen=True):
+    """The reason why a test connection has failed, or "", and the address that was last reached."""
+
+    error: str
+    reached: str
+
+
+class _AddressRequest(Request, frozen=True):
+    address: str
+    keep_previous: bool = False
+
+
+class _Attempt(Request, frozen=True):
+    """One attempt to change the certificates."""
+
+    tag: Annotated[str, Meta(pattern=rf"\A{_TAG}\Z")]
+
+
+class _Offer(_Attempt, frozen=True):
+    """An array's new certificate, and the one that it uses, in PEM format."""
+
+    certificate: str
+    in_use: str
 
 
 def require_link(context: Context) -> tuple[Peer, RemoteCopyConfig]:
@@ -76,19 +118,19 @@ async def remove_unused_secrets(context: Context, names: re.Pattern[str]) -> Non
             await context.drop_ins.write_secret(path.name, None)
 
 
-async def probe_link(context: Context, peer: PeerSession) -> JsonObject:
-    """Have the connecting array open a test connection. Return the result of :func:`probe`."""
-    if require_link(context)[0].link.is_dialer:
-        return await probe(context, Arguments("link.probe", {}))
-    return await peer.call("link.probe")
+async def _probe_link(context: Context, peer: PeerSession) -> _Probe:
+    """Have the connecting array open a test connection."""
+    dialer: Site = context if require_link(context)[0].link.is_dialer else peer
+    return await dialer.run(probe, Request())
 
 
-async def probe(context: Context, arguments: Arguments) -> JsonObject:
-    """Open a test connection. Return its ``error``, or "", and the address that has last been ``reached``."""
+@step("link.probe", is_read_only=True)
+async def probe(context: Context, request: Request) -> _Probe:
+    """Open a test connection."""
     link = require_link(context)[0].link
     if not link.is_dialer:
         raise UserError("this array listens for its peer, so it cannot test the link")
-    return {"error": await link.probe.run(), "reached": str(Address(*link.reached_address))}
+    return _Probe(await link.probe.run(), str(Address(*link.reached_address)))
 
 
 async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
@@ -100,32 +142,32 @@ async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
     return condition()
 
 
-async def move(context: Context, arguments: Arguments) -> JsonObject:
-    """Change the link address of the site ``name`` at both arrays or, if the link is down, at this one."""
-    peer, _ = require_link(context)
-    config, name = context.array.config, arguments.take("name", str, required=True)
-    text = arguments.take("address", str, required=True)
-    is_here = _is_this_site(context, name)
+@handles(LINK_MOVE)
+async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
+    """Change the link address of a site at both arrays or, if the link is down, at this one."""
+    (peer, _), is_here = require_link(context), is_this_site(context, request.name)
+    other = context.array.config.peer_site_name
+    site = context.site if is_here else other
     if peer.rpc is None:
         async with context.this_site():
-            address = _parse_new_address(context, text, is_here=is_here)
-            step = set_listen if is_here else set_peer
-            await step(context, Arguments("link move", {"address": str(address)}))
-        context.progress(f"changed at {config.site_name}; waiting for {config.peer_site_name} to connect")
+            address = _parse_new_address(context, request.address, is_here=is_here)
+            await context.present(Plan((f"set the link address of {site} to {address}, at {context.site} only",)))
+            await context.run(set_listen if is_here else set_peer, _AddressRequest(str(address)))
+        context.progress(f"changed at {context.site}; waiting for {other} to connect")
         await wait_until(lambda: peer.rpc is not None, CONNECT_WAIT_SECONDS)
     if is_complete := peer.rpc is not None:
         async with context.both_sites() as session:
-            address = _parse_new_address(context, text, is_here=is_here)
-            await _move_at_both_sites(context, session, address, is_here=is_here)
-    return {
-        "site": config.site_name if is_here else config.peer_site_name,
-        "address": str(address),
-        "pending_at": None if is_complete else config.peer_site_name,
-        "command": f"pairctl link move {name} {address}",
-    }
+            address = _parse_new_address(context, request.address, is_here=is_here)
+            await (context if is_here else session).run(check_address, _AddressRequest(str(address)))
+            await context.present(Plan((f"set the link address of {site} to {address}",)))
+            await _move_at_both_sites(context, session, str(address), is_here=is_here)
+    return LinkMoveResult(
+        site, str(address), None if is_complete else other, f"pairctl link move {request.name} {address}"
+    )
 
 
-def _is_this_site(context: Context, name: str) -> bool:
+def is_this_site(context: Context, name: str) -> bool:
+    """Return True if ``name`` is this site's name or serial number, and False if the peer's. Raises UserError."""
     config, (_, link) = context.array.config, require_link(context)
     own, other = config.site or config.serial, link.peer_site or link.peer_serial
     if name not in (own, other, config.serial, link.peer_serial):
@@ -154,34 +196,32 @@ def _parse(text: str, default_port: int | None = None) -> Address:
     return address
 
 
-async def _move_at_both_sites(context: Context, session: PeerSession, address: Address, *, is_here: bool) -> None:
-    async def run_here(step: str, **arguments: Any) -> JsonObject:
-        return await STEPS[step].handler(context, Arguments(step, arguments))
-
-    at_moving, at_other = (run_here, session.call) if is_here else (session.call, run_here)
-    await at_moving("link.check_address", address=str(address))
-    old_peer = (await at_other("link.set_peer", address=str(address), keep_previous=True))["previous"]
-    undo = [partial(at_other, "link.set_peer", address=old_peer)]
+async def _move_at_both_sites(context: Context, session: PeerSession, address: str, *, is_here: bool) -> None:
+    moving: Site = context if is_here else session
+    other: Site = session if is_here else context
+    old_peer = await other.run(set_peer, _AddressRequest(address, keep_previous=True))
+    undo = [partial(other.run, set_peer, _AddressRequest(old_peer))]
     try:
-        old_listen = (await at_moving("link.set_listen", address=str(address)))["previous"]
-        undo.append(partial(at_moving, "link.set_listen", address=old_listen))
-        result = await probe_link(context, session)
+        old_listen = await moving.run(set_listen, _AddressRequest(address))
+        undo.append(partial(moving.run, set_listen, _AddressRequest(old_listen)))
+        result = await _probe_link(context, session)
         is_listener_moving = is_here != require_link(context)[0].link.is_dialer
-        if result["error"] or (is_listener_moving and result["reached"] != str(address)):
-            cause = result["error"] or "only the previous address works"
+        if result.error or (is_listener_moving and result.reached != address):
+            cause = result.error or "only the previous address works"
             raise UserError(f"a test connection failed: {cause}", fix="check the address, the routes and the firewall")
     except PeerUnavailable:
         raise
     except UserError as error:
-        for step in reversed(undo):
-            await step()
+        for revert in reversed(undo):
+            await revert()
         raise error.followed_by("the address was not changed") from None
-    await at_other("link.set_peer", address=str(address))
+    await other.run(set_peer, _AddressRequest(address))
 
 
-async def check_address(context: Context, arguments: Arguments) -> JsonObject:
-    """Raise UserError unless this machine has ``address``. With a wildcard listener, it may be that of a NAT."""
-    address = _parse(arguments.take("address", str, required=True))
+@step("link.check_address", is_read_only=True)
+async def check_address(context: Context, request: _AddressRequest) -> None:
+    """Raise UserError unless this machine has the address. With a wildcard listener, it may be that of a NAT."""
+    address = _parse(request.address)
     if not is_wildcard_address(require_link(context)[1].listen.host):
         try:
             server = await asyncio.get_running_loop().create_server(
@@ -193,19 +233,18 @@ async def check_address(context: Context, arguments: Arguments) -> JsonObject:
                 fix="add it there first, and keep the previous one until the link has moved",
             ) from None
         server.close()
-    return {}
 
 
-async def set_listen(context: Context, arguments: Arguments) -> JsonObject:
-    """Listen on ``address``; a wildcard listener only takes its port. Return the ``previous`` address."""
-    previous = require_link(context)[1].listen
-    address = split_address(arguments.take("address", str, required=True))
+@step("link.set_listen")
+async def set_listen(context: Context, request: _AddressRequest) -> str:
+    """Listen on the address; a wildcard listener only takes its port. Return the previous address."""
+    previous, address = require_link(context)[1].listen, split_address(request.address)
     if is_wildcard_address(previous.host):
         address = Address(previous.host, address.port)
     if require_link(context)[0].link.is_dialer and address.port != previous.port:
         await _check_port_is_free(address)
     await change_link(context, listen=str(address))
-    return {"previous": str(previous)}
+    return str(previous)
 
 
 async def _check_port_is_free(address: Address) -> None:
@@ -217,20 +256,21 @@ async def _check_port_is_free(address: Address) -> None:
             raise UserError(f"{address} is in use", fix="choose another port") from None
 
 
-async def set_peer(context: Context, arguments: Arguments) -> JsonObject:
-    """Connect to ``address``. Return the ``previous`` address, which ``keep_previous`` keeps as a second."""
-    peer, config = require_link(context)
-    address = split_address(arguments.take("address", str, required=True))
+@step("link.set_peer")
+async def set_peer(context: Context, request: _AddressRequest) -> str:
+    """Connect to the address. Return the previous address, which ``keep_previous`` keeps as a second."""
+    (peer, config), address = require_link(context), split_address(request.address)
     previous = Address(*peer.link.reached_address) if peer.link.is_dialer and peer.link.is_up else config.peer
-    is_kept = arguments.take("keep_previous", bool, False) and previous != address
+    is_kept = request.keep_previous and previous != address
     await change_link(context, peer=str(address), second_peer=str(previous) if is_kept else None)
-    return {"previous": str(previous)}
+    return str(previous)
 
 
-async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
+@handles(LINK_RECONNECT)
+async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
     """Replace the established connection by one with the current settings, if a test connection succeeds."""
     peer, _ = require_link(context)
-    async with context.both_sites(changes_peer=False) as session:
+    async with context.observing_peer() as session:
         mirroring = [replica for replica in peer.replicas if replica.state is PairState.PAIR]
         for replica in mirroring:
             name, fence = replica.identity.name, replica.record.committed.fence
@@ -239,8 +279,11 @@ async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
                     f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors",
                     fix=f"run pairctl split {name}",
                 )
-        if error := (await probe_link(context, session))["error"]:
+        if error := (await _probe_link(context, session)).error:
             raise UserError(f"a test connection failed, so the link was left as it is: {error}")
+        await context.present(
+            Plan((f"close the connection to {session.site} and open a new one; hosts pause briefly",))
+        )
         old = peer.rpc
         peer.link.reconnect(f"pairctl link reconnect, by {context.origin}")
     if not await wait_until(lambda: peer.rpc not in (None, old), RESYNC_WAIT_SECONDS):
@@ -254,66 +297,78 @@ async def reconnect(context: Context, arguments: Arguments) -> JsonObject:
         ]
 
     await wait_until(lambda: not list_pending(), RESYNC_WAIT_SECONDS)
-    return {"peer": context.array.config.peer_site_name, "encrypted": peer.link.is_encrypted, "pending": list_pending()}
+    return LinkReconnectResult(session.site, peer.link.is_encrypted, tuple(list_pending()))
 
 
-@dataclass(frozen=True, slots=True)
-class _Offer:
-    """One array's new certificate. ``message`` is the public part, which is sent to the peer."""
-
-    message: JsonObject
-    certificate: SiteCertificate
-
-
-async def rekey(context: Context, arguments: Arguments) -> JsonObject:
+@handles(LINK_REKEY)
+async def rekey(context: Context, request: Request) -> LinkRekeyResult:
     """Replace the link's certificates and private keys. The private keys stay at their sites.
 
     Each step runs at both arrays before the next begins, and is one atomic change of the link's drop-in. The arrays
     therefore accept each other after a crash at any point, and a new attempt can start from any of these states.
 
-    1. *trust*: generate a new certificate, and accept the peer's new one besides the one that it uses.
+    1. *accept*: accept the peer's new certificate besides the one that it uses.
     2. *switch*: use the new certificate.
     3. *finish*, after a successful probe: accept only the peer's new certificate, and delete the old files.
     """
     async with context.both_sites() as peer:
-        tag, offer = secrets.token_hex(4), await _make_offer(context)
+        sites: tuple[Site, ...] = peer, context
+        for site in sites:
+            await site.run(check_rekey, Request())
+        await context.present(Plan(tuple(f"replace the link certificate and key of {site.site}" for site in sites)))
         context.progress("exchanging new credentials")
-        reply = await peer.call("link.trust", tag=tag, offer=offer.message)
-        await _trust(context, tag, offer, Arguments("link.trust", reply))
+        attempt = _Attempt(secrets.token_hex(4))
+        offers = [await site.run(generate, attempt) for site in sites]
+        for site, offer in zip(sites, reversed(offers), strict=True):
+            await site.run(accept, offer)
         context.progress("switching to the new credentials")
-        await peer.call("link.switch", tag=tag)
-        await switch(context, Arguments("link.switch", {"tag": tag}))
-        if error := (await probe_link(context, peer))["error"]:
+        for site in sites:
+            await site.run(switch, attempt)
+        if error := (await _probe_link(context, peer)).error:
             raise UserError(
                 f"a test connection failed: {error}; the old credentials are still accepted",
                 fix="fix the cause, and repeat pairctl link rekey",
             )
         context.progress("revoking the old credentials")
-        await peer.call("link.finish", tag=tag)
-        await finish(context, Arguments("link.finish", {"tag": tag}))
-        await probe_link(context, peer)
-    config = context.array.config
-    return {"sites": [config.site_name, config.peer_site_name]}
+        for site in sites:
+            await site.run(finish, attempt)
+        await _probe_link(context, peer)
+    return LinkRekeyResult((context.site, peer.site))
 
 
-async def trust(context: Context, arguments: Arguments) -> JsonObject:
-    """Do step 1 with the peer's ``offer``, and return this array's."""
-    tag, received = _take_tag(arguments), Arguments("link.trust", arguments.take("offer", dict, required=True))
-    offer = await _make_offer(context)
-    await _trust(context, tag, offer, received)
-    return offer.message
+@handles(LINK_TRUST)
+async def trust(context: Context, request: LinkTrustRequest) -> LinkTrustResult:
+    """Accept the certificate that the disconnected peer presents, in place of the known one.
+
+    An outdated array also replaces its own certificate, so that the peer need not accept one that it has revoked.
+    """
+    async with context.this_site():
+        (peer, link), tls = require_link(context), await _require_generated_certificate(context)
+        name, answer = context.array.config.peer_site_name, await fetch_greeting(link.peer)
+        if answer is None:
+            raise UserError(f"{name} does not answer at {link.peer}", fix="start its array, and repeat the command")
+        greeting, certificate = answer
+        if greeting.identity != peer.identity or format_fingerprint(certificate) != request.fingerprint.lower():
+            raise UserError(f"{name} does not present that certificate", fix="see pairctl health at both sites")
+        is_new, attempt = certificate not in tls.trusted, _Attempt(secrets.token_hex(4))
+        is_renewed = is_new and peer.first_contact.hold is Hold.OUTDATED
+        actions = [f"accept only the certificate {request.fingerprint} from {name}"] if is_new else []
+        actions += [f"replace the link certificate and key of {context.site}"] if is_renewed else []
+        await context.present(Plan(tuple(actions)))
+        if is_renewed:
+            await context.run(generate, attempt)
+            await context.run(switch, attempt)
+        if is_new:
+            pem = ssl.DER_cert_to_PEM_cert(certificate)
+            await context.drop_ins.write_secret(f"link-{attempt.tag}-peer.crt", pem.encode())
+            await context.run(finish, attempt)
+        own = format_fingerprint((await _require_generated_certificate(context)).certificate)
+    return LinkTrustResult(name, None if own in greeting.trusted else f"pairctl link trust {own}")
 
 
-def _take_tag(arguments: Arguments) -> str:
-    tag: str = arguments.take("tag", str, required=True)
-    if not re.fullmatch(_TAG, tag):
-        raise UserError(f"{arguments.key_location('tag')} is malformed")
-    return tag
-
-
-async def _make_offer(context: Context) -> _Offer:
-    link = require_link(context)[0].link
-    if (tls := link.tls) is None:
+async def _require_generated_certificate(context: Context) -> LinkTls:
+    """Return the link's credentials. Raises UserError unless a command can replace them."""
+    if (tls := require_link(context)[0].link.tls) is None:
         raise UserError(
             "the link has no certificates to replace", fix="add them to [remote_copy], and run pairctl reload"
         )
@@ -323,45 +378,50 @@ async def _make_offer(context: Context) -> _Offer:
             fix="at each site, replace the files remote_copy.certificate_file and remote_copy.private_key_file, and run"
             " pairctl reload",
         )
-    if not link.is_encrypted:
+    check_not_overridden(context, LinkTlsConfig._fields)
+    return tls
+
+
+@step("link.check_rekey", is_read_only=True)
+async def check_rekey(context: Context, request: Request) -> None:
+    """Raise UserError unless this array can take part in ``link rekey``."""
+    await _require_generated_certificate(context)
+    if not require_link(context)[0].link.is_encrypted:
         raise UserError(
             "the established connection predates the link's credentials", fix="run pairctl link reconnect first"
         )
+
+
+@step("link.generate")
+async def generate(context: Context, request: _Attempt) -> _Offer:
+    """Store a new key and certificate, which are not used yet."""
+    tls = await _require_generated_certificate(context)
     new = await asyncio.to_thread(generate_certificate, context.array.config.serial)
-    return _Offer({"certificate": new.certificate, "in_use": ssl.DER_cert_to_PEM_cert(tls.certificate)}, new)
+    await context.drop_ins.write_secret(f"link-{request.tag}.crt", new.certificate.encode())
+    await context.drop_ins.write_secret(f"link-{request.tag}.key", new.private_key.encode())
+    return _Offer(request.tag, new.certificate, ssl.DER_cert_to_PEM_cert(tls.certificate))
 
 
-async def _trust(context: Context, tag: str, offer: _Offer, received: Arguments) -> None:
+@step("link.accept")
+async def accept(context: Context, request: _Offer) -> None:
+    """Accept both certificates of the peer."""
     write = context.drop_ins.write_secret
-    new, in_use = received.take("certificate", str, required=True), received.take("in_use", str, required=True)
-    await write(f"link-{tag}.crt", offer.certificate.certificate.encode())
-    await write(f"link-{tag}.key", offer.certificate.private_key.encode())
-    await write(f"link-{tag}-peer.crt", new.encode())
-    await change_link(context, ca_file=await write(f"link-{tag}-peer-both.crt", (new + in_use).encode()))
+    await write(f"link-{request.tag}-peer.crt", request.certificate.encode())
+    both = await write(f"link-{request.tag}-peer-both.crt", (request.certificate + request.in_use).encode())
+    await change_link(context, ca_file=both)
 
 
-async def switch(context: Context, arguments: Arguments) -> JsonObject:
-    """Do step 2 of the attempt ``tag``."""
-    prefix = f"secrets/link-{_take_tag(arguments)}"
+@step("link.switch")
+async def switch(context: Context, request: _Attempt) -> None:
+    """Use the new certificate."""
+    prefix = f"{SECRETS_DIRECTORY}/link-{request.tag}"
     await change_link(context, certificate_file=f"{prefix}.crt", private_key_file=f"{prefix}.key")
-    return {}
 
 
-async def finish(context: Context, arguments: Arguments) -> JsonObject:
-    """Do step 3 of the attempt ``tag``."""
-    await change_link(context, ca_file=f"secrets/link-{_take_tag(arguments)}-peer.crt")
+@step("link.finish")
+async def finish(context: Context, request: _Attempt) -> None:
+    """Accept only the peer's new certificate, and delete the files that are no longer used."""
+    await change_link(context, ca_file=f"{SECRETS_DIRECTORY}/link-{request.tag}-peer.crt")
     await remove_unused_secrets(context, _GENERATED_FILES)
     if context.drop_ins.read("site") is not None:
         await remove_unused_secrets(context, _SETUP_FILES)
-    return {}
-
-
-STEPS = {
-    "link.check_address": Command(check_address, is_read_only=True),
-    "link.probe": Command(probe, is_read_only=True),
-    "link.set_listen": Command(set_listen),
-    "link.set_peer": Command(set_peer),
-    "link.trust": Command(trust),
-    "link.switch": Command(switch),
-    "link.finish": Command(finish),
-}

@@ -5,12 +5,15 @@ import logging
 from contextlib import suppress
 
 from storage_model.errors import UserError
-from storage_model.health.report import Level
+from storage_model.health.report import Health, Level
+from storage_model.management.command import Request
+from storage_model.management.configuration import HEALTH
+from storage_model.management.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
 from storage_model.protocol.management import MAX_REPLY_BYTES, JsonObject
 from target.array.array import Array
 from target.configuration.config import ArrayConfig
-from target.events.history import MAX_EVENTS, Event, select_events
-from target.management.context import Arguments, Context
+from target.events.history import MAX_EVENTS, select_events
+from target.management.context import Context, handles, step
 from target.management.web.status import report_array
 
 COPY_INTERVAL_SECONDS = 2.0
@@ -22,25 +25,22 @@ _PAGE_EVENTS = 100  # RPC frames bypass the link's scheduler, so they must be sm
 _EVENT_OVERHEAD_BYTES = 256  # the JSON of an event without its text
 
 
-async def list_events(context: Context, arguments: Arguments) -> JsonObject:
-    """Return the events of both sites, oldest first. ``after`` is the ``cursor`` of an earlier result."""
-    since, name = arguments.take("since", int, 0), arguments.take("name", str, "")
-    after = arguments.take("after", dict, {})
+@handles(EVENTS)
+async def list_events(context: Context, request: EventsRequest) -> EventsResult:
+    """Return the events of both sites, after fetching the peer's latest."""
     config, history, notes = context.array.config, context.array.history, []
     if context.array.peer is not None:
         try:
             await copy_peer_events(context)
         except UserError:
             notes.append(f"{config.peer_site_name} is not connected; its events since the last contact are missing")
-    events, cursor = [], {}
-    for key, source in (("local", history.local), ("peer", history.peer_copy)):
-        found = source.list_after(str(after.get(key)))
-        cursor[key] = found[-1].id if found else after.get(key)
-        events += found
-    events = select_events(events, since, _find_related_names(config, name))
+    after = request.after
+    local, remote = history.local.list_after(after.local or ""), history.peer_copy.list_after(after.peer or "")
+    cursor = Cursor(local[-1].id if local else after.local, remote[-1].id if remote else after.peer)
+    events = select_events([*local, *remote], request.since, _find_related_names(config, request.name))
     if omitted := _count_excess(events):
         notes.append(f"the {omitted} oldest events are omitted; give a NAME to select fewer")
-    return {"events": [event.as_json() for event in events[omitted:]], "notes": notes, "cursor": cursor}
+    return EventsResult(tuple(events[omitted:]), tuple(notes), cursor)
 
 
 def _find_related_names(config: ArrayConfig, name: str) -> set[str]:
@@ -84,28 +84,35 @@ async def copy_peer_events(context: Context) -> None:
     """Fetch the events that the copy lacks. Raises UserError if the peer does not respond."""
     copy = context.array.history.peer_copy
     for _ in range(MAX_EVENTS // _PAGE_EVENTS + 1):
-        page = (await context.query_peer("events.read", after=copy.cursor)).get("events")
-        try:
-            events = [Event.from_json(each) for each in page] if isinstance(page, list) else []
-        except ValueError as error:
-            raise UserError(str(error)) from None
+        events = await context.peer.run(read_events, _PageRequest(copy.cursor))
         for event in events:
             copy.add(event)
         if len(events) < _PAGE_EVENTS:
             return
 
 
-async def read_events(context: Context, arguments: Arguments) -> JsonObject:
+class _PageRequest(Request, frozen=True):
+    after: str | None
+
+
+@step("events.read", is_read_only=True)
+async def read_events(context: Context, request: _PageRequest) -> list[Event]:
     """Return the next page of this array's events after the one with the ID ``after``."""
-    events = context.array.history.local.list_after(arguments.take("after", str, ""))
-    return {"events": [event.as_json() for event in events[:_PAGE_EVENTS]]}
+    return context.array.history.local.list_after(request.after or "")[:_PAGE_EVENTS]
 
 
-async def read_report(context: Context, arguments: Arguments) -> JsonObject:
+@step("array.read", is_read_only=True)
+async def read_report(context: Context, request: Request) -> JsonObject:
     """Return this array's volumes and sessions, for the peer's web UI."""
     return {"array": report_array(context.array)}
 
 
-async def report_health(context: Context, arguments: Arguments) -> JsonObject:
+async def fetch_peer_report(context: Context) -> JsonObject:
+    """Return the peer's volumes and sessions. Raises UserError."""
+    return await context.peer.run(read_report, Request())
+
+
+@handles(HEALTH)
+async def report_health(context: Context, request: Request) -> Health:
     """Return the health of both sites, for an array that has no logical unit to receive REPORT ARRAY."""
-    return context.array.health().as_json()
+    return context.array.health()

@@ -2,13 +2,13 @@
 
 import socket
 
+from storage_model.management.hosts import Portal
 from storage_model.options.address import format_address, is_wildcard_address, split_address
-from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 
 
-def list_portals(array: Array) -> list[JsonObject]:
-    """Return the ``address`` and ``tag`` of each portal, as discovery would report them.
+def list_portals(array: Array) -> tuple[Portal, ...]:
+    """Return the portals, as discovery would report them.
 
     A wildcard address is replaced with that of the replication link, or else with the machine's name.
     """
@@ -18,4 +18,4 @@ def list_portals(array: Array) -> list[JsonObject]:
     for tag, group in sorted(array.portal.groups.items()):
         for host, port in map(split_address, group.advertised or group.addresses):
             found.setdefault(format_address((own_host if is_wildcard_address(host) else host, port)), tag)
-    return [{"address": address, "tag": tag} for address, tag in found.items()]
+    return tuple(Portal(address, tag) for address, tag in found.items())

@@ -5,12 +5,13 @@ import logging
 import os
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from storage_model.errors import CheckCondition, PairvolError, UserError
+from storage_model.management.events import make_printable
 from storage_model.protocol.management import (
     FIND_ADMIN_SOCKET,
     MAX_REQUEST_BYTES,
@@ -30,8 +31,11 @@ from target.array.reload import Reloader
 from target.events.command_log import describe_command
 from target.iscsi.session import SessionKey
 from target.iscsi.transport import PortalConnection
-from target.management.context import LOCK, UNLOCK, Arguments, Command, Context, require_trusted_link
+from target.management.catalog.shared import CATALOG, SharedCatalog
+from target.management.context import LOCK, UNLOCK, Context, Operation, require_trusted_link
+from target.management.jobs import Job, Jobs
 from target.management.monitoring import keep_peer_events, record_health_changes
+from target.management.space import SpaceLedger
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.machine_identity import is_this_machine
@@ -49,19 +53,19 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class _Job:
-    """A command that a session has submitted. ``has_news`` is set while there is progress or an outcome to fetch."""
+class _Outbox:
+    """The output of a session's job. ``has_news`` is set while there is progress or an outcome to fetch."""
 
+    job: Job
     progress: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_UNSENT_PROGRESS_LINES))
     result: JsonObject | None = None
     error: UserError | None = None
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
-    last_line: str | None = None
 
     def report(self, line: str) -> None:
         """Queue a progress line, unless it repeats the previous one."""
-        if line != self.last_line:
-            self.last_line = line
+        if line != self.job.progress:
+            self.job.progress = line
             self.progress.append(line)
             self.has_news.set()
 
@@ -70,7 +74,7 @@ class _Job:
 class _PeerLock:
     """The peer's request for this array's command lock, and the steps that run under it."""
 
-    is_held: asyncio.Event = field(default_factory=asyncio.Event)
+    granted: asyncio.Future[None] = field(default_factory=asyncio.Future)
     is_released: asyncio.Event = field(default_factory=asyncio.Event)
     steps: list[asyncio.Task[JsonObject]] = field(default_factory=list)
 
@@ -81,9 +85,13 @@ class ManagementService:
     def __init__(self, array: Array, reloader: Reloader) -> None:
         self._array = array
         self._reloader = reloader
-        self._lock = asyncio.Lock()
+        self._jobs = Jobs()
+        self._space = SpaceLedger()
+        self._catalog: SharedCatalog | None = None
+        if array.config.state_dir is not None:
+            self._catalog = SharedCatalog(array, reloader.drop_ins, lambda: require_trusted_link(array))
         self._peer_locks: dict[str, _PeerLock] = {}
-        self._jobs: WeakKeyDictionary[PortalConnection, _Job] = WeakKeyDictionary()
+        self._outboxes: WeakKeyDictionary[PortalConnection, _Outbox] = WeakKeyDictionary()
         self._tasks = RunningTasks()
         self._is_started = asyncio.Event()
         self._is_stopping = False
@@ -94,6 +102,10 @@ class ManagementService:
         self._is_started.set()
         _ = self._spawn(record_health_changes(self._array))
         _ = self._spawn(keep_peer_events(self.new_context("the event history")))
+        if self._catalog is not None:
+            from target.management.catalog.reconciler import Reconciler  # see import_deferred_modules
+
+            _ = self._spawn(Reconciler(self._array, self._reloader, self._catalog).run())
 
     async def stop(self) -> None:
         """Cancel all commands and steps. Repeating a command after the next start completes it."""
@@ -101,9 +113,12 @@ class ManagementService:
         await self._tasks.stop()
 
     def new_context(
-        self, origin: str, *, is_local: bool = False, progress: Callable[[str], None] | None = None
+        self, origin: str, *, is_local: bool = False, progress: Callable[[str], None] = lambda line: None
     ) -> Context:
-        return Context(self._array, self._reloader, origin, is_local, progress or (lambda line: None), self._lock)
+        job = Job("a command", origin)
+        return Context(
+            self._array, self._reloader, origin, is_local, progress, job, self._jobs, self._space, self._catalog
+        )
 
     def _spawn(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         task = asyncio.create_task(coroutine)
@@ -120,49 +135,53 @@ class ManagementService:
             return _illegal_request(AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
         if cdb[0] == PAIR_CONTROL_IN:
             return await self._spawn(self._poll(connection))  # a command begins outside of a task, so it has no timeout
-        if connection in self._jobs or len(self._tasks) >= MAX_TASKS:
+        if connection in self._outboxes or len(self._tasks) >= MAX_TASKS:
             return TaskOutcome(ScsiStatus.BUSY)
         try:
             request = ManagementRequest.decode(task.data_out[:MAX_REQUEST_BYTES])
         except ValueError:
             return _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST)
-        job = self._jobs[connection] = _Job()
-        _ = self._spawn(self._run_job(job, request, connection))
+        job = Job(describe_command(request.command, request.arguments), connection.origin)
+        outbox = self._outboxes[connection] = _Outbox(job)
+        _ = self._spawn(self._run_job(outbox, request, connection))
         return TaskOutcome(transfer_length_bytes=len(task.data_out))
 
     async def _poll(self, connection: PortalConnection) -> TaskOutcome:
-        if (job := self._jobs.get(connection)) is None:
+        if (outbox := self._outboxes.get(connection)) is None:
             return _illegal_request(AscAscq.COMMAND_SEQUENCE_ERROR)
         with suppress(TimeoutError):
             async with asyncio.timeout(POLL_SECONDS):
-                await job.has_news.wait()
-        data = ManagementReply(
-            tuple(job.progress), job.result, None if job.error is None else Failure.of(job.error)
-        ).encode()
-        job.progress.clear()
-        job.has_news.clear()
-        if job.result is not None or job.error is not None:
-            self._jobs.pop(connection, None)
+                await outbox.has_news.wait()
+        error = None if outbox.error is None else Failure.of(outbox.error)
+        data = ManagementReply(tuple(outbox.progress), outbox.result, error).encode()
+        outbox.progress.clear()
+        outbox.has_news.clear()
+        if outbox.result is not None or error is not None:
+            self._outboxes.pop(connection, None)
         return TaskOutcome(data_in=data, transfer_length_bytes=len(data))
 
-    async def _run_job(self, job: _Job, request: ManagementRequest, connection: PortalConnection) -> None:
+    async def _run_job(self, outbox: _Outbox, request: ManagementRequest, connection: PortalConnection) -> None:
+        job = outbox.job
         try:
             if request.command == FIND_ADMIN_SOCKET:
-                job.result = self._find_admin_socket(connection, request.arguments.get("connection"))
+                outbox.result = self._find_admin_socket(connection, request.arguments.get("connection"))
                 return
             command = self._authorize(request, connection)
-            is_local = connection.local_user is not None
-            context = self.new_context(connection.origin, is_local=is_local, progress=job.report)
+            context = self.new_context(job.origin, is_local=connection.local_user is not None, progress=outbox.report)
             if not command.is_read_only:
-                log.info("%s by %s: started", describe_command(request.command, request.arguments), context.origin)
-            job.result = await self._run(request.command, command, context, request.arguments)
+                log.info("%s by %s: started", job.command, job.origin)
+            with nullcontext() if command.is_read_only else self._jobs.listing(job):
+                outbox.result = await self._run(request.command, command, replace(context, job=job), request.arguments)
         except UserError as error:
-            job.error = error
+            outbox.error = error
         except asyncio.CancelledError:
-            job.error = UserError("the array is stopping", fix="repeat the command when it has restarted")
+            outbox.error = UserError("the array is stopping", fix="repeat the command when it has restarted")
+            if job.cancelled_by is not None:
+                log.info("%s by %s: cancelled by %s", job.command, job.origin, job.cancelled_by)
+                outbox.error = UserError(f"cancelled by {job.cancelled_by}", fix="repeat the command to complete it")
             raise
         finally:
-            job.has_news.set()
+            outbox.has_news.set()
 
     def _find_admin_socket(self, connection: PortalConnection, ends: object) -> JsonObject:
         """Return the state directory. On the admin socket, first check that a session has these TCP ``ends``."""
@@ -173,7 +192,7 @@ class ManagementService:
             raise UserError("the admin socket is not available to this session")
         return {"state_dir": os.path.abspath(state_dir)}
 
-    def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Command:
+    def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Operation:
         """Return the requested command if the session may run it. Otherwise log the attempt and raise UserError."""
         commands, _ = _load_tables()
         name, command = request.command, commands.get(request.command)
@@ -194,7 +213,7 @@ class ManagementService:
         )
         raise UserError(f"{name} {reason}", fix=fix)
 
-    async def _run(self, name: str, command: Command, context: Context, arguments: JsonObject) -> JsonObject:
+    async def _run(self, name: str, command: Operation, context: Context, arguments: JsonObject) -> JsonObject:
         """Run a command or a step, and log its outcome unless it is read-only. Raises only UserError."""
         await self._is_started.wait()
         level = logging.DEBUG if command.is_read_only else logging.INFO
@@ -203,7 +222,7 @@ class ManagementService:
         if name not in commands:
             label = f"step {label} of a command"
         try:
-            result = await command.handler(context, Arguments(name, arguments))
+            result = await command.execute(context, arguments)
         except (PairvolError, VolumeError, OSError) as error:
             log.log(level, "%s by %s: failed: %s", label, context.origin, error)
             raise UserError.of(error) from None
@@ -216,30 +235,35 @@ class ManagementService:
         return result
 
     async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
-        """Execute a call of the peer: take or release the command lock, or run a step."""
+        """Execute a call of the peer: exchange the catalog, take or release the command lock, or run a step."""
+        if method == CATALOG:
+            return await self.new_context(self._array.sites.peer).catalog.answer(connection, message)
         lock_id = str(message.get("lock"))
         lock = self._peer_locks.get(lock_id)
+        origin, site = make_printable(str(message.get("origin"))), self._array.config.site_name
         if method == LOCK:
+            require_trusted_link(self._array)
             if len(self._tasks) >= MAX_TASKS or len(self._peer_locks) >= MAX_PEER_LOCKS:
-                raise UserError(
-                    f"too many commands are waiting at {self._array.config.site_name}", fix="try again later"
-                )
+                raise UserError(f"too many commands are waiting at {site}", fix="try again later")
             lock = self._peer_locks[lock_id] = _PeerLock()
-            _ = self._spawn(self._hold_lock(connection, lock_id, lock))
-            await lock.is_held.wait()
+            job = Job(make_printable(str(message.get("command"))), origin)
+            _ = self._spawn(self._hold_lock(connection, lock_id, lock, job))
+            await asyncio.shield(lock.granted)
             return {}
         if method == UNLOCK:
             if lock is not None:
                 lock.is_released.set()
             return {}
-        name, arguments, site = str(message.get("step")), message.get("arguments"), self._array.config.site_name
+        name, arguments = str(message.get("step")), message.get("arguments")
         _, steps = _load_tables()
         step = steps.get(name)
-        if step is None or not isinstance(arguments, dict) or not (step.is_read_only or lock is not None):
+        if step is None or not isinstance(arguments, dict):
             raise UserError(f"{site} cannot run step {name[:40]!r}", fix="upgrade both arrays to the same version")
         if not step.is_read_only:
             require_trusted_link(self._array)
-        task = self._spawn(self._run(name, step, self.new_context(str(message.get("origin"))), arguments))
+            if lock is None or lock.is_released.is_set():
+                raise UserError(f"the command was cancelled at {site}", fix="repeat it to complete it")
+        task = self._spawn(self._run(name, step, self.new_context(origin), arguments))
         if lock is not None:
             lock.steps.append(task)
         try:
@@ -247,21 +271,34 @@ class ManagementService:
         except UserError as error:
             raise error.within(f"at {site}") from None
 
-    async def _hold_lock(self, connection: RpcConnection, lock_id: str, lock: _PeerLock) -> None:
-        """Hold the command lock for the peer until it releases it or disconnects, and its steps have ended."""
+    async def _hold_lock(self, connection: RpcConnection, lock_id: str, lock: _PeerLock, job: Job) -> None:
+        """Hold the command lock for the peer until it releases it or disconnects, or until ``job`` is cancelled.
+
+        Steps that have started are completed first.
+        """
         ends = [asyncio.create_task(event.wait()) for event in (lock.is_released, connection.closed)]
+        refusal = UserError("the command was cancelled", fix="repeat it")
         try:
-            async with self._lock:
-                lock.is_held.set()
-                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-                await asyncio.gather(*lock.steps, return_exceptions=True)
+            with self._jobs.listing(job):
+                async with self._jobs.locked(job):
+                    lock.granted.set_result(None)
+                    try:
+                        with job.waiting_for_peer():
+                            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+                    finally:
+                        lock.is_released.set()
+                        await asyncio.gather(*lock.steps, return_exceptions=True)
+        except UserError as error:
+            refusal = error
         finally:
+            if not lock.granted.done():
+                lock.granted.set_exception(refusal.within(f"at {self._array.config.site_name}"))
             self._peer_locks.pop(lock_id, None)
             for end in ends:
                 end.cancel()
 
 
-def _load_tables() -> tuple[Mapping[str, Command], Mapping[str, Command]]:
+def _load_tables() -> tuple[Mapping[str, Operation], Mapping[str, Operation]]:
     """Return the commands, and the steps that the peer may run, by name."""
     from target.management.table import COMMANDS, PEER_STEPS  # see import_deferred_modules
 

@@ -2,70 +2,66 @@
 
 import asyncio
 import time
-from collections.abc import Iterator
-from functools import partial
 from pathlib import PurePath
 
 from storage_model.errors import UserError
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.site import SITE_REPLACE, SiteReplaceResult, SiteRequest
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
-from storage_model.protocol.management import JsonObject
 from target.array.peer import Peer
 from target.configuration.config import ArrayConfig
-from target.management.context import Arguments, Context
-from target.management.link import check_not_overridden
-from target.management.setup.site_directory import SiteDirectory, read_file
+from target.management.context import Context, handles
+from target.management.link import check_not_overridden, is_this_site, wait_until
+from target.management.setup.site_directory import Outage, SiteDirectory, read_file
+from target.replication.control.first_contact import Hold
 from target.replication.link.tls import is_self_signed
 
-_POLL_SECONDS = 0.1
 
-
-async def replace_site(context: Context, arguments: Arguments) -> JsonObject:
+@handles(SITE_REPLACE)
+async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceResult:
     """Issue a token with which an empty machine can take the lost peer's place. Nothing changes until it is used."""
-    name = arguments.take("name", str, required=True)
-    arguments.reject_unknown_keys()
     async with context.this_site():
-        config, peer = context.reloader.config, context.array.peer
-        _check_names_peer(config, name)
-        assert peer is not None and config.remote_copy is not None
-        result = {"site": config.peer_site_name, "survivor": config.site_name, "token": None}
+        config, peer = context.reloader.config, _require_other_site(context, request.name)
+        assert config.remote_copy is not None
+        lost, tls = config.peer_site_name, config.remote_copy.tls
         if peer.link.is_up and await _is_rebuilding(context, peer):
-            return result | {"status": "rebuilding"}
-        await check_can_rebuild(context)
-        site, tls = context.drop_ins.read("site"), config.remote_copy.tls
+            await context.present(Plan())
+            return SiteReplaceResult(lost, context.site, "rebuilding")
+        unusable = await check_can_rebuild(context)
+        losses = tuple(
+            Loss(LossKind.DATA, f"{lost} could no longer supply the data of {name}, whose replica here {cause}")
+            for name, cause in unusable.items()
+        )
+        retirement = f"lock the old machine of {lost} out, and copy the replicated volumes to the new one"
+        site = context.drop_ins.read("site")
         if site is None or tls is None or not await _needs_token(peer):
-            await _accept_waiting_array(context, peer)
-            return result | {"status": "rebuilding"}
+            _check_array_is_waiting(peer, lost)
+            await context.present(Plan((retirement,), losses))
+            await accept_replacement(context)
+            return SiteReplaceResult(lost, context.site, "rebuilding")
         check_not_overridden(context, ("peer", "ca_file"))
+        actions = (f"issue a token, whose use will {retirement}", "replace the administrator's secret at that time")
+        await context.present(Plan(actions, losses))
         directory = SiteDirectory(context.drop_ins.store.state_dir)
         certificate = (await asyncio.to_thread(read_file, tls.certificate_file)).decode()
-        issue = partial(directory.issue_token, site, config.remote_copy.listen, certificate, is_replacement=True)
-        token = await asyncio.to_thread(issue)
+        outage = Outage(peer.generation.own, tuple(unusable))
+        token = await asyncio.to_thread(directory.issue_token, site, config.remote_copy.listen, certificate, outage)
     paired = filter(config.is_paired, config.volumes)
-    external = [volume.name for volume in paired if volume.file is None or PurePath(volume.file).is_absolute()]
-    return result | {
-        "status": "invited",
-        "token": token.encode(),
-        "expires_at": token.expires_at,
-        "address": config.remote_copy.peer.host,
-        "link_port": config.remote_copy.peer.port,
-        "external_volumes": external,
-    }
+    external = tuple(volume.name for volume in paired if volume.file is None or PurePath(volume.file).is_absolute())
+    address = config.remote_copy.peer
+    return SiteReplaceResult(lost, context.site, "invited", token.encode(), token.expires_at, *address, external)
 
 
-def _check_names_peer(config: ArrayConfig, name: str) -> None:
-    link = config.remote_copy
-    if link is None:
-        raise UserError(f"{config.site_name} has no second site to replace", fix="to add one, run pairvol token")
-    known = link.peer_site or link.peer_serial
-    if name in (config.site, config.serial):
-        raise UserError(
-            f"{name} is this site", fix=f"run the command at the site that survives, {config.peer_site_name}"
-        )
-    if name not in (known, link.peer_serial):
-        raise UserError(f"there is no site {name!r}; the other site is {known}")
+def _require_other_site(context: Context, name: str) -> Peer:
+    """Return the peer. Raises UserError unless ``name`` is its name or serial number."""
+    if (peer := context.array.peer) is None:
+        raise UserError(f"{context.site} has no second site", fix="to add one, run pairvol token")
+    if is_this_site(context, name):
+        raise UserError(f"{name} is this site", fix=f"run the command at the site that remains, {peer.sites.peer}")
+    return peer
 
 
 async def _needs_token(peer: Peer) -> bool:
@@ -80,42 +76,43 @@ async def _is_rebuilding(context: Context, peer: Peer) -> bool:
     if any(replica.record.committed.should_rebuild for replica in peer.replicas):
         return True
     record = await asyncio.to_thread(SiteDirectory(context.drop_ins.store.state_dir).load_record)
-    is_new = any(each.is_replacement and each.used_by and time.time() < each.expires_at for each in record.issued)
+    is_new = any(each.outage and each.used_by and time.time() < each.expires_at for each in record.issued)
     return is_new and any(replica.state is PairState.COPY for replica in peer.replicas)
 
 
-async def check_can_rebuild(context: Context) -> None:
-    """Raise UserError unless the peer is disconnected, and this array has the current data of every pair."""
+async def check_can_rebuild(context: Context) -> dict[str, str]:
+    """Return the pairs whose replica here cannot be the source of a rebuild, each with the cause as a predicate.
+
+    Raises UserError if the peer is connected or knows this array to be outdated, or if a pair needs a takeover first.
+    """
     config, peer = context.array.config, context.array.peer
     assert peer is not None
-    deadline = time.monotonic() + REPLACEMENT_WAIT_SECONDS
-    while not peer.link.is_up and time.monotonic() < deadline:  # a failover may be in progress
-        if not any(is_failover_ready(replica.record) for replica in peer.replicas):
-            break
-        await asyncio.sleep(_POLL_SECONDS)
+
+    def has_settled() -> bool:  # a failover may be in progress
+        return peer.link.is_up or not any(is_failover_ready(replica.record) for replica in peer.replicas)
+
+    await wait_until(has_settled, REPLACEMENT_WAIT_SECONDS)
     if peer.link.is_up:
         raise _connected_error(config)
-    for problem in _list_missing_data(config, peer):
-        raise UserError(f"{config.site_name} cannot rebuild {config.peer_site_name}: {problem}")
-
-
-def _list_missing_data(config: ArrayConfig, peer: Peer) -> Iterator[str]:
     lost = config.peer_site_name
-    for name in peer.offline_pairs:
-        yield f"the volume of pair {name} is offline here; bring it online first (see pairctl health)"
+    refusal = f"{config.site_name} cannot rebuild {lost}"
+    if peer.first_contact.hold is Hold.OUTDATED or peer.replacement.retirement:
+        raise UserError(f"{refusal}, which has seen a later state of this array", fix="see pairctl health")
+    unusable = dict.fromkeys(peer.offline_pairs, "is offline")
     for name, control in peer.controls.items():
-        record, role = control.replica.record, control.replica.role
+        replica, record = control.replica, control.replica.record
         takeover = f"if {lost} is lost for good, run pairctl takeover {control.group.name or name} --force first"
-        if control.replica.is_rolled_back:
-            yield f"the replica of {name} here is empty or was rolled back; recover {lost} (see pairctl health)"
-        elif role is PairRole.SMPL:
+        if replica.is_rolled_back:
+            unusable[name] = "is empty or was rolled back"
+        elif replica.role is PairRole.SMPL:
             continue
         elif config.serial in record.disk_failed:
-            yield f"the disk of pair {name} has failed here; recover {lost} if possible (see pairctl health)"
+            unusable[name] = "has a failed disk"
         elif record.may_lack_data(config.serial) or is_failover_ready(record):
-            yield f"{lost} may have newer data of {name}; {takeover}"
-        elif role is PairRole.S_VOL:
-            yield f"{lost} has the P-VOL of {name}; {takeover}"
+            raise UserError(f"{refusal}: {lost} may have newer data of {name}", fix=takeover)
+        elif replica.role is PairRole.S_VOL:
+            raise UserError(f"{refusal}: {lost} has the P-VOL of {name}", fix=takeover)
+    return unusable
 
 
 def _connected_error(config: ArrayConfig) -> UserError:
@@ -136,15 +133,15 @@ async def accept_replacement(context: Context) -> None:
         if error.refusal is Refusal.PEER_REACHABLE:
             raise _connected_error(context.array.config) from None
         raise UserError("a failover is in progress", fix="repeat the command in a few seconds") from None
+    lost, replicas = context.array.sites.peer_serial, [pair.volume for pair in context.reloader.config.pairs]
+    await context.catalog.change(lambda catalog: catalog.without_local_volumes(lost, replicas))
 
 
-async def _accept_waiting_array(context: Context, peer: Peer) -> None:
-    """Replace the peer with an empty array to which the operator has given its configuration and credentials."""
+def _check_array_is_waiting(peer: Peer, site: str) -> None:
+    """Raise UserError unless an empty array with the configuration and credentials of ``site`` has been started."""
     if not (peer.replacement.has_candidate or peer.replacement.is_awaited):
-        site = context.array.config.peer_site_name
         raise UserError(
             "a join token needs sites and certificates from pairvol init",
             fix=f"start the new array with the configuration and credentials of {site} and an otherwise empty state"
             " directory, then repeat this command",
         )
-    await accept_replacement(context)

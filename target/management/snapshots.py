@@ -1,46 +1,57 @@
-"""The commands ``snapshot create``, ``list``, ``delete``, ``restore``, ``export`` and ``unexport``. [IO]"""
+"""The commands ``snapshot create``, ``list``, ``delete``, ``export`` and ``unexport``. [IO]"""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import asdict, replace
 from itertools import groupby
 from typing import TypeVar
 
 from storage_model.errors import UserError, did_you_mean
+from storage_model.management.command import ResultT
+from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.management.snapshot import (
+    SNAPSHOT_CREATE,
+    SNAPSHOT_DELETE,
+    SNAPSHOT_LIST,
+    SnapshotInfo,
+    SnapshotList,
+    SnapshotListRequest,
+    SnapshotRequest,
+    SnapshotResult,
+)
 from storage_model.nexus import normalise_name
-from storage_model.options.sizes import format_bytes
-from storage_model.pair.record import PairRefused
-from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.snapshot import SnapshotExport, SnapshotExported, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.snapshots.exports import make_export_identity
-from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot, find_volumes
-from target.array.snapshots.pairs import POLL_SECONDS, SETTLE_SECONDS, is_left_behind
-from target.array.snapshots.restore import Restore
+from target.array.snapshots.operations import (
+    check_creation,
+    check_deletion,
+    create_snapshot,
+    delete_snapshot,
+    find_snapshot,
+    find_volumes,
+)
+from target.array.snapshots.pairs import is_left_behind
 from target.configuration.config import check_iqn
 from target.configuration.volumes import check_name
 from target.iscsi.access import ALLOW_ALL, AccessRule
-from target.management import host_rules
-from target.management.context import Arguments, Command, Context, Handler, PeerUnavailable
+from target.management.catalog.host_drop_in import NOBODY
+from target.management.context import Arguments, Command, Context, Handler, PeerUnavailable, Site, Step, handles, step
 from target.management.portals import list_portals
-from target.management.volume.steps import find_pair, is_this_site
-from target.replication.control.control import PairControl
-from target.replication.data_path.status_report import build_pair_status
 from target.scsi.unit.lun_mask import NO_RULES
 from target.volumes.volume_identity import generate_volume_id
 
 PROGRESS_SECONDS = 2.0
-MAX_LISTED_VOLUMES = 2048
-"""The limit for the volumes of all snapshots in one site's list, because a reply of the peer must be small."""
+MAX_LISTED_SNAPSHOTS = 4096
+"""The limit for one site's list, so that both fit into a reply. All snapshots of a volume always fit."""
 _STATE_PRECEDENCE = (SnapshotState.INVALID, SnapshotState.RESTORING, SnapshotState.CREATING, SnapshotState.VALID)
 
 T = TypeVar("T")
-
-MAX_NAMED_HOSTS = 8
 
 
 async def export_snapshot(context: Context, arguments: Arguments) -> JsonObject:
@@ -92,7 +103,7 @@ def _find_records(context: Context, arguments: Arguments) -> list[SnapshotRecord
 
 def _find_host(context: Context, text: str) -> str:
     """Return the initiator name for ``text``, which may be the part of a known host's name after the colon."""
-    name, reserved = normalise_name(text[:1024]), {PAIRCTL_INITIATOR_NAME, host_rules.NOBODY}
+    name, reserved = normalise_name(text[:1024]), {PAIRCTL_INITIATOR_NAME, NOBODY}
     if name in reserved:
         raise UserError(f"--host {name}: the name is reserved", fix="give the initiator name of the host")
     if name.startswith(("iqn.", "eui.", "naa.")):
@@ -137,7 +148,7 @@ def _describe(context: Context, records: Sequence[SnapshotRecord]) -> JsonObject
             "volume": each.volume,
             "lun": each.export.lun,
             "wwid": make_export_identity(each.export).linux_wwid,
-            "urls": [f"iscsi://{portal['address']}/{config.iqn}/{each.export.lun}" for portal in portals],
+            "urls": [f"iscsi://{portal.address}/{config.iqn}/{each.export.lun}" for portal in portals],
         }
         for each in records
         if each.export is not None
@@ -151,21 +162,35 @@ def take_names(arguments: Arguments) -> tuple[str, str]:
     return check_name(name, "NAME"), check_name(snapshot, "snapshot name")
 
 
-def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> JsonObject:
-    """Return the JSON object for a snapshot, given its records. Its state is the worst of theirs."""
+def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> SnapshotInfo:
+    """Return the description of a snapshot, given its records."""
     first, states = records[0], {each.state for each in records}
-    return {
-        "site": array.config.site_name,
-        "name": first.scope,
-        "snapshot": first.name,
-        "kind": first.kind.value,
-        "created_at": first.created_at,
-        "state": next((state.value for state in _STATE_PRECEDENCE if state in states), "deleting"),
-        "problem": next((f"volume {each.volume}: {each.problem}" for each in records if each.problem), None),
-        "used_bytes": sum(map(array.snapshots.get_used_bytes, records)),
-        "exported_to": next((each.export.host for each in records if each.export), None),
-        "volumes": [each.volume for each in records],
-    }
+    problem = next((f"volume {each.volume}: {each.problem}" for each in records if each.problem), None)
+    if any(each.is_restore_failed for each in records):
+        problem = f"{problem} (the volumes are half restored)"
+    return SnapshotInfo(
+        site=array.config.site_name,
+        name=first.scope,
+        snapshot=first.name,
+        kind=first.kind.value,
+        created_at=first.created_at,
+        state=next((state.value for state in _STATE_PRECEDENCE if state in states), "deleting"),
+        problem=problem,
+        used_bytes=sum(map(array.snapshots.get_used_bytes, records)),
+        exported_to=next((each.export.host for each in records if each.export), None),
+        volumes=tuple(each.volume for each in records),
+    )
+
+
+def list_abort_losses(array: Array, records: Sequence[SnapshotRecord]) -> tuple[Loss, ...]:
+    """Return the losses of giving up the restore of a snapshot."""
+    volumes, peer = [each.volume for each in records], array.config.peer_site_name
+    paired = [each.replica.identity.volume_name for each in array.restores.find_pairs(volumes).paired]
+    outcomes = (
+        (paired, f"is replaced with that of {peer}, which lacks any writes since the pairs were last in sync"),
+        ([each for each in volumes if each not in paired], "is served half restored"),
+    )
+    return tuple(Loss(LossKind.DATA, f"the data of {', '.join(names)} {text}") for names, text in outcomes if names)
 
 
 async def report_while(context: Context, work: Awaitable[T], describe: Callable[[], str]) -> T:
@@ -186,22 +211,22 @@ async def report_while(context: Context, work: Awaitable[T], describe: Callable[
 def _name_for_peer(array: Array, name: str) -> str:
     """Return the name by which the peer knows ``name``. The volumes of a pair may have different names."""
     volumes = find_volumes(array, name)
-    pair = find_pair(array.config, name)
+    pair = next((each for each in array.config.pairs if each.volume == name), None)
     return pair.name if pair is not None and volumes == [name] else name
 
 
-def _at_site(step: str, handler: Handler, activity: str, **option_types: type) -> Handler:
-    """Return the handler of a command that runs ``handler`` here or, if its ``site`` is the peer, ``step`` there."""
+def _at_site(step_name: str, handler: Handler, activity: str, **option_types: type) -> Handler:
+    """Return the handler of a command that runs ``handler`` here or, if its ``site`` is the peer, its step there."""
 
     async def run(context: Context, arguments: Arguments) -> JsonObject:
         (name, snapshot), site = take_names(arguments), arguments.take("site", str)
         options = {key: arguments.take(key, kind) for key, kind in option_types.items()}
         line = f"{activity} snapshot {snapshot} of {name}"
-        if site is None or is_this_site(context.array.config, site):
-            work = handler(context, Arguments(step, {"name": name, "snapshot": snapshot, **options}))
+        if site is None or context.array.config.is_this_site(site):
+            work = handler(context, Arguments(step_name, {"name": name, "snapshot": snapshot, **options}))
             return await report_while(context, work, lambda: line)
         async with context.both_sites() as peer:
-            call = peer.call(step, name=_name_for_peer(context.array, name), snapshot=snapshot, **options)
+            call = peer.call(step_name, name=_name_for_peer(context.array, name), snapshot=snapshot, **options)
             return await report_while(context, call, lambda: line)
 
     return run
@@ -220,23 +245,124 @@ def _for_peer(handler: Handler) -> Command:
     return Command(run)
 
 
-async def _create(context: Context, arguments: Arguments) -> JsonObject:
-    result = describe_snapshot(context.array, await create_snapshot(context.array, *take_names(arguments)))
-    replicas = [control.replica for control in context.array.volumes.list_controls(result["volumes"])]
+async def _execute(
+    context: Context,
+    request: SnapshotRequest,
+    plan: Step[SnapshotRequest, Plan],
+    work: Step[SnapshotRequest, ResultT],
+    activity: str,
+) -> ResultT:
+    """Present the result of ``plan``, and run ``work``, both at the site of the snapshot."""
+    array, line = context.array, f"{activity} snapshot {request.snapshot} of {request.name}"
+    check_names(request)
+    async with AsyncExitStack() as stack:
+        site: Site = context
+        if request.site is not None and not array.config.is_this_site(request.site):
+            site = await stack.enter_async_context(context.both_sites())
+            request = replace(request, name=_name_for_peer(array, request.name))
+        await context.present(await site.run(plan, request))
+        return await report_while(context, site.run(work, request), lambda: line)
+
+
+def check_names(request: SnapshotRequest) -> None:
+    """Raise UserError if a name in ``request`` is malformed."""
+    check_name(request.name, "NAME")
+    check_name(request.snapshot, "snapshot name")
+
+
+@handles(SNAPSHOT_CREATE)
+async def create(context: Context, request: SnapshotRequest) -> SnapshotResult:
+    """Take a snapshot at one site."""
+    return await _execute(context, request, _plan_creation, _create, "flushing the volumes for")
+
+
+@step("snapshot.plan-creation", is_read_only=True)
+async def _plan_creation(context: Context, request: SnapshotRequest) -> Plan:
+    volumes = check_creation(context.array, request.name, request.snapshot)
+    space = await list_space_needs(context, dict.fromkeys(volumes, REGION_BYTES), leaves_reserve=False)
+    for files in filter(None, (context.array.volumes[volume].side_files for volume in volumes)):
+        await files.check_space(REGION_BYTES)  # concurrent commands would each claim a reserve that is in the plan
+    return Plan((f"create snapshot {request.snapshot} of {', '.join(volumes)} at {context.site}",), space=space)
+
+
+@step("snapshot.create")
+async def _create(context: Context, request: SnapshotRequest) -> SnapshotResult:
+    info = describe_snapshot(context.array, await create_snapshot(context.array, request.name, request.snapshot))
+    replicas = [control.replica for control in context.array.volumes.list_controls(info.volumes)]
     note = "is suspended, so the snapshot lacks what hosts have written to its P-VOL since"
-    return result | {"notes": [f"pair {each.identity.name} {note}" for each in replicas if is_left_behind(each)]}
+    notes = tuple(f"pair {each.identity.name} {note}" for each in replicas if is_left_behind(each))
+    return SnapshotResult(**asdict(info), notes=notes)
 
 
-async def _delete(context: Context, arguments: Arguments) -> JsonObject:
-    records = await delete_snapshot(context.array, *take_names(arguments))
-    is_abandoned = any(each.is_restore_failed for each in records)
-    notes = ["the volumes are half restored; restore another snapshot or a backup, or see pairctl health for a pair"]
-    return describe_snapshot(context.array, records) | {"state": "deleted", "notes": notes if is_abandoned else []}
+async def list_space_needs(
+    context: Context, sizes: Mapping[str, int], *, leaves_reserve: bool = True
+) -> tuple[SpaceNeed, ...]:
+    """Return the needs for ``sizes``, in bytes by volume, beside the volumes' side files. Raises UserError.
+
+    With ``leaves_reserve``, they include the reserve of each file system, without which other snapshots are lost.
+    """
+    needs: dict[int, SpaceNeed] = {}  # by file system
+    for name, size_bytes in sizes.items():
+        if (files := context.array.volumes[name].side_files) is not None:
+            device, reserve_bytes = await files.measure_reserve()
+            if not size_bytes:  # the measurement has still shown that the file system responds
+                continue
+            need = needs.get(device) or SpaceNeed(context.site, str(files.directory), reserve_bytes * leaves_reserve)
+            needs[device] = replace(need, size_bytes=need.size_bytes + size_bytes)
+    return tuple(needs.values())
 
 
-async def _list_here(context: Context, arguments: Arguments) -> JsonObject:
-    """Return this site's snapshots that include a volume of ``name``, or all of them, oldest first."""
-    array, name, notes = context.array, arguments.take("name", str), []
+@handles(SNAPSHOT_DELETE)
+async def delete(context: Context, request: SnapshotRequest) -> SnapshotResult:
+    """Delete a snapshot at one site, and wait until its space is free."""
+    return await _execute(context, request, _plan_deletion, _delete, "freeing the space of")
+
+
+@step("snapshot.plan-deletion", is_read_only=True)
+async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
+    array, label = context.array, f"snapshot {request.snapshot} of {request.name} at {context.site}"
+    try:
+        records = check_deletion(array, request.name, request.snapshot)
+    except SnapshotExported as error:
+        raise UserError(error.problem, fix=error.fix + (f" --site {request.site}" if request.site else "")) from None
+    losses: tuple[Loss, ...] = ()
+    if any(each.is_restore_failed for each in records):
+        losses = list_abort_losses(array, records)
+    elif all(each.state is SnapshotState.VALID for each in records):
+        losses = (Loss(LossKind.SNAPSHOTS, f"{label} is lost"),)
+    chains = {each.volume: array.volumes[each.volume].filter.chain for each in records if each.volume in array.volumes}
+    sizes = {volume: await chain.measure_merge(records[0].number) for volume, chain in chains.items()}
+    return Plan((f"delete {label}",), losses, await list_space_needs(context, sizes, leaves_reserve=False))
+
+
+@step("snapshot.delete")
+async def _delete(context: Context, request: SnapshotRequest) -> SnapshotResult:
+    records = await delete_snapshot(context.array, request.name, request.snapshot)
+    info = replace(describe_snapshot(context.array, records), state="deleted")
+    is_aborted = any(each.is_restore_failed for each in records)
+    note = "the restore is aborted; restore another snapshot or a backup, or see pairctl health for a pair"
+    return SnapshotResult(**asdict(info), notes=(note,) if is_aborted else ())
+
+
+@handles(SNAPSHOT_LIST)
+async def list_snapshots(context: Context, request: SnapshotListRequest) -> SnapshotList:
+    """Return the snapshots of both sites. A note replaces those of a peer that does not reply."""
+    array, name = context.array, request.name
+    here, there = await context.run(_list, request), SnapshotList((), ())
+    paired = {pair.volume for pair in array.config.pairs}
+    if array.peer is not None and (name is None or not paired.isdisjoint(find_volumes(array, name))):
+        try:
+            there = await context.peer.run(_list, SnapshotListRequest(name and _name_for_peer(array, name)))
+        except UserError as error:
+            cause = "it is not reachable; see pairctl health" if isinstance(error, PeerUnavailable) else error
+            there = SnapshotList((), (f"the snapshots of {array.config.peer_site_name} are not listed: {cause}",))
+    snapshots = sorted(here.snapshots + there.snapshots, key=lambda each: each.created_at)
+    return SnapshotList(tuple(snapshots), here.notes + there.notes)
+
+
+@step("snapshot.list", is_read_only=True)
+async def _list(context: Context, request: SnapshotListRequest) -> SnapshotList:
+    array, name = context.array, request.name
     wanted = None if name is None else set(find_volumes(array, name))
     by_number = (list(records) for _, records in groupby(array.snapshots.list_records(), lambda each: each.number))
     found = [
@@ -244,173 +370,18 @@ async def _list_here(context: Context, arguments: Arguments) -> JsonObject:
         for records in by_number
         if wanted is None or records[0].scope == name or any(each.volume in wanted for each in records)
     ]
-    omitted, count = 0, sum(map(len, found))
-    while count > MAX_LISTED_VOLUMES:
-        omitted, count = omitted + 1, count - len(found[omitted])
-    if omitted:
-        notes.append(f"the {omitted} oldest snapshots of {array.config.site_name} are omitted; give a NAME")
-    return {"snapshots": [describe_snapshot(array, records) for records in found[omitted:]], "notes": notes}
-
-
-async def list_snapshots(context: Context, arguments: Arguments) -> JsonObject:
-    """Return the snapshots of both sites, oldest first. A note replaces those of a peer that does not reply."""
-    array, name = context.array, arguments.take("name", str)
-    result = await _list_here(context, Arguments("snapshot list", {"name": name}))
-    paired = {pair.volume for pair in array.config.pairs}
-    if array.peer is not None and (name is None or not paired.isdisjoint(find_volumes(array, name))):
-        try:
-            peer = await context.query_peer("snapshot.list", name=name and _name_for_peer(array, name))
-        except UserError as error:
-            cause = "it is not reachable; see pairctl health" if isinstance(error, PeerUnavailable) else error
-            note = f"the snapshots of {array.config.peer_site_name} are not listed: {cause}"
-            peer = {"snapshots": [], "notes": [note]}
-        result = {key: result[key] + peer[key] for key in result}
-    result["snapshots"].sort(key=lambda each: each["created_at"])
-    return result
-
-
-async def restore_snapshot(context: Context, arguments: Arguments) -> JsonObject:
-    """Restore the volumes of ``name`` to ``snapshot``. ``notes`` lists the steps that are left to the operator."""
-    array, (name, snapshot), site = context.array, take_names(arguments), arguments.take("site", str)
-    if site is not None and not is_this_site(array.config, site):
-        raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix="run the command there, or use -a")
-    records = find_snapshot(array, name, snapshot)
-    volumes = [record.volume for record in records]
-    controls = array.restores.find_pairs(volumes).controls
-    s_vols = [each for each in controls if each.replica.role is PairRole.S_VOL]
-    armed = [each for each in controls if each.replica.is_armed]
-    restore = array.restores.start(records, lambda: _check_no_hosts(context, volumes))
-    try:
-        await report_while(context, restore.wait(), lambda: _describe_progress(restore))
-    except UserError as error:
-        has_moved = any(each.replica.role is PairRole.P_VOL for each in s_vols)
-        if has_moved and not array.snapshots.find_unfinished_restore(volumes[0]):
-            raise error.followed_by(*await _settle_pairs(context, controls, s_vols, armed)) from None
-        raise
-    notes = await _settle_pairs(context, controls, s_vols, armed)
-    if added := [each for each in find_volumes(array, name) if each not in volumes]:
-        notes.append(f"the snapshot does not include {', '.join(added)}, which kept the present data")
-    result = describe_snapshot(array, array.snapshots.list_records(number=records[0].number) or records)
-    states = {each.replica.identity.name: each.replica.state.name for each in controls}
-    return result | {"restored_bytes": restore.total_bytes, "pairs": states, "notes": notes}
-
-
-def _describe_progress(restore: Restore) -> str:
-    if restore.total_bytes is None:
-        return f"checking {restore.label}"
-    return f"restoring {restore.label}: {format_bytes(restore.done_bytes)} of {format_bytes(restore.total_bytes)}"
-
-
-def _list_hosts(context: Context, volumes: Sequence[str]) -> list[str]:
-    """Return the initiators, other than pairctl, that are logged in and may see any of ``volumes``."""
-    array = context.array
-    luns = [array.volumes.require(volume).unit.lun for volume in volumes]
-    nexuses = [each.nexus for each in array.portal.logged_in if each.nexus and each.origin != context.origin]
-    hosts = {each.initiator_name for each in nexuses if any(lun in array.server.visible_units(each) for lun in luns)}
-    hosts.update(host for lun in luns for host in array.list_initiators(lun))
-    return sorted(hosts - {PAIRCTL_INITIATOR_NAME})
-
-
-async def _list_hosts_for_peer(context: Context, arguments: Arguments) -> JsonObject:
-    pairs = arguments.take("pairs", list, required=True)
-    return {"hosts": _list_hosts(context, [each.volume for each in context.array.config.pairs if each.name in pairs])}
-
-
-async def _check_no_hosts(context: Context, volumes: Sequence[str]) -> None:
-    """Raise UserError if a host is logged in here, or at a connected peer. No host can write at a disconnected one."""
-    config, replicas = context.array.config, [each.replica for each in context.array.volumes.list_controls(volumes)]
-    hosts = [f"{host} at {config.site_name}" for host in _list_hosts(context, volumes)]
-    if pairs := [each.identity.name for each in replicas if each.is_connected and each.role is not PairRole.SMPL]:
-        try:
-            reply = await context.query_peer("snapshot.hosts", pairs=pairs)
-        except PeerUnavailable as error:
-            raise UserError(f"cannot check for hosts, because {error}", fix="repeat the command") from None
-        hosts += [f"{host} at {config.peer_site_name}" for host in reply["hosts"]]
-    if hosts:
-        more = f" and {len(hosts) - MAX_NAMED_HOSTS} more" if hosts[MAX_NAMED_HOSTS:] else ""
-        raise UserError(
-            f"hosts are logged in: {', '.join(hosts[:MAX_NAMED_HOSTS])}{more}",
-            fix="log them out, or take the volumes from them with pairctl host remove, and repeat the command",
-        )
-
-
-async def _settle_pairs(
-    context: Context, controls: Sequence[PairControl], s_vols: Sequence[PairControl], armed: Sequence[PairControl]
-) -> list[str]:
-    """Wait for the resync, return active/passive P-VOLs to the peer, and arm quorum disks. Return the steps left."""
-    if not controls:
-        return []
-    peer, notes = context.array.config.peer_site_name, []
-    name = controls[0].group_name if len(controls) > 1 else controls[0].replica.identity.name
-    is_in_sync = await _wait_for_resync(context, controls)
-    if not is_in_sync and controls[0].replica.is_connected:
-        notes.append(f"{name} is still suspended; see pairctl health")
-    elif not is_in_sync:
-        notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, run pairctl resync {name}")
-    if moved := [each for each in s_vols if not each.replica.identity.is_stretched]:
-        with suppress(UserError):
-            if is_in_sync:
-                async with context.both_sites() as session:
-                    await session.call("snapshot.swap", pair=moved[0].replica.identity.name)
-                await _wait_for_resync(context, controls)
-        if moved[0].replica.role is PairRole.P_VOL:
-            notes.append(f"the P-VOL has moved to this site; to move it back, run pairctl takeover {name} at {peer}")
-    for control in armed:
-        with suppress(PairRefused):
-            await control.request(PairRequest(PairVerb.SPLIT, control.serial))
-        if control.replica.state is not PairState.PSUS:
-            notes.append(f"the quorum disk is not armed; run pairctl split {control.replica.identity.name}")
-    return notes
-
-
-async def _wait_for_resync(context: Context, controls: Sequence[PairControl]) -> bool:
-    """Report the progress of the resync until all pairs are in PAIR. Return False if they stay suspended."""
-
-    async def wait() -> bool:
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + SETTLE_SECONDS
-        while (states := {each.replica.state for each in controls}) != {PairState.PAIR}:
-            if PairState.COPY in states:
-                deadline = clock() + SETTLE_SECONDS
-            elif clock() > deadline or not controls[0].replica.is_connected:
-                return False
-            await asyncio.sleep(POLL_SECONDS)
-        return True
-
-    def describe() -> str:
-        left_bytes = sum(build_pair_status(each.replica).differing_bytes for each in controls)
-        return f"resyncing the pairs: {format_bytes(left_bytes)} left"
-
-    return await report_while(context, wait(), describe)
-
-
-async def _swap_for_peer(context: Context, arguments: Arguments) -> JsonObject:
-    """Take back the P-VOLs of the group of ``pair``, which the peer has needed for a restore."""
-    name, peer = arguments.take("pair", str, required=True), context.array.peer
-    if peer is None or (control := peer.controls.get(name)) is None:
-        raise UserError(f"pair {name} is offline", fix="see pairctl health")
-    try:
-        await control.request(PairRequest(PairVerb.SWAP_RESYNC, control.serial, group=True))
-    except PairRefused as refused:
-        raise UserError(f"pair {name}: swap refused: {refused.describe(peer.sites)}") from None
-    return {}
+    omitted = len(found[MAX_LISTED_SNAPSHOTS:])
+    note = f"the {omitted} newest snapshots of {context.site} are omitted; give the name of a volume"
+    snapshots = tuple(describe_snapshot(array, records) for records in found[:MAX_LISTED_SNAPSHOTS])
+    return SnapshotList(snapshots, (note,) if omitted else ())
 
 
 STEPS = {
-    "snapshot.create": Command(_create),
-    "snapshot.delete": _for_peer(_delete),
     "snapshot.export": _for_peer(export_snapshot),
     "snapshot.unexport": Command(unexport_snapshot),
-    "snapshot.list": Command(_list_here, is_read_only=True),
-    "snapshot.hosts": Command(_list_hosts_for_peer, is_read_only=True),
-    "snapshot.swap": Command(_swap_for_peer),
 }
 
 COMMANDS = {
-    "snapshot create": Command(_at_site("snapshot.create", _create, "flushing the volumes for")),
-    "snapshot delete": Command(_at_site("snapshot.delete", _delete, "freeing the space of")),
     "snapshot export": Command(_at_site("snapshot.export", export_snapshot, "exporting", host=str, writable=bool)),
     "snapshot unexport": Command(_at_site("snapshot.unexport", unexport_snapshot, "ending the export of")),
-    "snapshot list": Command(list_snapshots, is_read_only=True),
-    "snapshot restore": Command(restore_snapshot),
 }

@@ -1,40 +1,82 @@
 """The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
 
-from target.management import configuration, hosts, link, monitoring, site, snapshots, witness
-from target.management.context import Command
-from target.management.volume import add, grow, remove, replace, steps
+from dataclasses import dataclass
 
-COMMANDS: dict[str, Command] = {
-    "config show": Command(configuration.show_config, is_read_only=True),
-    "events": Command(monitoring.list_events, is_read_only=True),
-    "health": Command(monitoring.report_health, is_read_only=True),
-    "link move": Command(link.move),
-    "link reconnect": Command(link.reconnect),
-    "link rekey": Command(link.rekey),
-    "profile": Command(configuration.build_profile, local_only=True, is_read_only=True),
-    "portal set": Command(configuration.set_portals),
-    "reload": Command(configuration.reload),
-    "site replace": Command(site.replace_site, local_only=True),
+from storage_model.errors import UserError
+from storage_model.management.command import DRY_RUN
+from storage_model.protocol.management import JsonObject
+from target.management import (
+    configuration,
+    context,
+    grants,
+    hosts,
+    job_commands,
+    link,
+    monitoring,
+    pairs,
+    restore,
+    site,
+    snapshots,
+    witness,
+)
+from target.management.context import Arguments, Command, CommandHandler, Context, Operation, Step
+from target.management.volume import accept, add, facts, grow, remove, replace
+
+_MODULES = (
+    accept,
+    add,
+    configuration,
+    context,
+    facts,
+    grants,
+    grow,
+    hosts,
+    job_commands,
+    link,
+    monitoring,
+    pairs,
+    remove,
+    replace,
+    restore,
+    site,
+    snapshots,
+    witness,
+)
+"""The modules that define functions with ``@handles`` or ``@step``."""
+
+UNTYPED_COMMANDS: dict[str, Command] = {
     **snapshots.COMMANDS,
-    "volume add": Command(add.add_volume),
-    "volume grow": Command(grow.grow_volume),
-    "volume list": Command(remove.list_volumes, is_read_only=True),
-    "volume remove": Command(remove.remove_volume),
-    "volume replace": Command(replace.replace_volume),
-    **hosts.COMMANDS,
-    "witness set": Command(witness.set_witness, local_only=True),
+}
+"""The commands that have no CommandSpec yet. They present no plan, so they refuse a dry run. Add none."""
+
+_UNTYPED_STEPS: dict[str, Command] = {
+    **snapshots.STEPS,
 }
 
-PEER_STEPS: dict[str, Command] = {
-    "array.read": Command(monitoring.read_report, is_read_only=True),
-    "events.read": Command(monitoring.read_events, is_read_only=True),
-    **link.STEPS,
-    **snapshots.STEPS,
-    "volume.check_source": Command(replace.check_source, is_read_only=True),
-    "volume.replace": Command(replace.replace_for_peer),
-    **steps.STEPS,
-    **grow.STEPS,
-    "profile.read": Command(configuration.read_account, is_read_only=True),
-    **hosts.PEER_STEPS,
-    **witness.STEPS,
-}
+
+@dataclass(frozen=True, slots=True)
+class _Untyped:
+    name: str
+    command: Command
+    is_read_only: bool
+    local_only: bool
+
+    async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
+        if arguments.get(DRY_RUN):
+            raise UserError(f"{self.name} has no --dry-run")
+        return await self.command.handler(context, Arguments(self.name, arguments))
+
+
+def _collect(kind: type[Operation], untyped: dict[str, Command]) -> dict[str, Operation]:
+    table: dict[str, Operation] = {
+        name: _Untyped(name, row, row.is_read_only, row.local_only) for name, row in untyped.items()
+    }
+    for module in _MODULES:
+        for value in vars(module).values():
+            if isinstance(value, kind) and table.setdefault(value.name, value) is not value:
+                raise ValueError(f"{value.name} is defined twice")
+    return table
+
+
+COMMANDS = _collect(CommandHandler, UNTYPED_COMMANDS)
+PEER_STEPS = _collect(Step, _UNTYPED_STEPS)

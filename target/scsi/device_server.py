@@ -121,6 +121,8 @@ class DeviceServer:
         self.peer_port_groups = TargetPortGroups(())
         """The target port groups that the peer array has reported."""
         self.peer_port_groups.on_change = self._announce_access_changes
+        self.peer_portals: dict[str, int] = {}
+        """The group tags of the peer's portals, by address, if it has the same target name."""
         self.target_iqn = target_iqn
         self.sites = sites or SiteNames()
         self._masks: dict[ITNexus, LunMask] = {}  # a nexus without an entry has full access
@@ -631,6 +633,14 @@ class DeviceServer:
         )
         self._masks.pop(nexus, None)
         self.lun_identities.on_nexus_lost(nexus, logged_out=logged_out)
+        for lu in units:
+            if lu.write_through_nexuses:
+                lu.write_through_nexuses = frozenset(filter(self._may_continue, lu.write_through_nexuses))
+                lu.apply_mode_pages()
+
+    def _may_continue(self, nexus: ITNexus) -> bool:
+        """Return True if the nexus is logged in, or may reconnect and continue with the disks that it knows."""
+        return self.is_logged_in(nexus) or bool(self.lun_identities.get_wwids(nexus))
 
     def on_inventory_changed(self, lun: int) -> None:
         """Notify the nexuses that may see ``lun`` after its LU was added to or removed from ``logical_units``.

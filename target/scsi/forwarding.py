@@ -141,10 +141,13 @@ async def _renew_date(task: ScsiTask, pair: PairCoordinator, transports: Sequenc
 
 
 def _parse_write(context: CommandContext) -> tuple[int, bool] | None:
-    """Return the byte offset and the FUA bit of a WRITE with complete data, else None. Raises CheckCondition."""
+    """Return the byte offset of a WRITE with complete data and whether it must be durable, else None.
+
+    Raises CheckCondition.
+    """
     if context.row.handler is not block.write:
         return None
     flags, lba, count = block.parse_transfer(context)
     if not count or count * context.lu.block_length != len(context.task.data_out):
         return None
-    return lba * context.lu.block_length, flags & FUA != 0
+    return lba * context.lu.block_length, flags & FUA != 0 or context.lu.is_write_through

@@ -1,7 +1,7 @@
 """The snapshots of all volumes of an array: their records, and the operations on a group of volumes. [C]
 
 Every operation saves the state that names it before it starts. :meth:`ArraySnapshots.attach` resumes deletions after a
-crash; the array must call :meth:`ArraySnapshots.restore` again for each snapshot that is still RESTORING.
+crash; the array must continue or end the restore of each snapshot that is still RESTORING.
 """
 
 import logging
@@ -15,6 +15,8 @@ from functools import partial
 from storage_model.errors import UserError
 from storage_model.snapshot import (
     MAX_SNAPSHOTS,
+    RestoreIntent,
+    RestoreSize,
     SnapshotExport,
     SnapshotExported,
     SnapshotKind,
@@ -22,10 +24,11 @@ from storage_model.snapshot import (
     SnapshotState,
 )
 from storage_model.volume import Volume, VolumeError
-from target.runtime.background_tasks import gather_all
+from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, SnapshotLost, VolumeSnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
+from target.snapshots.write_back import choose_marker, has_marker, measure_restore, write_marker
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -66,6 +69,8 @@ class ArraySnapshots:
         self._save_lock = Lock()
         self._in_doubt: dict[tuple[int, str], SnapshotRecord] = {}  # the catalog may differ from _records here
         self._deletions: dict[tuple[int, str], Task[None]] = {}
+        self._verified: set[str] = set()  # the volumes whose stores cannot be from another time than their snapshots
+        self._discards = BackgroundTasks("snapshots")
         self._on_changed = on_changed
         self._is_sanitizing = is_sanitizing
         self.on_invalidated: dict[str, Callable[[], None]] = {}
@@ -84,7 +89,7 @@ class ArraySnapshots:
     def find_unfinished_restore(self, volume: str) -> SnapshotRecord | None:
         """Return the snapshot to which ``volume`` is partly restored, if any. Hosts must not use the volume then."""
         records = self.list_records(volume=volume)
-        return next((each for each in records if each.kind is SnapshotKind.USER and each.is_restore_unfinished), None)
+        return next((each for each in records if each.restore is not None), None)
 
     def get_used_bytes(self, record: SnapshotRecord) -> int:
         """Return the space that a snapshot occupies, with the writes to its export. Older snapshots share its data."""
@@ -108,6 +113,7 @@ class ArraySnapshots:
         *,
         native: VolumeSnapshots | None = None,
         problem: str = "",
+        is_verified: bool = False,
         has_atomic_writes: bool = True,
         is_writing_now: Callable[[], bool] = lambda: False,
     ) -> SnapshotVolume:
@@ -115,10 +121,12 @@ class ArraySnapshots:
 
         ``problem``, unless empty, says why the volume is no longer the one that its snapshots were taken of. If the
         volume is attached already, the new filter replaces the old one, which the caller closes. ``native`` is given
-        for a backing store that has snapshots of its own, and replaces copy-before-write.
+        for a backing store that has snapshots of its own, and replaces copy-before-write. ``is_verified`` is True if
+        the store is known to be as it was when its snapshots were closed.
         """
         await self._stop_deletions(name)
         chain = native or SnapshotChain(name, backing, store)
+        (self._verified.add if is_verified or native else self._verified.discard)(name)
         if problem:
             await self._mark_invalid(name, [each.number for each in self.list_records(volume=name)], problem)
         await chain.open(self.list_records(volume=name), partial(self._mark_invalid, name))
@@ -142,6 +150,11 @@ class ArraySnapshots:
         """Delete the records of a volume that is not attached."""
         if records := self.list_records(volume=name):
             await self._save((), records)
+
+    async def abandon(self, records: Sequence[SnapshotRecord], reason: str) -> None:
+        """Invalidate snapshots of one volume that is not attached. Its next ``attach`` deletes their side files."""
+        if records:
+            await self._mark_invalid(records[0].volume, [each.number for each in records], reason)
 
     async def rename(self, old_name: str, new_name: str) -> None:
         """Move the records of a volume that is not attached to a name that has none."""
@@ -173,12 +186,12 @@ class ArraySnapshots:
         records: list[SnapshotRecord] = []
         if kind is SnapshotKind.USER:  # or the first copies, for which hosts wait, would compete with a long flush
             for volume in volumes:
-                self._check_can_create(volume, name, kind)
+                self.check_can_create(volume, name, kind)
             await _flush_in_turn([self.volumes[each] for each in volumes])
         try:
             async with self._exclude_creation(volumes):
                 for volume in volumes:
-                    self._check_can_create(volume, name, kind)
+                    self.check_can_create(volume, name, kind)
                 self._last_number = number = self._last_number + 1
                 fields = scope, name, kind, SnapshotState.CREATING, self._clock()
                 filters = [self.volumes[each] for each in volumes]
@@ -202,7 +215,8 @@ class ArraySnapshots:
                 await stack.enter_async_context(self._creation_locks[volume])
             yield
 
-    def _check_can_create(self, volume: str, name: str, kind: SnapshotKind) -> None:
+    def check_can_create(self, volume: str, name: str, kind: SnapshotKind) -> None:
+        """Raise UserError unless ``volume`` can have another snapshot, called ``name``."""
         self.get_snapshots(volume)
         self._check_not_sanitizing([volume])
         existing = [each for each in self.list_records(volume=volume) if not each.state.is_deleted]
@@ -240,7 +254,9 @@ class ArraySnapshots:
             check()
             self._check_not_sanitizing(each.volume for each in records)
             for volume, each in zip(volumes, records, strict=True):
-                if self.volumes.get(each.volume) is not volume or volume.size_bytes != each.size_bytes:
+                # Hosts cannot have written the added range of a resync's target, because its pair has not grown yet.
+                has_grown = volume.size_bytes != each.size_bytes and each.kind is SnapshotKind.USER
+                if has_grown or self.volumes.get(each.volume) is not volume:
                     raise UserError(f"volume {each.volume} has just grown, or was replaced", fix="repeat the command")
             await _activate(number, pauses)
         return self._clock() - paused_at
@@ -254,33 +270,72 @@ class ArraySnapshots:
             f"writes in flight did not finish within {MAX_PAUSE_SECONDS:g} s", fix="check the disk, and retry"
         )
 
-    async def restore(self, number: int, on_progress: Callable[[int], None] = lambda length_bytes: None) -> None:
+    async def measure_restore(self, record: SnapshotRecord) -> RestoreSize:
+        """Return the effect that the restore of a snapshot would have on its volume now."""
+        snapshots, records = self.get_snapshots(record.volume), self.list_records(volume=record.volume)
+        stored_bytes = sum(snapshots.get_used_bytes(each.number) for each in records if each.number >= record.number)
+        return await measure_restore(snapshots, record.number, self.volumes[record.volume].backing, stored_bytes)
+
+    async def restore(self, number: int) -> None:
         """Roll the volumes of a snapshot back, or continue to. Nothing else may write to them until this returns.
 
         All snapshots remain. If this fails after the state has become RESTORING, the volumes are inconsistent.
         """
         await self.begin_restore(number)
-        for record in self.list_records(number=number):
-            await self.get_snapshots(record.volume).restore(number, on_progress)
-        await self._change_state(number, SnapshotState.RESTORING, SnapshotState.VALID)
+        await self.write_back(number, lambda _: None)
+        await self.end_restore(number)
 
-    async def begin_restore(self, number: int, prepare: Callable[[], Awaitable[None]] | None = None) -> None:
+    async def begin_restore(
+        self, number: int, prepare: Callable[[], Awaitable[None]] | None = None, wwids: Mapping[str, str] = {}
+    ) -> None:
         """Check a snapshot, and durably change it to RESTORING unless it is already. No volume is changed yet.
 
-        ``prepare`` runs between the two steps.
+        ``prepare`` runs between the two steps. ``wwids`` has the new WWIDs by volume, which are only stored.
         """
         records = self.list_records(number=number)
         if records and all(each.state is SnapshotState.RESTORING for each in records):
             return
+        intents = {}
         for record in self._require_state(number, SnapshotState.VALID):
+            snapshots = self.get_snapshots(record.volume)
             with suppress(SnapshotLost):  # the state below has the reason
-                await self.get_snapshots(record.volume).check_restore(number)
+                await snapshots.check_restore(number)
+                marker = await choose_marker(snapshots, number, self.volumes[record.volume].backing)
+                intents[record.volume] = RestoreIntent(wwids.get(record.volume, ""), marker)
         self._require_state(number, SnapshotState.VALID)
         if prepare is not None:
             await prepare()
-        async with self._exclude_creation(each.volume for each in records):  # only now, as a resync may be waiting
+        # Creations are excluded only now, because a resync may be waiting for its image.
+        async with self._exclude_creation(each.volume for each in records), self._save_lock:
             self._check_not_sanitizing(each.volume for each in records)
-            await self._change_state(number, SnapshotState.VALID, SnapshotState.RESTORING)
+            records = self._require_state(number, SnapshotState.VALID)
+            await self._save_locked(
+                [replace(each, state=SnapshotState.RESTORING, restore=intents[each.volume]) for each in records]
+            )
+
+    async def write_back(self, number: int, on_progress: Callable[[int], None]) -> None:
+        """Roll back the volumes of a RESTORING snapshot. ``on_progress`` receives the bytes of each step."""
+        records = self._require_state(number, SnapshotState.RESTORING)
+        chains = [self.get_snapshots(each.volume) for each in records]
+        for record in records:  # all of them first, so that a half-restored group always has a marker
+            await write_marker(record, self.volumes[record.volume].backing)
+        for record, chain in zip(records, chains, strict=True):
+            assert record.restore is not None
+            await chain.restore(number, on_progress, record.restore.marker_offset_bytes)
+
+    async def is_half_restored(self, number: int) -> bool:
+        """Return True if the attached volumes of a snapshot show that its restore has begun and has not finished."""
+        records = self.list_records(number=number)
+        return any([await has_marker(each, self.volumes[each.volume].backing) for each in records])
+
+    async def end_restore(self, number: int) -> None:
+        """Durably end the restore of a snapshot, whether or not the volumes are restored."""
+
+        def end(record: SnapshotRecord) -> SnapshotRecord:
+            is_intact = record.state is SnapshotState.RESTORING
+            return replace(record, state=SnapshotState.VALID if is_intact else record.state, restore=None)
+
+        await self._update([(number, each.volume) for each in self.list_records(number=number)], end)
 
     async def export(self, number: int, exports: Mapping[str, SnapshotExport]) -> None:
         """Durably export a snapshot that has no export yet. ``exports`` has an entry for each of its volumes."""
@@ -310,19 +365,23 @@ class ArraySnapshots:
             if record.volume in self.volumes:
                 await self.get_snapshots(record.volume).overlays.delete(record.number)
 
+    def check_can_delete(self, records: Sequence[SnapshotRecord]) -> None:
+        """Raise UserError if the snapshot that has ``records`` is being created or restored, or is exported."""
+        if records and records[0].number in self._preparing:
+            raise UserError(f"snapshot {records[0].name} is being created", fix="wait until that has finished")
+        states = {each.state for each in records}
+        if SnapshotState.RESTORING in states and SnapshotState.INVALID not in states:
+            raise UserError(f"snapshot {records[0].name} is being restored", fix="complete or abort that first")
+        if host := next((each.export.host for each in records if each.export is not None), ""):
+            raise SnapshotExported(
+                f"snapshot {records[0].name} is exported to {host}", records[0].scope, records[0].name
+            )
+
     async def delete(self, number: int, *, wait: bool = True, volumes: Collection[str] | None = None) -> None:
         """Durably delete a snapshot, or only that of ``volumes``. With ``wait``, return after its space is freed."""
         async with self._save_lock:
             records = [each for each in self.list_records(number=number) if volumes is None or each.volume in volumes]
-            if records and number in self._preparing:
-                raise UserError(f"snapshot {records[0].name} is being created", fix="wait until that has finished")
-            states = {each.state for each in records}
-            if SnapshotState.RESTORING in states and SnapshotState.INVALID not in states:
-                raise UserError(f"snapshot {records[0].name} is being restored", fix="complete that first")
-            if host := next((each.export.host for each in records if each.export is not None), ""):
-                raise SnapshotExported(
-                    f"snapshot {records[0].name} is exported to {host}", records[0].scope, records[0].name
-                )
+            self.check_can_delete(records)
             await self._save_locked([_as_deleted(each) for each in records])
         attached = [each for each in records if each.volume in self.volumes]
         for record in attached:
@@ -334,6 +393,22 @@ class ArraySnapshots:
         """Discard the data of all snapshots of an attached volume at once. Their records remain, as INVALID."""
         for record in reversed(self.list_records(volume=volume)):
             await self.get_snapshots(volume).invalidate(record.number, reason)
+
+    async def on_data_lost(self, volume: str, reason: str, *, is_suspected: bool = False) -> None:
+        """Durably invalidate the snapshots of a volume that has left its data generation. Waits for no side file.
+
+        With ``is_suspected``, only the array's state is known to be rolled back, so a verified store keeps them.
+        """
+
+        async def discard() -> None:
+            for number in reversed(numbers):
+                await chain.invalidate(number, reason)
+
+        numbers = [each.number for each in self.list_records(volume=volume)]
+        if numbers and not (is_suspected and volume in self._verified):
+            chain = self.get_snapshots(volume)
+            await self._mark_invalid(volume, numbers, reason)
+            self._discards.add(create_task(discard()))
 
     async def erase(self, volume: str, reason: str) -> None:
         """Invalidate all snapshots of an attached volume, and raise ``VolumeError`` unless their data is deleted."""
@@ -377,10 +452,7 @@ class ArraySnapshots:
                 if record.number in numbers and record.state is SnapshotState.MERGING:
                     changed.append(replace(record, state=SnapshotState.REMOVING))
                 elif record.number in numbers and record.state in _STORED_STATES:
-                    failed = record.state is SnapshotState.RESTORING
-                    problem = f"{reason} (the volume is half restored)" if failed else reason
-                    lost = replace(record, state=SnapshotState.INVALID, problem=problem, export=None)
-                    changed.append(replace(lost, is_restore_failed=failed))
+                    changed.append(replace(record, state=SnapshotState.INVALID, problem=reason, export=None))
                     log.error(
                         "snapshot %s of volume %s: %s -> invalid: %s", record.name, volume, record.state.value, reason
                     )
@@ -464,7 +536,9 @@ async def _activate(number: int, pauses: Mapping[SnapshotVolume, ExitStack]) -> 
 
 def _as_deleted(record: SnapshotRecord) -> SnapshotRecord:
     has_data = record.state in _STORED_STATES
-    return replace(record, state=SnapshotState.MERGING if has_data else SnapshotState.REMOVING, export=None)
+    return replace(
+        record, state=SnapshotState.MERGING if has_data else SnapshotState.REMOVING, export=None, restore=None
+    )
 
 
 async def _wait_without_cancelling(task: Task[None]) -> None:

@@ -222,13 +222,14 @@ class SnapshotChain:
             return f"the side file of snapshot {record.name} is missing"
         if record.size_bytes > self._base.size_bytes:
             return f"the volume has shrunk since snapshot {record.name}"
-        file = None
+        file = SideFile(await self._store.open(record.number), record)
         try:
-            file = SideFile(await self._store.open(record.number), record)
             await file.load()
         except VolumeError as error:
-            if file is not None:
-                await _close(file)
+            await _close(file)
+            if not isinstance(error, SideFileDamaged):
+                await self.close()
+                raise  # an I/O error may be transient
             return f"the side file of snapshot {record.name} is damaged: {error}"
         self._files.insert(0, file)
         if record.state is SnapshotState.MERGING:
@@ -259,6 +260,14 @@ class SnapshotChain:
         self._files.append(self._prepared.pop(number))
         self._choose_receiver()
 
+    async def measure_merge(self, number: int) -> int:
+        if (file := self._find(number)) is None or not (index := self._files.index(file)):
+            return 0
+        older = self._files[index - 1]
+        stored, kept = (_unite([each], 0, older.region_count) for each in (file, older))
+        moved, freed = (stored & ~kept).bit_count(), (stored & kept).bit_count()
+        return max(0, min(moved, _BATCH_REGIONS) - freed) * REGION_BYTES
+
     async def merge(self, number: int) -> None:
         if (file := self._find(number)) is not None:
             self._merging.add(number)
@@ -285,14 +294,26 @@ class SnapshotChain:
             await _close(file)
 
     async def _move_regions(self, source: SideFile, older: SideFile) -> None:
+        """Copy the regions that ``older`` lacks, and free each region in ``source`` as soon as ``older`` has it.
+
+        The merge then needs space for one batch, and may take that from the reserve, if the file system has holes.
+        """
+        is_freeing = True
+        for first, end in _split_scan(older):
+            await _yield_unless_first(first)
+            for run in _find_runs(_unite([source], first, end) & older.get_bits(first, end), first):
+                is_freeing = is_freeing and await source.try_free(run)
         for first, end in _split_scan(older):
             await _yield_unless_first(first)
             missing = _unite([source], first, end) & ~older.get_bits(first, end)
             for index, batch in enumerate(_find_batches(missing, first)):
                 await _yield_unless_first(index)
                 data = {each: memoryview(await source.read(each))[: older.region_bytes(each)] for each in batch}
-                await self._store.check_space(len(batch) * REGION_BYTES)
+                if not is_freeing:
+                    await self._store.check_space(len(batch) * REGION_BYTES)
                 await older.store(data)
+                for run in list_runs(batch):
+                    is_freeing = is_freeing and await source.try_free(run)
 
     async def remove(self, number: int) -> None:
         if number in self._prepared:
@@ -387,7 +408,7 @@ class SnapshotChain:
             except VolumeError as error:
                 if self._is_closed:  # the file is not damaged
                     raise
-                if file in self._files:  # otherwise a merge has moved the region and closed the file
+                if self._locate(number, region) is file:  # otherwise a merge has moved the region
                     if not isinstance(error, SideFileDamaged):
                         raise  # an I/O error may be transient, and the snapshot may be the only consistent copy
                     await self.invalidate(file.number, f"a side file is damaged: {error}")
@@ -416,22 +437,22 @@ class SnapshotChain:
         return changes
 
     async def check_restore(self, number: int) -> None:
-        file, to_copy = self._require(number), 0
-        for first, end in _split_scan(file):
+        for first, end in _split_scan(self._require(number)):
             await _yield_unless_first(first)
             changed = _unite(self._list_files(number), first, end)
-            to_copy += (changed & self._find_unpreserved(first, end)).bit_count()
             for index, batch in enumerate(_find_batches(changed, first)):
                 await _yield_unless_first(index)
                 for region in batch:
                     await self._read_stored(number, region)
-        if to_copy:
-            await self._store.check_space(to_copy * REGION_BYTES)
 
-    async def restore(self, number: int, on_progress: Callable[[int], None]) -> None:
+    async def restore(
+        self, number: int, on_progress: Callable[[int], None], marker_offset_bytes: int | None = None
+    ) -> None:
         self._restoring = number
         try:
-            await write_back(self, number, self._require(number).size_bytes, self._base, on_progress)
+            await write_back(
+                self, number, self._require(number).size_bytes, self._base, on_progress, marker_offset_bytes
+            )
         finally:
             self._restoring = None
 

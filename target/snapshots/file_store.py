@@ -7,7 +7,7 @@ import re
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -16,11 +16,13 @@ from weakref import WeakSet
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
-from storage_model.snapshot import compute_reserve_bytes
-from storage_model.volume import MediumFailure, SpaceExhausted, Volume
+from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState, compute_reserve_bytes
+from storage_model.volume import MediumFailure, SpaceExhausted, Volume, VolumeError
 from target.runtime.worker_threads import SharedWorkerThreads, WorkerThreads
+from target.snapshots.side_file import bitmap_bytes
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import access_store
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -32,6 +34,14 @@ _NAME = re.compile(r"(?P<owner>[0-9a-f]+-[0-9a-f]+)\.(?P<number>[0-9]+)(?P<overl
 _OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 
 _T = TypeVar("_T")
+
+
+class SnapshotsUnavailable(UserError):
+    """A side file cannot be found or read. Writes to the volume would destroy the snapshots ``records``."""
+
+    def __init__(self, problem: str, records: Sequence[SnapshotRecord]) -> None:
+        super().__init__(problem, fix="make it available again; pairctl health shows how to abandon the snapshots")
+        self.records = records
 
 
 def directory_beside(volume: Path) -> Path:
@@ -59,13 +69,15 @@ def _list_side_files(directory: Path) -> list[re.Match[str]]:
 class SideFileDirectory:
     """A ``SideFileStore`` in ``directory``, which exists only while it has files. All files share a few threads.
 
-    The file names start with ``owner``, which identifies the catalog and the volume.
+    The file names start with ``owner``, which is ``CATALOG-VOLUME``, the IDs of both.
     """
 
     def __init__(self, directory: Path, owner: str) -> None:
         self.directory = directory
         self._owner = owner
         self._found: list[int] = []
+        self._obsolete: list[Path] = []
+        self._unclaimed: dict[int, FileVolume] = {}  # opened by scan, by number
         self._threads = WorkerThreads(_MAX_THREADS, "snapshots")
         self._directory_thread = WorkerThreads(1, "snapshots")  # serialises the changes of the directory
         self._files: WeakSet[FileVolume] = WeakSet()
@@ -79,20 +91,57 @@ class SideFileDirectory:
         """True while the disk blocks a write to a side file."""
         return any(file.is_stalled for file in self._files)
 
-    def scan(self, *, is_writable: bool) -> None:
-        """Find the existing side files. Blocks.
+    def scan(self, records: Sequence[SnapshotRecord], *, is_writable: bool) -> None:
+        """Find the side files, and open those that the snapshots ``records`` need. Blocks, and changes nothing.
 
-        Those of another catalog or an earlier volume would miss the coming writes, so they are deleted if the volume
-        ``is_writable``.
+        Raises SnapshotsUnavailable, or UserError if the volume ``is_writable`` and another catalog has files here.
         """
         for name in _list_side_files(self.directory):
-            path = self.directory / name.string
             if name["owner"] == self._owner:
                 self._found.append(-int(name["number"]) if name["overlay"] else int(name["number"]))
+            elif is_writable and name["owner"].partition("-")[0] == self._owner.partition("-")[0]:
+                self._obsolete.append(self.directory / name.string)
             elif is_writable:
-                log.warning("side file %s: belongs to another state directory or volume file; deleting it", path)
-                with suppress(OSError):  # its catalog still detects the volume's new mtime
-                    _delete_file(path)
+                raise UserError(
+                    f"{self.directory} has snapshots of another state directory, which writes would damage",
+                    fix=f"use that state directory, make the volume write-protected, or run rm -r {self.directory}",
+                )
+        known = {each.number: each for each in records}
+        needed = [each for each in records if each.state not in (SnapshotState.INVALID, SnapshotState.REMOVING)]
+        unknown = {number for number in self._found if number not in known}  # they may have copies for older ones
+        for number in sorted(unknown.union(each.number for each in needed), reverse=True):
+            dependent, record = [each for each in needed if each.number <= number], known.get(number)
+            try:
+                if dependent:
+                    self._open_early(number, 0 if record is None else bitmap_bytes(record.size_bytes))
+            except OSError as error:
+                # The array itself deletes the file of a resync image, or of a deleted snapshot, before its record.
+                is_expected = record is not None and record.is_usable and record.kind is SnapshotKind.USER
+                if is_expected or not isinstance(error, FileNotFoundError):
+                    self.close_unclaimed()
+                    problem = f"the side file {self._path(number)} is unavailable: {error.strerror}"
+                    raise SnapshotsUnavailable(problem, dependent) from None
+
+    def _open_early(self, number: int, length_bytes: int) -> None:
+        """Open a file for :meth:`open`, and check that its first ``length_bytes`` can be read. Blocks."""
+        descriptor = os.open(self._path(number), _OPEN_FLAGS)
+        self._unclaimed[number] = self._make_volume(descriptor, number)
+        os.pread(descriptor, length_bytes, 0)
+        if number not in self._found:  # the directory could not be listed
+            self._found.append(number)
+
+    def close_unclaimed(self) -> None:
+        """Close the files that only :meth:`scan` has opened. Blocks."""
+        while self._unclaimed:
+            self._unclaimed.popitem()[1].close_now()
+
+    async def delete_obsolete(self) -> None:
+        """Delete the side files of an earlier file with the volume's path, whose snapshots are no longer valid."""
+        while self._obsolete:
+            log.warning("side file %s: belongs to an earlier volume file; deleting it", path := self._obsolete.pop())
+            with suppress(VolumeError):  # it only wastes space
+                await self._run(partial(_delete_file, path))
+                await self._run(self._remove_directory)
 
     async def list_numbers(self) -> Collection[int]:
         return self._found
@@ -102,7 +151,8 @@ class SideFileDirectory:
         return file
 
     async def open(self, number: int) -> Volume:
-        file = await self._run(lambda: self._make_volume(os.open(self._path(number), _OPEN_FLAGS), number))
+        if (file := self._unclaimed.pop(number, None)) is None:
+            file = await self._run(lambda: self._make_volume(os.open(self._path(number), _OPEN_FLAGS), number))
         self._files.add(file)
         return file
 
@@ -129,8 +179,18 @@ class SideFileDirectory:
                 )
         self._free_bytes -= length_bytes
 
+    async def measure_reserve(self) -> tuple[int, int]:
+        """Return the ID of the file system, and the bytes that side files leave free in it. Raises UserError."""
+        try:
+            return await access_store(self.directory, lambda: (self._find_existing().stat().st_dev, self._measure()[1]))
+        except OSError as error:
+            raise UserError(f"{self.directory}: {error.strerror}", fix="see pairctl health") from None
+
     def close(self) -> None:
         """Let the threads end. The files must have been closed."""
+        if self._unclaimed:
+            with suppress(OSError):  # an earlier call has queued it
+                _ = self._directory_thread.run(self.close_unclaimed)
         self._threads.abandon()
         self._directory_thread.abandon()
 
@@ -146,9 +206,12 @@ class SideFileDirectory:
     def _path(self, number: int) -> Path:
         return self.directory / f"{self._owner}.{abs(number)}{'.overlay' if number < 0 else ''}"
 
+    def _find_existing(self) -> Path:
+        return next(filter(os.path.lexists, (self.directory, *self.directory.parents)))
+
     def _measure(self) -> tuple[int, int]:
         """Return the free and the reserved bytes of the file system."""
-        space = os.statvfs(next(filter(os.path.lexists, (self.directory, *self.directory.parents))))
+        space = os.statvfs(self._find_existing())
         if not space.f_blocks:  # it has no limit, or reports none
             return 1 << 62, 0
         return space.f_bavail * space.f_frsize, compute_reserve_bytes(space.f_blocks * space.f_frsize)

@@ -108,7 +108,10 @@ class VolumeSnapshots(Protocol):
         ...
 
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
-        """Load the existing snapshots, oldest first, before the volume is written. Invalidate the unusable ones."""
+        """Load the existing snapshots, oldest first, before the volume is written. Invalidate the damaged ones.
+
+        One that cannot be read is not damaged: this raises ``VolumeError`` then, and deletes nothing.
+        """
         ...
 
     async def prepare(self, record: SnapshotRecord) -> None:
@@ -121,6 +124,10 @@ class VolumeSnapshots(Protocol):
         Storage that cannot do this at once returns a coroutine, which must limit its own duration, because the writes
         to this volume stay paused until it ends.
         """
+        ...
+
+    async def measure_merge(self, number: int) -> int:
+        """Return the free space in bytes that :meth:`merge` needs while it runs."""
         ...
 
     async def merge(self, number: int) -> None:
@@ -155,13 +162,15 @@ class VolumeSnapshots(Protocol):
         ...
 
     async def check_restore(self, number: int) -> None:
-        """Check that a restore can succeed: the snapshot is undamaged, and there is space for it."""
+        """Check that the snapshot is undamaged, and that this kind of volume can be restored."""
         ...
 
-    async def restore(self, number: int, on_progress: Callable[[int], None]) -> None:
+    async def restore(
+        self, number: int, on_progress: Callable[[int], None], marker_offset_bytes: int | None = None
+    ) -> None:
         """Durably roll the volume back, while nothing else writes to it. Repeating this is harmless.
 
-        ``on_progress`` receives the number of bytes of each step.
+        ``on_progress`` receives the number of bytes of each step. The block at ``marker_offset_bytes`` is written last.
         """
         ...
 

@@ -18,7 +18,7 @@ from struct import Struct
 from storage_model import checksum
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, MediumFailure, Volume
+from storage_model.volume import Buffer, MediumFailure, Volume, VolumeError
 
 SECTOR_BYTES = 512
 _SECTOR_HEADER = Struct("<II")  # the CRC32C of the rest, and the number of the sector's regions that are not zeros
@@ -47,6 +47,11 @@ def side_file_bytes(size_bytes: int) -> int:
     return _find_areas(size_bytes)[2] + count_regions(size_bytes) * REGION_BYTES
 
 
+def bitmap_bytes(size_bytes: int) -> int:
+    """Return the length of the bitmap, with which the side file for a volume of ``size_bytes`` starts."""
+    return _find_areas(size_bytes)[0] * SECTOR_BYTES
+
+
 def _find_areas(size_bytes: int) -> tuple[int, int, int]:
     """Return the number of bitmap sectors, and the offsets of the entries and of the data."""
     regions = count_regions(size_bytes)
@@ -59,7 +64,7 @@ async def has_copies(file: Volume) -> bool:
     """Return True if any bit is set in the side file of an unknown snapshot. Raises ``VolumeError``."""
     # The volume is smaller than the file, so this covers its bitmap. The entries that it may also cover are all zeros
     # until the first copy.
-    length = min(_find_areas(file.size_bytes)[0] * SECTOR_BYTES, file.size_bytes)
+    length = min(bitmap_bytes(file.size_bytes), file.size_bytes)
     sectors = bytes(await file.read(0, length))
     return any(any(sectors[at + _SECTOR_HEADER.size : at + SECTOR_BYTES]) for at in range(0, length, SECTOR_BYTES))
 
@@ -168,6 +173,15 @@ class SideFile:
         if (kind, crc) != (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF)):
             raise SideFileDamaged(f"the data for offset {region * REGION_BYTES} has a wrong checksum")
         return data
+
+    async def try_free(self, regions: range) -> bool:
+        """Discard the data of regions that are never read again. Return False if that has not freed their space."""
+        start, length = self._data_at + regions.start * REGION_BYTES, len(regions) * REGION_BYTES
+        try:
+            await self.file.unmap(start, length)
+            return not (await self.file.block_status(start, length))[0].is_mapped
+        except VolumeError:
+            return False
 
     async def _write_entries(self, entries: Mapping[int, tuple[int, int]]) -> None:
         for index, regions in groupby(entries, lambda region: region // _ENTRIES_PER_SECTOR):

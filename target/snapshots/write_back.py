@@ -1,34 +1,110 @@
-"""The copying of a snapshot's data back to its volume, for a restore. [C]"""
+"""The copying of a snapshot's data back to its volume, for a restore. [C]
+
+The catalog alone cannot show that a volume is half restored, because it may come from a backup that was taken during
+the restore. The volume therefore shows it too: the last block that will change is first overwritten with a *marker*,
+and is restored when all other blocks are durable.
+"""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from hashlib import sha256
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
+from storage_model.snapshot import RestoreSize, SnapshotRecord
 from storage_model.volume import Buffer, Volume
 from target.snapshots.interfaces import VolumeSnapshots
 
 _STEP_BYTES = 64 * REGION_BYTES
+_MAX_STATUS_BYTES = 1 << 30
+
+
+async def measure_restore(snapshots: VolumeSnapshots, number: int, base: Volume, stored_bytes: int) -> RestoreSize:
+    """Return the effect of restoring ``base``. The snapshot and the newer ones store ``stored_bytes`` of data."""
+    changed = unmapped = overwritten = copied = counted_to = 0
+    for start, length in _split(await snapshots.list_changes(number), _MAX_STATUS_BYTES):
+        changed, end = changed + length, start + length
+        while start < end:
+            for extent in await base.block_status(start, end - start):
+                start = extent.offset_bytes + extent.length_bytes
+                if not extent.is_mapped:
+                    unmapped += extent.length_bytes
+                    continue
+                first = max(counted_to, extent.offset_bytes - extent.offset_bytes % REGION_BYTES)
+                regions = range(first, start, REGION_BYTES)
+                counted_to = first + len(regions) * REGION_BYTES
+                overwritten += len(regions) * REGION_BYTES
+                if regions and not snapshots.is_preserved(first, start - first):
+                    copied += REGION_BYTES * sum(not snapshots.is_preserved(each, 1) for each in regions)
+    return RestoreSize(changed, min(unmapped, stored_bytes), overwritten, copied)
+
+
+async def choose_marker(snapshots: VolumeSnapshots, number: int, base: Volume) -> int | None:
+    """Return the byte offset for the marker, whose data is then preserved, or None if the restore changes nothing."""
+    if not (changes := await snapshots.list_changes(number)):
+        return None
+    offset_bytes = sum(changes[-1]) - base.block_length
+    await snapshots.preserve(offset_bytes, base.block_length)
+    return offset_bytes
+
+
+async def write_marker(record: SnapshotRecord, base: Volume) -> None:
+    """Durably mark ``base`` as half restored to the snapshot ``record``."""
+    if record.restore is not None and record.restore.marker_offset_bytes is not None:
+        token = _make_token(record)
+        await base.write(record.restore.marker_offset_bytes, token * (base.block_length // len(token)))
+        await base.flush()
+
+
+async def has_marker(record: SnapshotRecord, base: Volume) -> bool:
+    """Return True if ``base`` has the marker of the snapshot ``record``, or the rest of one after a torn write."""
+    offset_bytes = None if record.restore is None else record.restore.marker_offset_bytes
+    if offset_bytes is None or offset_bytes >= base.size_bytes:
+        return False
+    return _make_token(record) in bytes(await base.read(offset_bytes, base.block_length))
+
+
+def _make_token(record: SnapshotRecord) -> bytes:
+    return sha256(f"pairvol restore {record.number} {record.created_at!r}".encode()).digest()
 
 
 async def write_back(
-    snapshots: VolumeSnapshots, number: int, size_bytes: int, base: Volume, on_progress: Callable[[int], None]
+    snapshots: VolumeSnapshots,
+    number: int,
+    size_bytes: int,
+    base: Volume,
+    on_progress: Callable[[int], None],
+    marker_offset_bytes: int | None,
 ) -> None:
     """Make ``base`` equal to a snapshot of ``size_bytes``, and flush it. If it has grown since, unmap the rest."""
-    unyielded_bytes = 0
-    for offset_bytes, length_bytes in await snapshots.list_changes(number):
-        for start in range(offset_bytes, offset_bytes + length_bytes, _STEP_BYTES):
-            length = min(_STEP_BYTES, offset_bytes + length_bytes - start)
-            await snapshots.preserve(start, length)  # for the newer snapshots
-            if start < size_bytes:
-                await _write_sparse(base, start, await snapshots.read(number, start, length))
-            else:
-                await base.unmap(start, length)
-            on_progress(length)
-            if (unyielded_bytes := unyielded_bytes + length) >= _STEP_BYTES:  # I/O in the page cache never suspends
-                unyielded_bytes = 0
-                await asyncio.sleep(0)
+
+    async def copy(start: int, end: int) -> None:
+        await snapshots.preserve(start, end - start)  # for the newer snapshots
+        if start < size_bytes:
+            await _write_sparse(base, start, await snapshots.read(number, start, end - start))
+        else:
+            await base.unmap(start, end - start)
+
+    changes, unyielded_bytes = await snapshots.list_changes(number), 0
+    limit = base.size_bytes if marker_offset_bytes is None else marker_offset_bytes
+    for start, length in _split(changes, _STEP_BYTES):
+        if start < limit:
+            await copy(start, min(start + length, limit))
+        on_progress(length)
+        if (unyielded_bytes := unyielded_bytes + length) >= _STEP_BYTES:  # I/O in the page cache never suspends
+            unyielded_bytes = 0
+            await asyncio.sleep(0)
     await base.flush()
+    if marker_offset_bytes is not None:  # with the rest of its region, because one block may be too small for a hole
+        start = limit - limit % REGION_BYTES
+        await copy(start if limit < size_bytes else max(start, size_bytes), limit + base.block_length)
+        await base.flush()
+
+
+def _split(ranges: Iterable[tuple[int, int]], step_bytes: int) -> Iterator[tuple[int, int]]:
+    for offset_bytes, length_bytes in ranges:
+        for start in range(offset_bytes, offset_bytes + length_bytes, step_bytes):
+            yield start, min(step_bytes, offset_bytes + length_bytes - start)
 
 
 async def _write_sparse(base: Volume, offset_bytes: int, data: Buffer) -> None:

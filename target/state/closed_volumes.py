@@ -3,7 +3,7 @@
 A file that was restored from a backup has the same volume ID but older data, so a replica in it is rolled back. Any
 write that bypasses the array also changes the volume's snapshots, because nothing copies the old data.
 
-The size and mtime of such a file are therefore recorded when it is closed, and compared when it is opened. The record
+The size and mtime of a file are therefore recorded when it is closed, and compared when it is opened. The record
 is deleted before the array itself changes the file, so there is no comparison after a crash. The record of a changed
 file remains until the array has stored the consequences.
 """
@@ -13,11 +13,13 @@ import logging
 import os
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.state.metadata_store import ClosedVolume, MetadataStore
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import read_volume_id
 
 log = logging.getLogger("pairvol.array")
@@ -37,9 +39,22 @@ class ClosedVolumes:
         return self._closed[volume_id].name if volume_id in self._closed else None
 
     def has_changed(self, volume_id: str, path: Path | None) -> bool:
-        """Return True if the file's size or mtime differs from its record."""
+        """Return True if the file's size or mtime differs from its record. Blocks."""
         closed = self._closed.get(volume_id)
         return bool(path and closed and closed.stat and _is_unchanged(path, closed.stat) is False)
+
+    def mark_changed(self, name: str, volume_id: str) -> None:
+        """Give a file that has lost data a record that no file matches, unless it has one from a clean stop. Blocks.
+
+        With that record, the original file can still be recognized. Raises UserError.
+        """
+        if volume_id not in self._closed:
+            self._closed[volume_id] = self._store.save_changed_volume(volume_id, name)
+
+    def is_as_closed(self, volume_id: str, path: Path) -> bool:
+        """Return True if the file has the size and mtime of the record with this ID. Blocks."""
+        closed = self._closed.get(volume_id)
+        return bool(closed and closed.stat and _is_unchanged(path, closed.stat))
 
     @asynccontextmanager
     async def opening(self, files: Mapping[str, Path]) -> AsyncIterator[None]:
@@ -51,20 +66,28 @@ class ClosedVolumes:
         ids_by_name = {closed.name: volume_id for volume_id, closed in self._closed.items()}
         unchanged: dict[str, tuple[ClosedVolume, Path]] = {}
         for name, path in files.items() if self._closed else ():
-            volume_id = ids_by_name.get(name, "")  # for a file that does not store its ID
-            with suppress(UserError):  # opening the file reports it
-                volume_id = read_volume_id(path) or volume_id
-            if (closed := self._closed.get(volume_id)) and closed.stat and _is_unchanged(path, closed.stat):
-                unchanged[volume_id] = closed, path
-        await self._save({key: ClosedVolume(closed.name, None) for key, (closed, _) in unchanged.items()})
+            with suppress(StoreUnresponsive):  # opening the file reports it
+                unchanged |= await access_store(path, partial(self._find_unchanged, path, ids_by_name.get(name, "")))
+        cleared = {key: ClosedVolume(closed.name, None) for key, (closed, _) in unchanged.items()}
+        await self._store.save_closed_volumes(cleared)  # the body still needs the mtimes to recognize a file
         try:
             yield
         except asyncio.CancelledError:
             unchanged.clear()  # a thread may still be changing a file
             raise
         finally:
-            if unchanged:
-                await self._save(await asyncio.to_thread(_renew, unchanged))
+            self._closed |= cleared
+            renewed = {}
+            for key, (closed, path) in unchanged.items():
+                with suppress(StoreUnresponsive):
+                    renewed[key] = await access_store(path, partial(_renew, closed, path), CHANGE_TIMEOUT_SECONDS)
+            await self._save(renewed)
+
+    def _find_unchanged(self, path: Path, volume_id: str) -> dict[str, tuple[ClosedVolume, Path]]:
+        """Return the file's record by ID, if it matches. ``volume_id`` is for a file without a stored ID. Blocks."""
+        with suppress(UserError):  # opening the file reports it
+            volume_id = read_volume_id(path) or volume_id
+        return {volume_id: (self._closed[volume_id], path)} if self.is_as_closed(volume_id, path) else {}
 
     async def clear(self, ids_by_name: Mapping[str, str]) -> None:
         """Durably delete the records with one of these volume names or IDs. Raises MediumFailure.
@@ -78,7 +101,8 @@ class ClosedVolumes:
         """Store the record of a volume after its last write. An mtime that has not been cleared is kept."""
         stat = self._closed[volume_id].stat if volume_id in self._closed else None
         if stat is None and path is not None:
-            stat = await asyncio.to_thread(_sync_and_stat, path)
+            with suppress(StoreUnresponsive):
+                stat = await access_store(path, partial(_sync_and_stat, path), CHANGE_TIMEOUT_SECONDS)
         closed = self._closed[volume_id] = ClosedVolume(name, stat)
         try:
             await self._store.save_closed_volumes({volume_id: closed})
@@ -94,12 +118,9 @@ class ClosedVolumes:
                 self._closed[volume_id] = closed
 
 
-def _renew(records: Mapping[str, tuple[ClosedVolume, Path]]) -> dict[str, ClosedVolume]:
-    """Return the records with the current size and mtime of their files. Blocks."""
-    return {
-        key: closed if closed.stat and _is_unchanged(path, closed.stat) else closed._replace(stat=_sync_and_stat(path))
-        for key, (closed, path) in records.items()
-    }
+def _renew(closed: ClosedVolume, path: Path) -> ClosedVolume:
+    """Return the record with the current size and mtime of its file. Blocks."""
+    return closed if closed.stat and _is_unchanged(path, closed.stat) else closed._replace(stat=_sync_and_stat(path))
 
 
 def _is_unchanged(path: Path, recorded: tuple[int, int]) -> bool | None:

@@ -6,13 +6,14 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.formats import decode_json, encode_json
 from target.configuration.lun_history import LunHistory
 from target.configuration.schema import Document
+from target.state.reserve import fill_reserve, write_with_reserve
 from target.volumes.file_system import sync_parent_directory
 
 DROP_IN_DIRECTORY = "config.d"
@@ -34,7 +35,7 @@ def _parse_cached(text: str) -> Document:
 class DropInStore:
     """The directories ``config.d`` and ``secrets`` of ``state_dir``. Methods block, and raise UserError.
 
-    Each file is replaced atomically and durably.
+    Each file is replaced atomically and durably, on a full disk too.
     """
 
     def __init__(self, state_dir: Path) -> None:
@@ -67,6 +68,16 @@ class DropInStore:
         for name, document in changes.items():
             data = None if document is None else (_HEADER + tomli_w.dumps(document)).encode()
             self._replace_file(self.directory, f"{name}.toml", data)
+
+    def read_secret(self, name: str) -> bytes | None:
+        """Return the contents of a file in ``secrets``, or None if it does not exist."""
+        path = self.state_dir / SECRETS_DIRECTORY / name
+        try:
+            return path.read_bytes()
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            raise UserError(f"{path}: {error.strerror}") from None
 
     def write_secret(self, name: str, data: bytes | None) -> str:
         """Write the secret file ``name``, or remove it if ``data`` is None. Return its path for use in a drop-in."""
@@ -118,19 +129,23 @@ class DropInStore:
     def _replace_file(self, directory: Path, name: str, data: bytes | None) -> None:
         if not _FILE_NAME.fullmatch(name):
             raise UserError(f"{name!r} is not a valid name", fix="use letters, digits, '_', '-' and '.'")
-        path, temporary = directory / name, f".{name}.new"
+        fill_reserve(self.state_dir)  # with the space that has been freed since the last write
         try:
-            with self._open_directory(directory) as parent:
-                with suppress(FileNotFoundError):  # an old temporary file may be a link to another file
-                    os.unlink(name if data is None else temporary, dir_fd=parent)
-                if data is not None:
-                    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-                    with open(os.open(temporary, flags, 0o600, dir_fd=parent), "wb") as file:
-                        self.give_to_owner(file.fileno())
-                        file.write(data)
-                        file.flush()
-                        os.fsync(file.fileno())
-                    os.replace(temporary, name, src_dir_fd=parent, dst_dir_fd=parent)
-            sync_parent_directory(path)
+            write_with_reserve(self.state_dir, partial(self._write_file, directory, name, data))
         except OSError as error:
-            raise UserError(f"cannot write {path}: {error.strerror}") from None
+            raise UserError(f"cannot write {directory / name}: {error.strerror}") from None
+
+    def _write_file(self, directory: Path, name: str, data: bytes | None) -> None:
+        temporary = f".{name}.new"
+        with self._open_directory(directory) as parent:
+            with suppress(FileNotFoundError):  # an old temporary file may be a link to another file
+                os.unlink(name if data is None else temporary, dir_fd=parent)
+            if data is not None:
+                flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+                with open(os.open(temporary, flags, 0o600, dir_fd=parent), "wb") as file:
+                    self.give_to_owner(file.fileno())
+                    file.write(data)
+                    file.flush()
+                    os.fsync(file.fileno())
+                os.replace(temporary, name, src_dir_fd=parent, dst_dir_fd=parent)
+        sync_parent_directory(directory / name)

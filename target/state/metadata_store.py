@@ -31,6 +31,7 @@ from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.sanitize_state import MediumOperation
+from target.state.reserve import write_with_reserve
 
 Statement = TypeVar("Statement")
 
@@ -91,7 +92,7 @@ CREATE TABLE IF NOT EXISTS volume_file (
 CREATE TABLE IF NOT EXISTS snapshot (
     volume TEXT NOT NULL, number INTEGER NOT NULL, record TEXT NOT NULL, PRIMARY KEY (volume, number)
 ) STRICT;
--- The closed volumes that are replicas or have snapshots. The size and mtime are NULL unless the volume is a file.
+-- The closed volumes that are files or have snapshots. The size and mtime are NULL unless the volume is a file.
 CREATE TABLE IF NOT EXISTS closed_volume (
     volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
 ) STRICT;
@@ -158,7 +159,7 @@ class ServedFile(NamedTuple):
 
 
 class ClosedVolume(NamedTuple):
-    """A closed replica, or volume with snapshots. ``stat`` is the size in bytes and mtime in ns of its file, if any."""
+    """A closed file, or volume with snapshots. ``stat`` is the size in bytes and mtime in ns of its file, if any."""
 
     name: str
     stat: tuple[int, int] | None
@@ -181,6 +182,7 @@ class MetadataStore:
         """Held for each transaction, because a reload uses the connection concurrently with the worker thread."""
         self._path = copy_of or path
         """The path for messages. For a temporary copy of a database, it is that of the original."""
+        self._directory = None if path is None else path.parent
         self._pair_parameters: dict[str, PairParameters] = {}
         self._wwids: dict[str, str] = {}
         self._has_recorded_startup = False
@@ -227,8 +229,7 @@ class MetadataStore:
     def _write_blocking(self, statement: str, *values: object) -> None:
         """Execute and durably commit a statement. Blocks, so use only at startup or reload. Raises UserError."""
         try:
-            with self._transaction_lock, self._database:
-                self._database.execute(statement, values)
+            self._commit([(statement, values)])
         except sqlite3.Error as error:
             raise self._unusable_error(error) from None
 
@@ -457,6 +458,10 @@ class MetadataStore:
         """
         return self._wwids.get(volume_id, volume_id)
 
+    def has_wwid(self, volume_id: str) -> bool:
+        """Return True if a WWID is stored for the volume with this ID."""
+        return volume_id in self._wwids
+
     async def save_wwid(self, volume_id: str, wwid: str) -> None:
         """Durably set the result of :meth:`wwid_for`. Raises MediumFailure."""
         await self._execute("a WWID", "INSERT OR REPLACE INTO retained_wwid VALUES (?, ?)", (volume_id, wwid))
@@ -540,6 +545,11 @@ class MetadataStore:
         rows = self._fetch_all("SELECT volume_id, name, size_bytes, mtime_ns FROM closed_volume")
         return {key: ClosedVolume(name, None if size is None else (size, mtime)) for key, name, size, mtime in rows}
 
+    def save_changed_volume(self, volume_id: str, name: str) -> ClosedVolume:
+        """Store and return a record with a size that no file has. Blocks; raises UserError."""
+        self._write_blocking("REPLACE INTO closed_volume VALUES (?, ?, -1, 0)", volume_id, name)
+        return ClosedVolume(name, (-1, 0))
+
     async def save_closed_volumes(self, changes: Mapping[str, ClosedVolume | None]) -> None:
         """Durably store the records of closed volumes, by volume ID. None deletes one. Raises MediumFailure."""
         statements: list[_Statement] = [
@@ -583,6 +593,12 @@ class MetadataStore:
             raise MediumFailure(f"{what} cannot be written to the metadata: {error}") from error
 
     def _commit(self, statements: Sequence[_Statement]) -> None:
+        if self._directory is None:
+            self._run_transaction(statements)
+        else:
+            write_with_reserve(self._directory, partial(self._run_transaction, statements))
+
+    def _run_transaction(self, statements: Sequence[_Statement]) -> None:
         with self._transaction_lock, self._database:
             for statement, values in statements:
                 self._database.execute(statement, values)

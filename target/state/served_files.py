@@ -3,6 +3,7 @@
 import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from storage_model.errors import UserError
@@ -10,6 +11,7 @@ from storage_model.volume import VolumeError
 from target.configuration.volumes import VolumeConfig
 from target.state.metadata_store import MetadataStore, ServedFile
 from target.volumes.block_device import is_block_device, is_missing_device
+from target.volumes.store_access import StoreUnresponsive, access_store
 from target.volumes.volume_identity import read_volume_id
 
 log = logging.getLogger("pairvol.array")
@@ -23,10 +25,10 @@ class ServedFiles:
         self._base = base
         self._served = store.load_files()
 
-    def check(self, volume: VolumeConfig, volumes: Iterable[VolumeConfig]) -> None:
+    def check_file(self, volume: VolumeConfig, volumes: Iterable[VolumeConfig]) -> None:
         """Raise UserError if a volume's file was served before and is now missing, or seems swapped with another file.
 
-        Call this before opening the file. ``volumes`` lists all volumes of the array.
+        Call this before opening the file. ``volumes`` lists all volumes of the array. Blocks.
         """
         if volume.file is None or volume.size_bytes is None:  # a file is only created if a size is given
             return
@@ -59,7 +61,7 @@ class ServedFiles:
     def size_before_growth(self, volume: VolumeConfig) -> int | None:
         """Return the size of a volume's file if it must be extended because a larger size is configured; else None.
 
-        Only the file that the array has served qualifies, and only if it has not been truncated since.
+        Only the file that the array has served qualifies, and only if it has not been truncated since. Blocks.
         """
         served = self.find(volume)
         if served is None or volume.file is None or volume.size_bytes is None or volume.write_protected:
@@ -70,7 +72,7 @@ class ServedFiles:
         return size if is_smaller and read_volume_id(path) in (None, served.volume_id) else None
 
     def _mismatched_files(self, volumes: Iterable[VolumeConfig]) -> Iterator[Path]:
-        """Yield the known files that belong to no volume, or whose size differs from their volume's."""
+        """Yield the known files that belong to no volume, or whose size differs from their volume's. Blocks."""
         sizes = {self._stored_path(volume.file): volume.size_bytes for volume in volumes if volume.file is not None}
         for name in sorted(self._served.keys() | sizes.keys()):
             path = self._base / name
@@ -81,6 +83,16 @@ class ServedFiles:
         """Return the entry of the volume's file or URL, or None if the array has never served it."""
         return self._served.get(self._key(volume))
 
+    def has_served(self, volume_id: str) -> bool:
+        """Return True if a store with this ID has an entry."""
+        return any(each.volume_id == volume_id for each in self._served.values())
+
+    async def confirm(self, volume: VolumeConfig, volume_id: str) -> None:
+        """Durably record that the store with this ID belongs at the volume's path or URL. Raises MediumFailure."""
+        entry = {self._key(volume): ServedFile(True, volume_id, volume.size_bytes or 0)}
+        await self._store.save_files(entry)
+        self._served |= entry
+
     async def record(self, volumes: Iterable[VolumeConfig], opened: Mapping[str, ServedFile]) -> None:
         """Record the configured ``volumes``, and warn once about each file that no longer belongs to a volume.
 
@@ -90,7 +102,7 @@ class ServedFiles:
         now = {key: entry._replace(is_configured=key in configured) for key, entry in self._served.items()}
         now |= {key: entry for key, entry in configured.items() if entry is not None}
         changes = {key: entry for key, entry in now.items() if self._served.get(key) != entry}
-        self._warn_orphaned(sorted(changes.keys() - configured.keys()))
+        await self._warn_orphaned(sorted(changes.keys() - configured.keys()))
         self._served = now
         try:
             await self._store.save_files(changes)
@@ -102,11 +114,12 @@ class ServedFiles:
         self._served.pop(self._key(volume), None)
         await self._store.delete_file(self._key(volume))
 
-    def _warn_orphaned(self, names: Iterable[str]) -> None:
+    async def _warn_orphaned(self, names: Iterable[str]) -> None:
         """Warn about files without a volume. Renaming a volume changes its default file name, often unintentionally."""
         for name in names:
-            path = os.path.abspath(self._base / name)
-            if os.path.exists(path):
+            path = (self._base / name).absolute()
+            with suppress(OSError, StoreUnresponsive):
+                await access_store(path, path.stat)
                 log.warning(
                     "volume file %s: no longer used, and left in place; if its volume was renamed, set file=%s",
                     path,

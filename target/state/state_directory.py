@@ -9,9 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from storage_model.errors import UserError
-
-LOCK_FILE = "lock"
-"""A separate lock file, because NFS cannot lock directories."""
+from storage_model.process.locations import LOCK_FILE
 
 
 class StateDirectory:
@@ -34,6 +32,12 @@ class StateDirectory:
         except OSError:
             os.close(self._lock)
             _raise_unusable(path, "in use by another array; give each array its own directory")
+
+    def record_config_file(self, source: str) -> None:
+        """Store the configuration's ``source`` if it is a file, so that ``pairctl`` can show how to start the array."""
+        path = os.path.abspath(source) if os.path.isfile(source) else ""
+        with suppress(OSError):  # the disk is full
+            os.ftruncate(self._lock, os.pwrite(self._lock, os.fsencode(path), 0))
 
     def close(self) -> None:
         os.close(self._lock)

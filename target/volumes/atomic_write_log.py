@@ -17,6 +17,7 @@ from storage_model.errors import UserError
 from storage_model.volume import Buffer
 from target.volumes.file_system import sync_parent_directory, write_durably
 
+_SUFFIX = ".atomic-write"
 _MAGIC = b"PVATOMIC"
 _HEADER = Struct(">8sQII")  # magic, volume offset, data length, CRC-32 of offset, length and data
 _OFFSET_AND_LENGTH = Struct(">QI")
@@ -28,15 +29,17 @@ def log_path(volume: Path) -> Path:
 
     Symbolic links are resolved, because a log that is missed once and replayed later would undo newer writes.
     """
-    volume = volume.resolve()
-    return volume.with_name(volume.name + ".atomic-write")
+    return Path(f"{volume.resolve()}{_SUFFIX}")
 
 
 class AtomicWriteLog:
-    """A log that holds one write, serialized by its single-threaded ``executor``. The first write creates the file."""
+    """A log that holds one write, serialized by its single-threaded ``executor``. The first write creates the file.
+
+    The path ``volume`` has no symbolic links.
+    """
 
     def __init__(self, volume: Path) -> None:
-        self._path = log_path(volume)
+        self._path = Path(f"{volume}{_SUFFIX}")
         self._descriptor = -1
         self.executor = ThreadPoolExecutor(1, thread_name_prefix=f"atomic-{volume.name}")
 

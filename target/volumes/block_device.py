@@ -54,9 +54,8 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
     return size_bytes
 
 
-def device_volume_id(descriptor: int) -> str:
-    """Return a device's volume ID: 32 hexadecimal digits hashed from its most stable name."""
-    number = os.fstat(descriptor).st_rdev
+def device_volume_id(number: int) -> str:
+    """Return the volume ID of the device ``number``: 32 hexadecimal digits hashed from its most stable name."""
     node = f"{os.major(number)}:{os.minor(number)}"
     return sha256(_persistent_name(Path("/sys/dev/block", node).resolve(), node).encode()).hexdigest()[:32]
 

@@ -75,7 +75,7 @@ class KeyFile:
 
     @classmethod
     def open(cls, volume: Path) -> "KeyFile":
-        """Load the key of a volume file, or generate one if the file is missing or empty. Raises UserError."""
+        """Load the key of a volume file, or generate one if the file is missing or empty. Blocks; raises UserError."""
         path = _key_path(volume)
         try:
             if volume.exists() and volume.stat().st_size and not path.exists():

@@ -5,11 +5,24 @@ import fcntl
 import os
 import shutil
 import stat
+from contextlib import suppress
 from pathlib import Path
 
 from storage_model.errors import UserError
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
+from target.volumes.file_system import is_open_for_writing
 from target.volumes.volume_identity import read_volume_id
+
+_CONTAINERS = (
+    ("qcow2", 0, b"QFI\xfb"),
+    ("QED", 0, b"QED\0"),
+    ("VMDK", 0, b"KDMV"),
+    ("VMDK", 0, b"# Disk DescriptorFile"),
+    ("VHD", 0, b"conectix"),
+    ("VHDX", 0, b"vhdxfile"),
+    ("VDI", 64, b"\x7f\x10\xda\xbe"),
+)
+"""The name of each disk image format, with the offset and the bytes of its signature."""
 
 
 def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: bool = True) -> int:
@@ -19,6 +32,8 @@ def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: 
         flags = flags & ~os.O_CREAT | (os.O_EXCL if is_exclusive else 0)
     elif create and is_missing_device(path):
         raise UserError(f"block device {path}: no such device")
+    elif is_exclusive and not read_only:
+        check_no_other_writer(path)
     try:
         return os.open(path, flags, 0o600)
     except FileNotFoundError as error:
@@ -41,6 +56,28 @@ def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: 
             ) from error
         reason = "read-only file system" if error.errno == errno.EROFS else error.strerror
         raise UserError(f"volume file {path}: {reason}") from error
+
+
+def check_no_other_writer(path: Path) -> None:
+    """Raise UserError if a program without an array's lock, such as tgtd or QEMU, has the file open for writing."""
+    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
+        if is_open_for_writing(file.fileno()):
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # fails for an array, which has its own error
+            raise UserError(
+                f"volume file {path}: another program has it open for writing",
+                fix=f"stop that program; fuser -v {path} names it",
+            )
+
+
+def _check_is_raw(descriptor: int, path: Path) -> None:
+    """Raise UserError if a file is a container. One with a volume ID is raw, whatever a host has written to it."""
+    header = os.pread(descriptor, 128, 0)
+    for name, offset, signature in _CONTAINERS:
+        if header.startswith(signature, offset) and read_volume_id(path, descriptor) is None:
+            raise UserError(
+                f"volume file {path}: it is a {name} image, and hosts would see the container instead of its data",
+                fix=f"convert it with qemu-img convert -O raw {path} FILE, or serve it with qemu-nbd",
+            )
 
 
 def lock_and_size(
@@ -67,6 +104,8 @@ def lock_and_size(
     except OSError as error:
         raise UserError(f"volume file {path}: in use by another array, or by another volume of this one") from error
     current = os.fstat(descriptor).st_size
+    with suppress(OSError):  # hosts get the read error
+        _check_is_raw(descriptor, path)
     if current == 0 and create and size_bytes is not None:
         try:
             os.ftruncate(descriptor, size_bytes)
@@ -118,7 +157,11 @@ def probe_file(
         size_bytes = lock_and_size(
             descriptor, path, size_bytes, block_length, False, read_only, should_lock=not is_served
         )
-        volume_id = device_volume_id(descriptor) if is_block_device(path) else read_volume_id(path, descriptor)
+        volume_id = (
+            device_volume_id(os.fstat(descriptor).st_rdev)
+            if is_block_device(path)
+            else read_volume_id(path, descriptor)
+        )
         return volume_id or "", size_bytes
     finally:
         os.close(descriptor)

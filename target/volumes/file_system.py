@@ -7,7 +7,9 @@ it lacks them too (glibc before 2.26, musl before 1.2.5), no read counts as cach
 
 import ctypes
 import errno
+import fcntl
 import os
+import signal
 import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -160,6 +162,8 @@ _STATFS_BYTES = 256
 """An upper bound for the size of struct statfs. Its first field is f_type, a long (statfs(2))."""
 _TMPFS_MAGIC = 0x01021994
 _RAMFS_MAGIC = 0x858458F6
+_LOCAL_MAGICS = (_TMPFS_MAGIC, _RAMFS_MAGIC, 0xEF53, 0x58465342, 0x9123683E, 0x2FC12FC1, 0xF2F52010, 0x794C7630)
+"""These two, ext4, XFS, Btrfs, ZFS, F2FS and overlayfs. NFS and SMB also refuse a lease if they have no delegation."""
 
 
 def is_on_memory_fs(descriptor: int) -> bool:
@@ -167,11 +171,37 @@ def is_on_memory_fs(descriptor: int) -> bool:
 
     False for a block device, although its node in /dev is on such a file system.
     """
+    in_memory = _read_file_system_type(descriptor) in (_TMPFS_MAGIC, _RAMFS_MAGIC)
+    return in_memory and not stat.S_ISBLK(os.fstat(descriptor).st_mode)
+
+
+def _read_file_system_type(descriptor: int) -> int | None:
     status = (ctypes.c_long * (_STATFS_BYTES // ctypes.sizeof(ctypes.c_long)))()
     if _LIBC.fstatfs(ctypes.c_int(descriptor), ctypes.byref(status)) != 0:
+        return None
+    return int(status[0]) & 0xFFFFFFFF
+
+
+def is_open_for_writing(descriptor: int) -> bool:
+    """Return whether any process has the file of the read-only ``descriptor`` open for writing. False if unknown.
+
+    The kernel refuses a read lease in that case (fcntl(2)). Only the file's owner and root can request one.
+    """
+    if _read_file_system_type(descriptor) not in _LOCAL_MAGICS:
         return False
-    in_memory = int(status[0]) & 0xFFFFFFFF in (_TMPFS_MAGIC, _RAMFS_MAGIC)
-    return in_memory and not stat.S_ISBLK(os.fstat(descriptor).st_mode)
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # a broken lease would send SIGIO, which kills
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    except OSError as error:
+        return error.errno == errno.EAGAIN
+    return False
+
+
+def has_allocated_data(path: Path) -> bool:
+    """Return False if the regular file ``path`` is one hole. Blocks; raises OSError."""
+    with path.open("rb") as file:
+        return bool(FileExtents(file.fileno(), PAGE_BYTES).find_allocated([(0, os.fstat(file.fileno()).st_size)]))
 
 
 def sync_parent_directory(path: Path) -> None:

@@ -21,6 +21,7 @@ import errno
 import logging
 import os
 import resource
+import stat
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -100,6 +101,11 @@ class FileVolume:
     ) -> None:
         self._descriptor = descriptor
         self.path = path
+        self.real_path = path.resolve()
+        status = os.fstat(descriptor)
+        self.is_device = stat.S_ISBLK(status.st_mode)
+        self.disk_id = status.st_rdev if self.is_device else status.st_dev
+        """The device number of the file system, or of the block device. Stores that share it hang together."""
         self.volume_id: Final = volume_id
         """The persistent ID of the backing store: 32 hexadecimal digits, independent of the path used to open it."""
         self.read_only = read_only
@@ -145,8 +151,8 @@ class FileVolume:
         """Open the file at ``path``, creating it if ``create`` is set, and lock it against other arrays.
 
         If ``size_bytes`` is None, the file's size is used. If ``thin`` is false, holes are allocated and the data is
-        preserved. A read-only file is not modified and can be shared with other readers. Raises UserError with the
-        path.
+        preserved. A read-only file is not modified and can be shared with other readers. Blocks. Raises UserError
+        with the path.
         """
         path = Path(path)
         if size_bytes is not None and (size_bytes <= 0 or size_bytes % block_length):
@@ -166,7 +172,7 @@ class FileVolume:
             os.close(descriptor)
             raise
         volume = cls(descriptor, path, size_bytes, block_length, read_only, thin, volume_id, free_space=free_space)
-        if not read_only and (not new or is_block_device(path)):
+        if not read_only and (not new or volume.is_device):
             volume._track_inherited_writes()
         return volume
 
@@ -232,7 +238,7 @@ class FileVolume:
         return had_lost_writes
 
     def file_bytes(self) -> int:
-        """Return the current file size in bytes. It exceeds the volume size if the file was extended externally."""
+        """Return the file's size in bytes, which exceeds that of the volume after an external extension. Blocks."""
         return file_size(self._descriptor)
 
     async def grow(self, size_bytes: int) -> None:
@@ -430,7 +436,7 @@ class FileVolume:
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write atomically and durably: first to the atomic write log, then to the volume."""
         if self._atomic_log is None:
-            self._atomic_log = AtomicWriteLog(self.path)
+            self._atomic_log = AtomicWriteLog(self.real_path)
         journal, length = self._atomic_log, len(data)
         work = partial(self._retry_if_full, journal.write, self._descriptor, offset_bytes, data)
         # An exception may concern only the log, so only the kernel's writeback error counts as data loss.
@@ -506,12 +512,16 @@ class FileVolume:
         try:
             await self.flush()
         finally:
-            # Only abandoned commands can still be running in the threads.
-            await asyncio.to_thread(self._workers.shut_down)
-            if self._atomic_log is not None:
-                await asyncio.to_thread(self._atomic_log.close)
-            descriptor, self._descriptor = self._descriptor, -1
-            self._errors.close()
+            await asyncio.to_thread(self.close_now)
+
+    def close_now(self) -> None:
+        """Close the file without a flush. Blocks."""
+        self._workers.shut_down()  # only abandoned commands can still be running in the threads
+        if self._atomic_log is not None:
+            self._atomic_log.close()
+        descriptor, self._descriptor = self._descriptor, -1
+        self._errors.close()
+        if descriptor >= 0:
             os.close(descriptor)
 
     async def _modify(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:

@@ -12,6 +12,7 @@ import secrets
 import tempfile
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from threading import Lock, Thread
@@ -20,6 +21,7 @@ from storage_model.errors import UserError
 from target.runtime.machine_identity import machine_identity
 from target.volumes.block_device import device_volume_id, is_block_device
 from target.volumes.file_system import sync_parent_directory
+from target.volumes.store_access import access_store
 
 VOLUME_ID_XATTR = "user.pairvol.identity"
 _VOLUME_ID_PATTERN = re.compile(rb"[0-9a-f]{32}")
@@ -44,7 +46,7 @@ def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
     If ``new`` is true, the file has just been created, and any existing ID belongs to an earlier file and is replaced.
     """
     if is_block_device(path):
-        return device_volume_id(descriptor)
+        return device_volume_id(os.fstat(descriptor).st_rdev)
     stored_id = None if new else read_volume_id(path, descriptor)
     if stored_id is not None:
         return stored_id
@@ -60,23 +62,37 @@ def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
         return _write_sidecar(path, new_id, new=new)
 
 
+def write_volume_id(path: Path, volume_id: str) -> None:
+    """Durably replace the volume ID of a file that is not open. Raises UserError."""
+    try:
+        with path.open("rb") as file:
+            os.setxattr(file.fileno(), VOLUME_ID_XATTR, volume_id.encode())
+            os.fsync(file.fileno())
+    except OSError:  # extended attributes are unsupported or not writable
+        _write_sidecar(path, volume_id, new=True)
+
+
 def read_volume_id(path: Path, descriptor: int | None = None) -> str | None:
     """Return the stored volume ID of a file, which need not be open, or None. Raises UserError."""
     return _read_xattr(path if descriptor is None else descriptor, path) or _read_sidecar(sidecar_path(path), path)
 
 
-def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
+async def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
     """Raise UserError if two files have the same ID, because hosts would treat them as two paths to one disk."""
     found: dict[str, Path] = {}
     for path, volume_id in files:
         other = found.setdefault(volume_id, path)
         if other is not path:
-            if is_block_device(path) or path.samefile(other):
-                raise UserError(f"volume files {other} and {path} are the same disk", fix="configure it only once")
-            raise UserError(
-                f"volume files {other} and {path} have the same volume ID because one is a copy",
-                fix=f"if {path} is the copy: {_reset_id_command(path)}",
-            )
+            raise await access_store(path, partial(_describe_duplicate, path, other))
+
+
+def _describe_duplicate(path: Path, other: Path) -> UserError:
+    if is_block_device(path) or path.samefile(other):
+        return UserError(f"volume files {other} and {path} are the same disk", fix="configure it only once")
+    return UserError(
+        f"volume files {other} and {path} have the same volume ID because one is a copy",
+        fix=f"if {path} is the copy: {_reset_id_command(path)}",
+    )
 
 
 def _reset_id_command(path: Path) -> str:
@@ -151,7 +167,8 @@ class PairMarker:
     """The marker of one file. ``is_set`` is its state when the object is created, and then the last requested state.
 
     The state directory can be lost while the file survives. The file may then hold old data under the pair's WWID, and
-    only the marker shows that. It is best effort, because not every file system has extended attributes.
+    only the marker shows that. It is best effort, because not every file system has extended attributes. The
+    constructor blocks.
     """
 
     def __init__(self, path: Path) -> None:

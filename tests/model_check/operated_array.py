@@ -56,6 +56,10 @@ class _Snapshot:
         return self._registers.setdefault(register, value)
 
 
+async def _read_nothing(register: str) -> None:
+    raise AssertionError("without a clock, the state directory is never slow")
+
+
 class OperatedArray(StretchedArray):
     """An array whose volumes have WWIDs, and which exchanges forced operations through the witness."""
 
@@ -63,7 +67,9 @@ class OperatedArray(StretchedArray):
         self.saves_fail = image.saves_fail
         self.stopping: Task[None] | None = None
         controls: dict[str, PairControl] = {}
-        self.fencing = SelfFencing(StateWatchdog(), self._probe, self, controls, SiteNames(), self._while_isolated)
+        self.fencing = SelfFencing(
+            StateWatchdog(), self._probe, self, controls, SiteNames(), self._while_isolated, _read_nothing
+        )
         super().__init__(site, image, hosts, kind)
         controls |= {name: member.control for name, member in self.members.items()}
 

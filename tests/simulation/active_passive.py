@@ -10,6 +10,7 @@ from storage_model.pair.record import MIRRORED_STATES, PairRecord
 from storage_model.pair.states import PairRole, PairState, Side
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.backups import Backups
+from tests.simulation.changes import grow_volumes
 from tests.simulation.copies import Copies
 from tests.simulation.disks import BLOCK, number_of
 from tests.simulation.durability import Durability
@@ -228,6 +229,7 @@ class ActivePassiveCluster:
         if self.features.turned_back:
             tasks.append(self.loop.create_task(self.backups.keep()))
         await asyncio.sleep(random.choice((0.5, 2.0)))
+        growing = self.loop.create_task(grow_volumes(self._sites)) if self.features.change else None
         seconds, pause = random.choice((2.0, 4.0)), random.choice((0.2, 0.5, 1.0))
         if self.features.turned_back:  # time to take a backup and then diverge from it
             seconds, pause = 6.0, 0.3
@@ -241,6 +243,8 @@ class ActivePassiveCluster:
         persistent.repair_all()
         for task in tasks:
             task.cancel()
+        if growing is not None:
+            await asyncio.wait_for(growing, _HEALING_SECONDS)
 
     async def finish(self) -> None:
         """Wait for recovery, and run the final checks."""
@@ -305,6 +309,7 @@ class ActivePassiveCluster:
                 control.replica.state is PairState.PAIR
                 and not control.replica.is_in_doubt
                 and control.replica.is_connected
+                and control.replica.size_bytes == control.replica.volume.size_bytes
                 for control in controls
             )
         )

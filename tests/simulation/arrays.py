@@ -6,6 +6,7 @@ import secrets
 import uuid
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -13,6 +14,7 @@ from typing import Any, NoReturn, cast
 
 import initiator_shim.portal
 import target.array.peer
+import target.array.reload
 import target.iscsi.transport
 import target.runtime.memory_tuning
 from storage_model.errors import UserError
@@ -46,7 +48,7 @@ from tests.simulation.features import Features
 from tests.simulation.network import Machine, Network
 from tests.simulation.side_files import SideFileDisk, SimulatedSideFiles
 from tests.simulation.state_directory import SimulatedBitmapFile, SimulatedStateDirectory, StateImage
-from tests.simulation.witness import SimulatedEtcd
+from tests.simulation.witness import SimulatedEtcd, SimulatedStore
 
 IQN = "iqn.2026-11.org.pairvol:array"
 PORTAL, LINK = 3260, 3300
@@ -56,6 +58,9 @@ REGIONS = {"quorum0": 2, "data0": 5, "log0": 3, "bulk0": 64}
 _FIRST_LDEV = {"array-a": 10, "array-b": 20}
 _RESTART_SECONDS = 1.0
 _STOP_TIMEOUT_SECONDS = 10.0
+_RELOAD_POLL_SECONDS = 0.05
+_NEW_WITNESS: ContextVar[SimulatedStore] = ContextVar("_NEW_WITNESS")
+"""The client that a reload loads if the configuration names another witness."""
 
 
 _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
@@ -94,6 +99,7 @@ def substituted(random: Random) -> Iterator[None]:
     """Replace the product's non-injected dependencies with simulated ones, and reduce a random set of limits."""
     parts: list[tuple[Any, str, Any]] = [
         (target.array.peer, "read_boot_id", _boot_id),
+        (target.array.reload, "load_witness", lambda config, peer_host: _NEW_WITNESS.get()),
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
         (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
@@ -125,6 +131,8 @@ class _SimulatedStorage(Storage):
         if config.name not in disk.volumes:
             volume_id = self._machine.new_volume_id()
             disk.volumes[config.name] = SimulatedVolume(disk, config.name, config.size_bytes, volume_id)
+        elif disk.volumes[config.name].size_bytes < config.size_bytes:
+            await disk.volumes[config.name].grow(config.size_bytes)
         return Backend(cast(BackingStore, disk.volumes[config.name]), disk.volumes[config.name].volume_id)
 
     async def open_side_files(self, config: VolumeConfig, backend: Backend) -> SimulatedSideFiles:
@@ -132,6 +140,9 @@ class _SimulatedStorage(Storage):
 
     def open_bitmap(self, pair: str) -> Any:
         return SimulatedBitmapFile(self._machine.state, f"{pair}.bitmap", self.metadata.watchdog)
+
+    async def create_bitmap(self, pair: str, size_bytes: int) -> None:
+        """Do nothing, because a simulated bitmap is created when it is loaded."""
 
 
 @dataclass(frozen=True)
@@ -155,14 +166,17 @@ class SimulatedArray:
         self.side_files = SideFileDisk(self.disk)
         self.state = SimulatedStateDirectory(network.random, network.journal)
         self.features = features
-        """The source of the configuration file, which the array reads when it starts."""
+        """With ``sizes`` and ``etcd``, the source of the configuration file, which is read at a start or a reload."""
+        self.sizes = {name: regions * REGION_BYTES for name, regions in REGIONS.items()}
+        self.etcd = etcd
         self.process: Process | None = None
         self.crashed: Callable[[], None] = lambda: None
         """Called after a crash or a power loss has changed the disks."""
         self._array: Array | None = None
         self._is_serving = False
         self._network = network
-        self._etcd = etcd
+        self._applied: ArrayConfig | None = None
+        self._is_reloading = False
 
     @property
     def peer_connection(self) -> target.array.peer.Peer | None:
@@ -197,7 +211,7 @@ class SimulatedArray:
             await self.state.device.wait(0.001)
             config = self._config()
             try:
-                witness = self._etcd.seen_by(self.name) if config.witness else None
+                witness = self.etcd.seen_by(self.name) if config.witness else None
                 self._array = Array(config, _SimulatedStorage(config, self), load_secrets(config), witness)
                 await self._array.start()
             except (UserError, VolumeError) as error:
@@ -205,8 +219,31 @@ class SimulatedArray:
                 self._network.journal.note(self.name, "cannot start:", error)
                 await asyncio.sleep(_RESTART_SECONDS)
             else:
-                self._is_serving = True
+                self._is_serving, self._applied = True, config
                 return
+
+    async def reload(self) -> None:
+        """Return when the array runs with the current configuration file. Repeat a reload that fails or is killed."""
+        while not (self._is_serving and self._applied == self._config()):
+            if self._is_serving and not self._is_reloading:
+                self._is_reloading = True
+                self.run_in_array(self._reload)
+            await asyncio.sleep(_RELOAD_POLL_SECONDS)
+
+    async def _reload(self, array: Array) -> None:
+        config, journal = self._config(), self._network.journal
+        _NEW_WITNESS.set(self.etcd.seen_by(self.name))
+        try:
+            await target.array.reload._reload_array(array, config)
+        except (UserError, VolumeError) as error:
+            journal.note(self.name, "cannot reload:", error)
+            await asyncio.sleep(_RESTART_SECONDS)
+        except Exception as error:  # the product would report an internal error
+            journal.violated(f"the reload of {self.name} raised {error!r}")
+        else:
+            journal.note(self.name, "has reloaded")
+            self._applied = config
+        self._is_reloading = False
 
     def run_in_array(self, command: Callable[[Array], Coroutine[None, None, None]]) -> None:
         """Start ``command`` in the array's process, unless the array is down, starting or stopping."""
@@ -235,7 +272,7 @@ class SimulatedArray:
         if power:
             self.machine.up = False
         self.process = self._array = None
-        self._is_serving = False
+        self._is_serving = self._is_reloading = False
 
     def image(self) -> Image:
         """Return a backup of the durable data, for :meth:`restore`."""
@@ -255,7 +292,7 @@ class SimulatedArray:
             VolumeConfig(
                 name=name,
                 lun=LUNS[name],
-                size_bytes=REGIONS[name] * REGION_BYTES,
+                size_bytes=self.sizes[name],
                 block_length=BLOCK,
                 quorum=name == "quorum0",
                 ldev=_FIRST_LDEV[self.name] + LUNS[name],
@@ -286,6 +323,6 @@ class SimulatedArray:
                 listen=Address(self.name, LINK), peer=Address(self.peer, LINK), peer_serial=SERIALS[self.peer]
             ),
             pairs=pairs,
-            witness=WitnessConfig(endpoints=(Endpoint(self.name, 0),)) if features.is_stretched else None,
+            witness=WitnessConfig(endpoints=(Endpoint(self.name, self.etcd.port),)) if features.is_stretched else None,
             copy_rate=features.copy_rate,
         )

@@ -23,6 +23,8 @@ def _kind_of_run(seed: int) -> tuple[object, ...]:
     """Return the features of a seed that decide which bugs it is able to find."""
     drawn = draw_features(seed)
     options = drawn.fencing, drawn.force, drawn.split_brain, drawn.power_loss_during_fetch, drawn.turned_back
+    if drawn.change is not None:
+        return drawn.is_stretched, drawn.change, drawn.schedule
     return drawn.is_stretched, drawn.schedule, drawn.pairs, drawn.has_operator, drawn.lossy, *map(bool, options)
 
 

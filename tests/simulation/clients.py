@@ -83,6 +83,7 @@ def read_cdb(lba: int, count: int) -> bytes:
 
 
 FLUSH = _ten(OperationCode.SYNCHRONIZE_CACHE_10, 0, 0)
+READ_CAPACITY = _ten(OperationCode.READ_CAPACITY_10, 0, 0)
 TEST_UNIT_READY = bytes((OperationCode.TEST_UNIT_READY, 0, 0, 0, 0, 0))
 INQUIRY = bytes((OperationCode.INQUIRY, 0, 0, 0, 36, 0))
 UNIT_SERIAL_NUMBER = bytes((OperationCode.INQUIRY, 1, 0x80, 0, 255, 0))

@@ -35,7 +35,7 @@ class Copies:
             if volumes[0] is None or volumes[1] is None or any(marked is None for marked in bitmaps):
                 continue
             self.compared += 1
-            for region in self._differing(volumes[0].live, volumes[1].live):
+            for region in self._differing(volumes[0].live, volumes[1].live, one.committed.size_bytes):
                 if not any(marked is not None and region in marked for marked in bitmaps):
                     self._journal.violated(
                         f"{pair}: region {region} differs in epoch {one.committed.epoch}, {one.state.name} and"
@@ -46,13 +46,15 @@ class Copies:
         """Check that the replicas are identical. All pairs must be idle and in PAIR."""
         for pair in self._pairs:
             one, other = (array.disk.volumes[pair].live for array in self._arrays)
-            for region in self._differing(one, other):
+            for region in self._differing(one, other, len(one)):
                 self._journal.violated(f"{pair}: region {region} differs although the pair is idle in PAIR")
 
     @staticmethod
-    def _differing(one: bytearray, other: bytearray) -> list[int]:
+    def _differing(one: bytearray, other: bytearray, size_bytes: int) -> list[int]:
+        """Return the regions that differ within the pair's size. Either volume may be larger."""
         if one == other:
             return []
+        one, other = one[:size_bytes], other[:size_bytes]
         regions = range(-(-len(one) // REGION_BYTES))
         at = [slice(region * REGION_BYTES, (region + 1) * REGION_BYTES) for region in regions]
         return [region for region in regions if one[at[region]] != other[at[region]]]

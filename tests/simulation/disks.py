@@ -100,6 +100,8 @@ class Disk:
         self.volumes: dict[str, SimulatedVolume] = {}
         self.flush_fails = False
         """Whether the next flush fails. That flush resets the flag."""
+        self.leftover = 0
+        """The write number in the blocks by which a volume grows. With 0, they are a hole."""
         self.tardy = 0.0
         """Probability that a write is delayed by retries in the drive, so that later writes overtake it."""
         self.landed: Callable[[str, int], None] = lambda volume, value: None
@@ -191,6 +193,15 @@ class SimulatedVolume:
         """Replace both the durable and the cached contents with ``data``."""
         self._durable[:] = self.live[:] = data
         self._find_mapped()
+
+    async def grow(self, size_bytes: int) -> None:
+        """Extend the volume durably. The added range has the disk's ``leftover`` data, as on a block device."""
+        await self._device.wait(0.002, self._device.write_seconds)
+        self._may_fail()
+        added = numbered(self._disk.leftover, (size_bytes - self.size_bytes) // BLOCK)
+        self.live, self._durable = self.live + added, self._durable + added  # checkers may still have views
+        self.size_bytes = size_bytes
+        self._mapped += [bool(self._disk.leftover)] * (-(-size_bytes // REGION_BYTES) - len(self._mapped))
 
     @property
     def idle(self) -> bool:

@@ -24,6 +24,15 @@ class Schedule(Enum):
     """The source's site or the link is lost during a resync, and the operator forces a takeover at the target."""
 
 
+class Change(Enum):
+    """An online change of the configuration, which is made during the faults. Active/passive pairs only grow."""
+
+    GROWTH = auto()
+    JOIN_GROUP = auto()
+    LEAVE_GROUP = auto()
+    NEW_WITNESS = auto()
+
+
 @dataclass(frozen=True)
 class Fencing:
     """Parameters of the reservation workload. ``think`` is a mean in seconds, ``preempt`` a probability."""
@@ -53,6 +62,7 @@ class Features:
     """Probability of a delayed write, which PREEMPT AND ABORT must wait for."""
     has_snapshots: bool = False
     """Whether an operator creates and deletes snapshots."""
+    change: Change | None = None
     # The remaining features apply to active/passive pairs only.
     force: float = 0.0
     split_brain: float = 0.0
@@ -79,7 +89,23 @@ def draw_features(seed: int) -> Features:
     random = Random(f"features of {seed}")  # string seeds do not depend on PYTHONHASHSEED
     features = _draw_stretched(random) if is_stretched(seed) else _draw_active_passive(random)
     keeps_disks = features.schedule not in (Schedule.REPLACED_STATE, Schedule.FULL_LINK) and not features.turned_back
-    return replace(features, has_snapshots=keeps_disks and random.random() < 0.2)
+    features = replace(features, has_snapshots=keeps_disks and random.random() < 0.2)
+    if features.schedule not in (Schedule.TRANSIENT, Schedule.PERSISTENT) or features.turned_back:
+        return features
+    if features.is_stretched:
+        random = Random(f"online reload of {seed}")
+        return add_change(features, random) if random.random() < 0.25 else features
+    return replace(features, change=Change.GROWTH) if Random(f"growth in {seed}").random() < 0.1 else features
+
+
+def add_change(features: Features, random: Random) -> Features:
+    """Return ``features`` with a change of the configuration. A slow copy lets more faults interrupt it."""
+    change = random.choice(tuple(Change))
+    features = replace(features, change=change, copy_rate=random.choice((0, 1 << 17)))
+    if change in (Change.JOIN_GROUP, Change.LEAVE_GROUP):  # the operator is busy with that
+        group = (DATA,) if change is Change.JOIN_GROUP else (DATA, LOG)
+        return replace(features, pairs=(DATA, LOG), group=group, has_operator=False)
+    return features
 
 
 def _draw_stretched(random: Random) -> Features:

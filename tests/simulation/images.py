@@ -19,11 +19,12 @@ from itertools import permutations
 from math import inf
 from random import Random
 
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairState, Side
 from storage_model.volume import VolumeError
-from tests.simulation.arrays import SimulatedArray
-from tests.simulation.disks import list_numbers
+from tests.simulation.arrays import REGIONS, SimulatedArray
+from tests.simulation.disks import BLOCK, list_numbers
 from tests.simulation.features import BULK
 from tests.simulation.journal import Journal
 from tests.simulation.recovery import read_image
@@ -31,6 +32,11 @@ from tests.simulation.write_order import Contents, WriteOrder
 
 _CHECKED_SHARE = 0.1
 """The share of the steps that are checked while an array has no resync image."""
+
+
+def _truncate(pair: str, values: Sequence[int]) -> tuple[int, ...]:
+    """Return the write numbers within the initial size. An added range differs until the pair has grown."""
+    return tuple(values[: REGIONS[pair] * REGION_BYTES // BLOCK])
 
 
 @dataclass(eq=False)
@@ -59,6 +65,10 @@ class _Replica:
         """Whether the record claims that the volume itself is usable."""
         record = self.record
         return not record.is_restoring and (record.state is PairState.SMPL or record.was_in_sync or self.is_source)
+
+    @property
+    def durable_numbers(self) -> tuple[int, ...]:
+        return _truncate(self.pair, self.array.disk.volumes[self.pair].durable_numbers)
 
     @property
     def has_had_fault(self) -> bool:
@@ -103,6 +113,9 @@ class Images:
         """Register an operator's ``takeover --incomplete``."""
         for replica in self._replicas[array_name].values():
             replica.is_incomplete_accepted = True
+
+    def on_group_left(self, pair: str) -> None:
+        self._group.remove(pair)
 
     def _exempt(self, replica: _Replica, reason: str) -> None:
         if not replica.is_exempt:
@@ -149,7 +162,7 @@ class Images:
         for each in self._group if pair in self._group else (pair,):
             source = self._replicas[array.name if self._replicas[array.name][each].is_consistent else array.peer][each]
             if volume := source.array.disk.volumes.get(each):
-                history[each] = volume.durable_numbers
+                history[each] = _truncate(each, volume.durable_numbers)
         return history
 
     def _on_saved(self, array: SimulatedArray) -> None:
@@ -179,14 +192,14 @@ class Images:
         elif replica.is_exempt and is_new_epoch and record.state is PairState.COPY and replica.is_source:
             replica.is_exempt, self._since[replica.pair] = False, now
         if record.image and record.image != before.image and was_consistent:
-            replica.imaged, replica.imaged_at = array.disk.volumes[replica.pair].durable_numbers, now
+            replica.imaged, replica.imaged_at = replica.durable_numbers, now
         if record.is_restoring and not before.is_restoring:
             if record.committed.wwid and record.committed.wwid == before.committed.wwid:
                 self._journal.violated(f"I12: {array.name} restores the image of {replica.pair}, but keeps its WWID")
             self.restoring(array)
         elif before.is_restoring and not is_new_epoch and replica.is_consistent and not replica.is_exempt:
             self._journal.outcomes["image restored"] += 1
-            self._check_age(replica, "the restored volume", array.disk.volumes[replica.pair].durable_numbers)
+            self._check_age(replica, "the restored volume", replica.durable_numbers)
 
     def _on_step(self, array: SimulatedArray) -> None:
         replicas = self._replicas[array.name].values()
@@ -210,6 +223,7 @@ class Images:
 
     def check_snapshot(self, array: SimulatedArray, contents: Contents) -> None:
         """Check that an operator's new snapshot is of one point in time."""
+        contents = {pair: _truncate(pair, values) for pair, values in contents.items()}
         for pair, values in contents.items():
             if not (replica := self._replicas[array.name][pair]).is_exempt:
                 self._check_order(replica, "a snapshot", values)
@@ -226,7 +240,7 @@ class Images:
         array, pair, number = replica.array, replica.pair, replica.record.image
         self._journal.outcomes["image checked"] += 1
         data = array.disk.volumes[pair].sample(self._random)
-        values = list_numbers(data)
+        values = _truncate(pair, list_numbers(data))
         if replica.is_consistent:
             self._check_order(replica, "the volume", values)
         elif not number:
@@ -235,7 +249,7 @@ class Images:
         if number not in needed:
             return values
         try:
-            values = list_numbers(read_image(array, pair, number, data, self._random))
+            values = _truncate(pair, list_numbers(read_image(array, pair, number, data, self._random)))
         except VolumeError as error:
             if not replica.has_had_fault:
                 self._journal.violated(f"I12: the resync image of {pair} at {array.name} is lost: {error}")

@@ -18,6 +18,7 @@ from tests.simulation.arrays import LUNS, PORTAL, REGIONS
 from tests.simulation.clients import (
     FLUSH,
     INQUIRY,
+    READ_CAPACITY,
     UNIT_SERIAL_NUMBER,
     Client,
     compare_and_write_cdb,
@@ -26,7 +27,7 @@ from tests.simulation.clients import (
 )
 from tests.simulation.disks import BLOCK, number_of, numbered
 from tests.simulation.durability import Durability
-from tests.simulation.features import DATA
+from tests.simulation.features import DATA, Change
 from tests.simulation.host_machine import SHIM, HostMachine
 from tests.simulation.oracle import Oracle
 from tests.simulation.sites import Sites
@@ -128,6 +129,8 @@ class MultipathHost(HostMachine):
         self.think = 1.0
         self.may_be_registered = False
         self.in_flight = 0
+        self.contested = {pair: list(range(BLOCKS)) for pair in sites.features.pairs}
+        """The LBAs for which hosts compete, by pair. After a growth, they include the first and the last added one."""
         self._arrays = arrays
         self._features = sites.features
         self._oracle = oracle
@@ -142,7 +145,28 @@ class MultipathHost(HostMachine):
         super().start_cluster()
 
     async def _run_cluster(self) -> None:
-        await asyncio.gather(*(self._work() for _ in range(2)))
+        resizing = [self._resize()] if self._features.change is Change.GROWTH else []
+        await asyncio.gather(self._work(), self._work(), *resizing)
+
+    @property
+    def has_resized(self) -> bool:
+        return len(self.contested[DATA]) > BLOCKS
+
+    async def _resize(self) -> None:
+        """Use the added blocks as soon as all paths report them, as ``multipathd resize map`` does."""
+        before = REGIONS[DATA] * REGION_BYTES // BLOCK
+        while not self.has_resized:
+            await asyncio.sleep(_RETRY_SECONDS)
+            if (blocks := min([await self._read_capacity(path) for path in self.paths.values()])) > before:
+                self.contested[DATA] += [before, blocks - 1]
+
+    async def _read_capacity(self, path: HostPath) -> int:
+        """Return the number of blocks, or 0 if the command fails."""
+        try:
+            outcome = await path.client.execute(LUNS[DATA], READ_CAPACITY, b"", 8, HOST_COMMAND_TIMEOUT_SECONDS)
+        except SessionError:
+            return 0
+        return int.from_bytes(outcome.data_in[:4]) + 1 if outcome.status == ScsiStatus.GOOD else 0
 
     async def _work(self) -> None:
         random, pairs = self._random, self._features.data_pairs
@@ -159,7 +183,7 @@ class MultipathHost(HostMachine):
                 await self._write_region(pair, random.randrange(REGIONS[pair]), path)
             else:
                 (kind,) = random.choices((Kind.READ, Kind.WRITE, Kind.SWAP), weights=(4, 4, 2))
-                await self._run(_Command(pair, random.randrange(BLOCKS), kind), path)
+                await self._run(_Command(pair, random.choice(self.contested[pair]), kind), path)
 
     def _choose_path(self) -> HostPath:
         """Return a random working path, or else the path that the path checker tries next."""
@@ -288,6 +312,8 @@ class MultipathHost(HostMachine):
             sense = parse_sense(outcome)
             result = ScsiStatus(outcome.status).name if sense is None else f"{sense.sense_key:X}/{sense.asc_ascq:04X}"
             self._journal.note(sent.who, kind.name, command.pair, value, "fails with", result)
+            if sense is not None and sense.asc_ascq == AscAscq.LOGICAL_BLOCK_ADDRESS_OUT_OF_RANGE:
+                self._journal.violated(f"{sent.who}: block {command.lba} is out of range, but was within the capacity")
             if _promises_no_effect(kind, outcome):
                 oracle.not_executed(value, result)
                 return verdict

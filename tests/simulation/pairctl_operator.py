@@ -40,14 +40,18 @@ def _parse(array: str, command: str) -> argparse.Namespace:
 
 
 class PairctlOperator:
-    """The operator. ``names`` are the group, or else the pairs. Only one command may run at a time."""
+    """The operator. ``group`` has the pairs of the consistency group. Only one command may run at a time."""
 
     def __init__(self, sites: Sites, oracle: Oracle) -> None:
         self._sites = sites
         self._oracle = oracle
         self._journal = sites.journal
-        features = sites.features
-        self.names = ("group",) if len(features.group) > 1 else features.pairs
+        self.group = sites.features.group
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The group, or else the pairs."""
+        return ("group",) if len(self.group) > 1 else self._sites.features.pairs
 
     async def run(self, array: SimulatedArray, command: str) -> Reply:
         """Run ``pairctl COMMAND`` at an array."""
@@ -126,5 +130,5 @@ class PairctlOperator:
     async def _for_each_pair(self, array: SimulatedArray, verb: str, name: str, options: str = "") -> None:
         """Run a command on a pair or a group. If a group rejects it, run it on each of the group's pairs."""
         if (await self.run(array, f"{verb} {name} {options}")).status and name == "group":
-            for pair in self._sites.features.group:
+            for pair in self.group:
                 await self.run(array, f"{verb} {pair} {options}")

@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import target.iscsi.transport
+from storage_model.volume import VolumeError
+from target.runtime import background_tasks
 from tests.simulation.event_loop import PROCESS, Stuck
-from tests.simulation.journal import Journal
 from tests.simulation.sites import Sites
 
 
@@ -81,16 +82,27 @@ def _ignore(_: object) -> None:
 
 
 class _LogToJournal(logging.Handler):
-    """A logging handler that copies records into the journal."""
+    """A logging handler that copies records into the journal. A logged exception is a violation."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, sites: Sites) -> None:
         super().__init__()
-        self._journal = journal
+        self._journal = sites.journal
+        self._arrays = {array.name: array for array in sites.arrays}
 
     def emit(self, record: logging.LogRecord) -> None:
         process = PROCESS.get()
         name = process.name if process is not None else "?"
         self._journal.note("log", name, record.levelname, record.getMessage())
+        if record.exc_info or (
+            record.pathname == background_tasks.__file__ and not self._is_storage_fault(name, record)
+        ):
+            cause = repr(record.exc_info[1]) if record.exc_info else "a background task has failed"
+            self._journal.violated(f"{name} logged an exception: {record.getMessage()} ({cause})")
+
+    def _is_storage_fault(self, name: str, record: logging.LogRecord) -> bool:
+        """Return True if ``record`` reports a disk error at an array whose storage has had a fault."""
+        is_disk_error = any(isinstance(each, VolumeError) for each in record.args or ())
+        return is_disk_error and self._arrays[name].storage_fault_count > 0
 
 
 def _set_clocks(wall_clock: Callable[[], float], monotonic: Callable[[], float]) -> None:
@@ -102,7 +114,7 @@ def _set_clocks(wall_clock: Callable[[], float], monotonic: Callable[[], float])
 def surroundings(sites: Sites, seed: int, *, verbose: bool) -> Iterator[None]:
     """Take over logging, the clocks and the global random generator, and disable garbage collection, for a run."""
     root, wall_clock, monotonic, chance = logging.getLogger(), time.time, time.monotonic, random.getstate()
-    handler, level, disabled = _LogToJournal(sites.journal), root.level, logging.root.manager.disable
+    handler, level, disabled = _LogToJournal(sites), root.level, logging.root.manager.disable
     root.addHandler(handler)
     root.setLevel(logging.INFO if verbose else logging.ERROR)
     logging.disable(logging.NOTSET)

@@ -112,10 +112,16 @@ class SimulatedSideFile:
             self.durable[offset : offset + len(data)] = data
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        raise AssertionError("side files are never unmapped")
+        await self.write(offset_bytes, bytes(length_bytes))
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return [Extent(offset_bytes, length_bytes, True)]
+        return [
+            Extent(
+                offset_bytes,
+                length_bytes,
+                self._live.count(0, offset_bytes, offset_bytes + length_bytes) < length_bytes,
+            )
+        ]
 
     async def close(self) -> None:
         """Do nothing, because closing a file does not flush it."""

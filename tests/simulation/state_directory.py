@@ -246,7 +246,10 @@ class SimulatedBitmapFile:
         return True
 
     def reserve(self, size_bytes: int) -> None:
-        """Do nothing, because the simulated volumes do not grow."""
+        """Do nothing, because one page covers any simulated volume."""
+
+    async def reserve_in_thread(self, size_bytes: int) -> None:
+        await self._directory.device.wait(0.001)
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
         saved = self._directory.bitmaps.setdefault(self._name, bytearray())

@@ -8,12 +8,13 @@ from typing import Any
 
 from tests.chaos.stretched.history import Kind
 from tests.simulation.arrays import SimulatedArray
+from tests.simulation.changes import Changes
 from tests.simulation.faults import Faults
-from tests.simulation.features import DATA, QUORUM, Schedule
+from tests.simulation.features import DATA, QUORUM, Change, Schedule
 from tests.simulation.fencers import Fencers
 from tests.simulation.full_link import saturate_link
 from tests.simulation.interrupted_resync import InterruptedResync
-from tests.simulation.multipath import BLOCKS, MultipathHost
+from tests.simulation.multipath import MultipathHost
 from tests.simulation.oracle import Oracle
 from tests.simulation.pairctl_operator import PairctlOperator
 from tests.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
@@ -100,14 +101,15 @@ class StretchedCluster:
         self.oracle.check()
         for pair in self._features.pairs:
             one, other = (array.disk.volumes[pair].live for array in self.sites.arrays)
-            if one != other:
+            size_bytes = min(len(one), len(other))
+            if one[:size_bytes] != other[:size_bytes]:
                 self._journal.violated(f"{pair}: the replicas differ although the pair is protected")
 
     async def _read_everything(self) -> None:
         await self._fencers.clear(self.sites.arrays[0].name)
         for array, node in self._nodes.items():
             for pair in self._pairs:
-                await asyncio.gather(*(node.complete(Kind.READ, pair, array, lba) for lba in range(BLOCKS)))
+                await asyncio.gather(*(node.complete(Kind.READ, pair, array, lba) for lba in node.contested[pair]))
                 await node.complete(Kind.WRITE, pair, array)
         while any(host.in_flight for host in self.hosts):  # noqa: ASYNC110 (time is virtual)
             await asyncio.sleep(1.0)
@@ -143,6 +145,8 @@ class StretchedCluster:
 
     async def inject_faults(self) -> None:
         match self._features.schedule:
+            case _ if self._features.change is not None:
+                await self._change_configuration(self._features.change)
             case Schedule.TRANSIENT:
                 await self._inject_transient_faults()
             case Schedule.PERSISTENT:
@@ -170,6 +174,42 @@ class StretchedCluster:
         self.sites.etcd.late_rate = 0.0
         if fencing is not None:
             fencing.cancel()
+
+    async def _change_configuration(self, change: Change) -> None:
+        """Make a change during transient faults or one persistent fault. Afterwards, a failover must work."""
+        changes, is_regrouping = Changes(self.sites, self.operator), change in (Change.JOIN_GROUP, Change.LEAVE_GROUP)
+        await self._register_nodes()
+        if is_regrouping:  # the other pair has only one replica meanwhile
+            self._pairs, self._is_redundant = [DATA], False
+        changing = asyncio.create_task(changes.make(change))
+        if self._features.schedule is Schedule.TRANSIENT:
+            await self._inject_transient_faults()
+        else:
+            self.set_think_time(0.2)
+            await changes.wait_for_step()
+            if change is Change.NEW_WITNESS:  # there is no failover until both arrays use it
+                self.faults.inject(self.faults.draw((Part.STATE_DIRECTORY, Part.ARRAY, *[Part.LINK] * 3)))
+                await asyncio.sleep(_DETECTION_SECONDS)
+            else:
+                await self._fail_over(self.faults.draw((*_STORAGE, *[Part.LINK, Part.ARRAY] * 3)))
+            self.faults.repair_all()
+        self.set_think_time(2.0)
+        await self._within(_RECOVERY_SECONDS, f"{change.name} has not completed", [asyncio.wait_for(changing, None)])
+        await asyncio.sleep(_DETECTION_SECONDS)
+        await self.wait_until_protected(f"the pairs are not protected after {change.name}")
+        if change is Change.GROWTH:
+            await self._within(FAILOVER_SECONDS, "hosts do not see the new size", [self._wait_until_resized()])
+        self._pairs = self._features.data_pairs
+        await self._within(
+            FAILOVER_SECONDS, "the keys cannot be cleared", [self._fencers.clear(self.sites.arrays[0].name)]
+        )
+        await self._register_nodes()
+        part = Part.LINK if len(self.operator.group) > 1 and self._random.random() < 0.5 else Part.ARRAY
+        await self._fail_over(Fault(part, Mode.DEAD, self._random.choice(self.sites.arrays)))
+
+    async def _wait_until_resized(self) -> None:
+        while not all(host.has_resized for host in self.hosts):  # noqa: ASYNC110 (time is virtual)
+            await asyncio.sleep(0.5)
 
     async def _fence_forever(self) -> None:
         while True:

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+import storage_model.pair.request
+import target.array.reload
 import target.replication.control.control
 import target.replication.control.requests
 import target.replication.data_path.status_report
@@ -14,6 +16,7 @@ from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
+from target.replication.control.growth import Growth
 from target.replication.control.scsi2_reserve import ReserveHolder
 from target.replication.data_path.forwarded_writes import ForwardedWrites
 from target.replication.failover.self_fencing import SelfFencing
@@ -21,7 +24,7 @@ from target.replication.failover.tiebreak import PartitionClaims
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
-from target.replication.witness.registers import WitnessRegisters
+from target.replication.witness.registers import WitnessBinding, WitnessRegisters
 from target.scsi.admission import Admission
 from target.scsi.unit.task import PEER_NEXUS
 from target.state.metadata_store import MetadataStore
@@ -103,6 +106,30 @@ def _reservation_not_checked(original: Method) -> Method:
     return lambda self, lu, nexus, row: original(self, lu, PEER_NEXUS if lu.reservation.is_reserved else nexus, row)
 
 
+def _added_range_not_copied(original: Method) -> Method:
+    async def skip(self: Any, size_bytes: int) -> None:
+        self.copied_to = size_bytes
+
+    return skip
+
+
+def _member_from_the_start(original: Method) -> Method:
+    return lambda *arguments: replace(original(*arguments), is_joining=False)
+
+
+def _whole_group_stopped(original: Method) -> Method:
+    async def retire(controls: Any) -> None:
+        for control in controls:
+            await control.group.stop()
+        await original(controls)
+
+    return retire
+
+
+def _always_verified(original: property) -> property:
+    return property(lambda self: True)
+
+
 STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "goes-on-without-asking": ((WitnessRegisters, "set_if_absent", _named_without_asking),),
     "power-loss-forgotten": ((MetadataStore, "has_lost_power", _power_never_lost),),
@@ -122,5 +149,9 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     ),
     "kept-fua-write-not-applied": ((ForwardedWrites, "lookup_writes", _fua_write_not_applied),),
     "fast-path-ignores-reservation": ((Admission, "admits", _reservation_not_checked),),
+    "added-range-not-copied": ((Growth, "_copy_next_extents", _added_range_not_copied),),
+    "new-pair-is-member-at-once": ((storage_model.pair.request, "_create_epoch", _member_from_the_start),),
+    "leaving-pair-stops-its-group": ((target.array.reload, "_retire", _whole_group_stopped),),
+    "new-witness-not-verified": ((WitnessBinding, "is_verified", _always_verified),),
 }
 """Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""

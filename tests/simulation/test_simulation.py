@@ -16,11 +16,14 @@ from scripts.harness.processes import ROOT
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side
+from storage_model.volume import MediumFailure
+from target.array.array import Array
+from target.runtime.background_tasks import BackgroundTasks
 from tests.simulation.arrays import REGIONS
 from tests.simulation.catching_seeds import candidate_seeds
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume, numbered
 from tests.simulation.event_loop import Process
-from tests.simulation.features import DATA, LOG, Features, Schedule, draw_features
+from tests.simulation.features import DATA, LOG, Change, Features, Schedule, draw_features
 from tests.simulation.groups import Groups, lba_of
 from tests.simulation.hosts import WORKERS, Host
 from tests.simulation.journal import Journal
@@ -48,6 +51,7 @@ def test_seeds_cover_each_fault_schedule_and_option() -> None:
     drawn = [draw_features(seed) for seed in range(200)]
     stretched = [features for features in drawn if features.is_stretched]
     assert {features.schedule for features in stretched} == set(Schedule)
+    assert {features.change for features in stretched} == {None, *Change}
     for option in ("group", "has_shims", "has_operator", "fencing", "uses_leases"):
         assert {bool(getattr(features, option)) for features in stretched} == {False, True}
 
@@ -409,3 +413,21 @@ def test_process_killed_at_end_of_run_leaves_nothing_to_garbage_collector(
     run_until_violation(sites, main())
     gc.collect()
     assert ended == [sites.loop] and not left
+
+
+@pytest.mark.parametrize("error", [KeyError("bug"), MediumFailure("no disk has failed")])
+def test_exception_that_a_background_task_only_logs_is_a_violation(error: Exception) -> None:
+    async def fail() -> None:
+        raise error
+
+    async def spawn(array: Array) -> None:
+        BackgroundTasks("test").add(asyncio.create_task(fail()))
+
+    async def script(cluster: StretchedCluster) -> None:
+        array = cluster.sites.arrays[0]
+        array.disk.device.fault_count = array.state.device.fault_count = 0
+        array.run_in_array(spawn)
+
+    features = Features((DATA,), is_stretched=True, has_shims=False, has_host_faults=False)
+    (violation,) = run_seed(0, features=features, script=script).violations
+    assert "array-a logged an exception" in violation

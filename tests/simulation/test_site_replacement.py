@@ -164,3 +164,23 @@ def test_repeated_resync_completes_after_either_array_is_killed(seed: int) -> No
         await cluster.operator.run(survivor, "resync group --good p")
 
     assert violations(script, seed, is_group=True) == []
+
+
+def test_stale_survivor_becomes_the_source_only_by_force_at_either_site() -> None:
+    """The empty array has the P-VOL, and so leads the resync, although only the survivor knows that it is stale."""
+
+    async def script(cluster: StretchedCluster) -> None:
+        lost, survivor = lost_and_survivor(cluster, PairRole.P_VOL)
+        assert (await cluster.operator.run(lost, f"split {DATA}")).status == 0
+        await next(host for host in cluster.hosts if host.array == lost.name).complete(Kind.WRITE, DATA, lost.name)
+        cluster.oracle.excuse("the only replica with the last writes is lost")
+        await rebuild_machine(lost)
+        await accept(survivor)
+        await asyncio.sleep(3.0)
+        for array in (lost, survivor):
+            assert f"resync {DATA} --good s --force" in (await cluster.operator.run(array, f"status {DATA}")).text
+            for command in (f"resync {DATA} --good s", f"resync {DATA}"):
+                assert (await cluster.operator.run(array, command)).status
+        assert (await cluster.operator.run(lost, f"resync {DATA} --good s --force")).status == 0
+
+    assert violations(script) == []

@@ -4,17 +4,20 @@ import asyncio
 
 import pytest
 
+from storage_model.pair.states import PairRole
 from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.data_path.read_batch import ReadBatches
 from tests.chaos.stretched.history import Kind
 from tests.simulation.features import DATA, Features
 from tests.simulation.multipath import BLOCKS
 from tests.simulation.persistent_faults import Fault, Mode, Part
-from tests.simulation.stretched import StretchedCluster
+from tests.simulation.stretched import STALL_FAILOVER_SECONDS, StretchedCluster
 from tests.simulation.stretched_mutants import _returns_at_once
 from tests.simulation.witness import WITNESS
 from tests.simulation.world import Script, run_seed
 from tests.support.campaigns import sampled
+
+_ROLES = (PairRole.P_VOL, PairRole.S_VOL)
 
 
 def violations(script: Script, seed: int, *, uses_leases: bool = False) -> list[str]:
@@ -192,3 +195,41 @@ def test_resyncs_to_slow_disk_block_hosts_only_without_backoff(monkeypatch: pyte
     assert violations(script, 0) == []
     monkeypatch.setattr(ResyncBackoff, "wait", _returns_at_once(ResyncBackoff.wait))
     assert any("were blocked" in text for seed in range(12) for text in violations(script, seed))
+
+
+@pytest.mark.parametrize(
+    ("role", "seconds"),
+    [
+        (PairRole.P_VOL, 2.0),
+        *(pytest.param(role, each, marks=pytest.mark.slow) for role in _ROLES for each in (4.0, 7.0)),
+    ],
+)
+def test_slow_state_directory_blocks_hosts_only_until_the_peer_takes_over(role: PairRole, seconds: float) -> None:
+    async def script(cluster: StretchedCluster) -> None:
+        (slow,) = (array for array in cluster.sites.arrays if array.controls[DATA].replica.role is role)
+        await cluster._register_nodes()
+        cluster.set_think_time(0.5)
+        slow.state.device.write_seconds = seconds
+        await cluster._within(STALL_FAILOVER_SECONDS, "hosts are blocked", [cluster._serve_node(slow.peer)])
+        await cluster._within(STALL_FAILOVER_SECONDS, "hosts are blocked again", [cluster._serve_others(slow.peer)])
+        cluster.set_think_time(5.0)
+        await asyncio.sleep(30.0)
+        assert slow.peer_connection is not None and slow.peer_connection.isolation_reason
+        slow.state.device.write_seconds = 0.0
+
+    assert violations(script, 0) == []
+
+
+@pytest.mark.slow
+def test_array_with_slow_state_directory_resumes_if_its_peer_has_not_taken_over() -> None:
+    async def script(cluster: StretchedCluster) -> None:
+        slow, peer = cluster.sites.arrays
+        slow.state.device.write_seconds = 4.0
+        while slow.peer_connection and not slow.peer_connection.isolation_reason:  # noqa: ASYNC110 (time is virtual)
+            await asyncio.sleep(0.1)
+        peer.kill(power=False)
+        await cluster._within(60.0, "no array serves hosts", [cluster._write_all(slow.name, [DATA])])
+        slow.state.device.write_seconds = 0.0
+        peer.start()
+
+    assert violations(script, 0) == []

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from contextvars import Context
+from copy import copy
 from random import Random
 from typing import TypeVar
 
@@ -22,6 +23,7 @@ class SimulatedEtcd:
 
     def __init__(self, network: Network, random: Random, journal: Journal) -> None:
         self.machine = network.machine(WITNESS)
+        self.port = 0
         self.data: _Data = {}
         self.loses_next_create = False
         """Whether the next guarded create is lost on its way. That request resets the flag."""
@@ -41,6 +43,13 @@ class SimulatedEtcd:
         ]
         self.data = self._random.choice([{}, *old])
         self._backups.clear()
+
+    def make_successor(self, *, is_copy: bool) -> "SimulatedEtcd":
+        """Return another witness on the same machine. It is empty, or has a copy of the current data."""
+        successor = copy(self)
+        successor.port, successor.data, successor._backups = self.port + 1, dict(self.data if is_copy else {}), []
+        successor.named = lambda: None
+        return successor
 
     def _marks(self) -> list[tuple[str, str]]:
         return [(key, value) for key, value in self.data.items() if "/mark/" in key]

@@ -6,6 +6,7 @@ import pytest
 
 from tests.support import architecture_rules as rules
 from tests.support.architecture_rules import Kind, Rule, SourceFile
+from tests.support.blocking_calls import find_unguarded_calls
 
 PURE, COROUTINE, IO = '"""A subject."""\n', '"""A subject. [C]"""\n', '"""A subject. [IO]"""\n'
 
@@ -366,3 +367,22 @@ def test_unexpected_top_level_entry_is_reported() -> None:
 )
 def test_shared_code_is_imported_only_from_support_and_harness(path: str, statement: str, is_allowed: bool) -> None:
     assert (not list(rules.no_imports_of_tests_or_demo(SourceFile(path, statement)))) is is_allowed
+
+
+@pytest.mark.parametrize(
+    ("code", "is_allowed"),
+    [
+        ("async def f(path): return path.is_file()", False),
+        ("def g(path): return h(path)\ndef h(path): return os.stat(path)\nasync def f(path): g(path)", False),
+        ("async def f(path): await asyncio.to_thread(partial(os.path.lexists, path))", False),
+        ("from target.volumes.device import is_device\nasync def f(path): is_device(path)", False),
+        ("class A:\n    def size(self): return self.path.stat()", False),
+        ("class A:\n    def size(self):\n        'Blocks.'\nasync def f(a): a.size()", False),
+        ("class A:\n    def size(self):\n        'Blocks.'\n        return self.path.stat()", True),
+        ("async def f(path): await access_store(path, lambda: path.stat().st_size)", True),
+    ],
+)
+def test_management_reaches_the_file_system_only_through_access_store(code: str, is_allowed: bool) -> None:
+    library = SourceFile("target/volumes/device.py", "def is_device(path): return path.stat()")
+    violations = list(find_unguarded_calls([SourceFile("target/management/a.py", code), library]))
+    assert len(violations) == (0 if is_allowed else 1)

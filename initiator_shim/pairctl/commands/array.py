@@ -10,12 +10,13 @@ from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, report_array, send_pair_control
 from initiator_shim.pairctl.array_view import format_array_report
-from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule
+from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule, print_plan
 from initiator_shim.pairctl.commands.selection import MIN_INTERVAL_SECONDS, add_follow_options, add_json
 from initiator_shim.pairctl.exit_codes import OK
 from initiator_shim.pairctl.hints import general_hint
 from initiator_shim.pairctl.progress import fit_to_terminal, redraw
 from storage_model.errors import UserError
+from storage_model.management.plan import Plan
 from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 
@@ -66,6 +67,10 @@ async def _run_activate(session: IscsiSession, args: argparse.Namespace) -> int:
     return OK
 
 
+async def _dry_run_activate(session: IscsiSession, args: argparse.Namespace) -> int:
+    return print_plan(args, Plan(tuple(f"make this array the active gateway of LUN {lun}" for lun in args.luns)))
+
+
 _ACTIVATE_HELP = "make this array the active gateway of Ceph volumes, without stopping host I/O"
 
 COMMANDS = [
@@ -83,6 +88,7 @@ COMMANDS = [
         _run_activate,
         _add_activate_arguments,
         description=_ACTIVATE_HELP,
+        dry_run=_dry_run_activate,
         sites=SiteRule.CHOSEN,
     ),
 ]

@@ -2,13 +2,14 @@
 
 import tomli_w
 
-from initiator_shim.pairctl.commands.registry import SiteRule, management_command
+from initiator_shim.pairctl.commands.registry import SiteRule, array_command
+from storage_model.management.configuration import CONFIG_SHOW, PROFILE, RELOAD, ReloadResult
 from storage_model.protocol.management import JsonObject
 
 
-def _format_reload(result: JsonObject) -> str:
-    changes = result["changes"]
-    return "\n".join((*changes, f"{result['site']}: configuration reloaded{'' if changes else '; nothing changed'}"))
+def _format_reload(result: ReloadResult) -> str:
+    changes = result.changes
+    return "\n".join((*changes, f"{result.site}: configuration reloaded{'' if changes else '; nothing changed'}"))
 
 
 def _format_config(document: JsonObject) -> str:
@@ -21,14 +22,14 @@ def _format_config(document: JsonObject) -> str:
 
 
 COMMANDS = [
-    management_command(
-        "reload", "apply the edited configuration files, and print the changes", _format_reload, sites=SiteRule.CHOSEN
+    array_command(
+        RELOAD, "apply the edited configuration files, and print the changes", _format_reload, sites=SiteRule.CHOSEN
     ),
-    management_command("config show", "print the configuration in effect, as TOML", _format_config),
-    management_command(
-        "profile",
+    array_command(CONFIG_SHOW, "print the configuration in effect, as TOML", _format_config),
+    array_command(
+        PROFILE,
         "print a profile with the administrator's account, for pairctl on another machine",
-        _format_config,
+        lambda profile: _format_config(profile.as_json()),
         epilog="Save the output there as ~/.config/pairvol/pairctl.toml, with mode 600.",
     ),
 ]

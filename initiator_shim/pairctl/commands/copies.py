@@ -5,7 +5,7 @@ import asyncio
 import json
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule, print_error
+from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule, print_error, print_plan
 from initiator_shim.pairctl.commands.selection import (
     POLL_SECONDS,
     add_json,
@@ -18,6 +18,7 @@ from initiator_shim.pairctl.commands.selection import (
 from initiator_shim.pairctl.display import as_json
 from initiator_shim.pairctl.exit_codes import OK
 from initiator_shim.pairctl.operations import is_verifying, set_copy_rate, start_verify, verify_outcome
+from storage_model.management.plan import Plan
 from storage_model.options.sizes import parse_copy_rate
 
 _VERIFY_EPILOG = """\
@@ -61,6 +62,13 @@ async def _run_verify(session: IscsiSession, args: argparse.Namespace) -> int:
     return max(exit_code for exit_code, _ in outcomes)
 
 
+async def _dry_run_verify(session: IscsiSession, args: argparse.Namespace) -> int:
+    names = (unit.status.pair_name for unit in await find_selected(session, args))
+    return print_plan(
+        args, Plan(tuple(f"compare the replicas of {name}, and record the differences" for name in names))
+    )
+
+
 def _add_rate_arguments(parser: argparse.ArgumentParser) -> None:
     add_selection(parser)
     parser.add_argument("rate", metavar="RATE", help="bytes per second, such as 20MiB, or unlimited")
@@ -79,6 +87,11 @@ async def _run_rate(session: IscsiSession, args: argparse.Namespace) -> int:
     return await set_copy_rate(session, units, rate, args.timeout_seconds, print_error)
 
 
+async def _dry_run_rate(session: IscsiSession, args: argparse.Namespace) -> int:
+    names = (unit.status.pair_name for unit in await find_selected(session, args))
+    return print_plan(args, Plan(tuple(f"set the copy rate of {name} to {args.rate}" for name in names)))
+
+
 COMMANDS = [
     CliCommand(
         "verify",
@@ -87,6 +100,7 @@ COMMANDS = [
         _add_verify_arguments,
         selected_name,
         epilog=_VERIFY_EPILOG,
+        dry_run=_dry_run_verify,
     ),
     CliCommand(
         "rate",
@@ -95,6 +109,7 @@ COMMANDS = [
         _add_rate_arguments,
         _check_rate,
         epilog=_RATE_EPILOG,
+        dry_run=_dry_run_rate,
         sites=SiteRule.CHOSEN,
     ),
 ]

@@ -4,13 +4,13 @@ import argparse
 import asyncio
 import re
 import time
+from dataclasses import replace
 from datetime import datetime
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import run_command
-from initiator_shim.pairctl.commands.registry import SiteRule, management_command, print_result
+from initiator_shim.pairctl.commands.registry import SiteRule, array_command, call_array, print_result
 from storage_model.errors import UserError
-from storage_model.protocol.management import JsonObject, ManagementRequest
+from storage_model.management.events import EVENTS, EventsRequest, EventsResult
 
 _FOLLOW_SECONDS = 1.0
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
@@ -34,33 +34,33 @@ def parse_since(text: str, now: float) -> int:
         raise UserError(f"--since {text}: give an age such as 30m, 12h or 7d, or a date such as 2026-11-05") from None
 
 
-def _build_request(args: argparse.Namespace) -> JsonObject:
-    return {"name": args.name, "since": None if args.since is None else parse_since(args.since, time.time())}
+def _build_request(args: argparse.Namespace) -> EventsRequest:
+    return EventsRequest(args.name or "", 0 if args.since is None else parse_since(args.since, time.time()))
 
 
-def _format_events(result: JsonObject) -> str:
-    width = max((len(event["site"]) for event in result["events"]), default=0)
+def _format_events(result: EventsResult) -> str:
+    width = max((len(event.site) for event in result.events), default=0)
     lines = [
-        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(event['time']))}  {event['site']:{width}}"
-        f"  {event['level']:7}  {event['text']}"
-        for event in result["events"]
+        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(event.time))}  {event.site:{width}}"
+        f"  {event.level:7}  {event.text}"
+        for event in result.events
     ]
-    return "\n".join((*(lines or ["no matching events"]), *(f"note: {note}" for note in result["notes"])))
+    return "\n".join((*(lines or ["no matching events"]), *(f"note: {note}" for note in result.notes)))
 
 
-async def _follow(session: IscsiSession, args: argparse.Namespace, result: JsonObject) -> None:
+async def _follow(session: IscsiSession, args: argparse.Namespace, result: EventsResult) -> None:
     """With --follow, print the events that come after those of ``result``, until interrupted."""
+    request = EventsRequest.from_json(args.request.arguments)
     while args.follow:
         await asyncio.sleep(_FOLLOW_SECONDS)
-        request = ManagementRequest("events", args.request.arguments | {"after": result["cursor"]})
-        result = await run_command(session, request, args.timeout_seconds)
-        if result["events"]:
-            print_result(args, result, _format_events)
+        result = await call_array(session, EVENTS, replace(request, after=result.cursor), args.timeout_seconds)
+        if result.events:
+            print_result(args, result.as_json(), _format_events(result))
 
 
 COMMANDS = [
-    management_command(
-        "events",
+    array_command(
+        EVENTS,
         "show the event history of both sites: state changes, faults and commands",
         _format_events,
         _add_arguments,

@@ -6,12 +6,13 @@ import json
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, report_array, send_pair_control
-from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule
+from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule, print_plan
 from initiator_shim.pairctl.commands.selection import add_json
 from initiator_shim.pairctl.exit_codes import OK
 from initiator_shim.pairctl.hints import general_hint
 from storage_model.errors import UserError
 from storage_model.faults.syntax import parse_fault
+from storage_model.management.plan import Plan
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.standards.scsi_sense import AscAscq
 
@@ -74,6 +75,11 @@ async def _run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
     return OK
 
 
+async def _dry_run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
+    action = f"replace the faults of LUN {args.lun} with {' '.join(args.faults)}"
+    return print_plan(args, Plan((action,) if args.faults else ()))
+
+
 async def _list_faults(session: IscsiSession, args: argparse.Namespace) -> int:
     lun = min(await report_luns(session, args.timeout_seconds), default=0)
     units = {unit.lun: unit for unit in (await report_array(session, lun, args.timeout_seconds)).units}
@@ -98,6 +104,7 @@ COMMANDS = [
         _encode_faults,
         description="Replace the injected faults of a LUN. Without FAULT, list them with their hits.",
         epilog=_FAULT_EPILOG,
+        dry_run=_dry_run_fault,
         sites=SiteRule.CHOSEN,
     ),
 ]

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pairctl.cci import format_cli_table
-from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule, print_error
+from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule, print_error, print_plan
 from initiator_shim.pairctl.commands.selection import (
     POLL_SECONDS,
     add_json,
@@ -16,6 +16,7 @@ from initiator_shim.pairctl.commands.selection import (
     check_optional_selection,
     fetch_health,
     fetch_problems,
+    fetch_usage,
     find_selected,
     find_shown,
     listing_pairs,
@@ -32,18 +33,27 @@ from initiator_shim.pairctl.display import (
     format_role_and_state,
     format_table_notes,
 )
-from initiator_shim.pairctl.exit_codes import OK
+from initiator_shim.pairctl.exit_codes import EX_INVSTP, OK, exit_code_text
 from initiator_shim.pairctl.health_view import format_findings
-from initiator_shim.pairctl.operations import change_pairs, check_copy_finished, find_pairs, list_delete_losses
+from initiator_shim.pairctl.operations import (
+    change_pairs,
+    check_change,
+    check_copy_finished,
+    find_pairs,
+    list_dropped_reservations,
+    select_changed,
+)
+from initiator_shim.pairctl.pair_plans import plan_change
 from initiator_shim.pairctl.progress import format_copy_details, is_copying_or_verifying
 from storage_model.errors import UserError
+from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 
 _FORCE_DELETE_HELP = (
-    "delete even if the pair has an owner or registered hosts, or only its S-VOL is complete; if the peer is"
-    " unreachable, delete the pair on this array only. Drops the owner and all reservations, so that fenced hosts can"
-    " write again; after the loss of a site or disk, use site replace or volume replace instead"
+    "delete even if the pair has an owner or registered hosts, a host uses only its S-VOL, or only that is complete;"
+    " if the peer is unreachable, delete the pair on this array only. Drops the owner and all reservations, so that"
+    " fenced hosts can write again; after the loss of a site or disk, use site replace or volume replace instead"
 )
 
 
@@ -142,7 +152,8 @@ def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="with --good: accept a source that is inconsistent, rolled back or on a failed disk",
+        help="discard the writes to a writable S-VOL; with --good: accept a source that is inconsistent, rolled back or"
+        " on a failed disk",
     )
     add_peer(parser, "with -swapp: the S-VOL's array, to which the command is sent")
     add_json(parser)
@@ -166,8 +177,8 @@ def _check_split(args: argparse.Namespace) -> None:
 
 def _check_resync(args: argparse.Namespace) -> None:
     selected_name(args)
-    if args.force and args.good is None:
-        raise UserError("resync: --force requires --good")
+    if args.force and args.good is None and (args.swap or args.swapp):
+        raise UserError("resync: with a swap, --force requires --good")
     if args.swapp and not args.peer:
         raise UserError("resync -swapp: --peer must name the S-VOL's array")
 
@@ -188,20 +199,73 @@ def build_pair_command(args: argparse.Namespace) -> PairControlOut:
         case "resync":
             if args.good is not None:
                 options = PairOption.GOOD_P_VOL if args.good == "p" else PairOption.GOOD_S_VOL
-            options |= PairOption.FORCE if args.force else PairOption.NONE
+                options |= PairOption.FORCE if args.force else PairOption.NONE
             return PairControlOut(PairOut.SWAP_RESYNC if args.swap or args.swapp else PairOut.RESYNC, options)
         case "delete" | "split":
             return PairControlOut(PairOut.DELETE, PairOption.FORCE if args.force else PairOption.NONE)
     raise AssertionError(args.verb)
 
 
+async def _plan(
+    session: IscsiSession, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
+) -> Plan:
+    changed = select_changed(units, command)
+    usage = await fetch_usage(session, changed, args)
+    return sum((plan_change(command, unit.status, usage) for unit in changed), Plan())
+
+
+async def _plan_reservations(
+    session: IscsiSession, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
+) -> Plan:
+    """Return the loss of reservations by a delete. The array itself refuses that loss unless it is forced."""
+    if command.service_action is not PairOut.DELETE:
+        return Plan()
+    dropped = await list_dropped_reservations(session, units, args.timeout_seconds)
+    texts = (f"{name} drops {what}, so hosts that were fenced can write again" for name, what in dropped.items())
+    return Plan(losses=tuple(Loss(LossKind.DATA, text) for text in texts))
+
+
+def _is_confirmed(args: argparse.Namespace) -> bool:
+    """Return True if the command line accepts losses. --good and --overwrite name the data to discard."""
+    if args.verb == "create":
+        return bool(args.overwrite)
+    return bool(args.force or (args.verb == "resync" and args.good))
+
+
+async def _dry_run_change(session: IscsiSession, args: argparse.Namespace) -> int:
+    units, command = await find_selected(session, args), build_pair_command(args)
+    if exit_code := check_change(select_changed(units, command), command, args.verb, print_error):
+        return exit_code
+    plan = await _plan(session, units, command, args) + await _plan_reservations(session, units, command, args)
+    return print_plan(args, plan, is_confirmed=_is_confirmed(args))
+
+
+async def _check_losses(
+    session: IscsiSession, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
+) -> int:
+    """Refuse unconfirmed losses that the array would accept, as it does from CCI. Return the exit status."""
+    if command.service_action not in (PairOut.DELETE, PairOut.RESYNC) or _is_confirmed(args):
+        return OK
+    is_refused = check_change(select_changed(units, command), command, args.verb, lambda line: None)
+    if is_refused or not (plan := await _plan(session, units, command, args)).losses:
+        return OK
+    try:
+        (plan + await _plan_reservations(session, units, command, args)).require_confirmation(is_forced=False)
+    except UserError as error:
+        print_error(f"{args.verb} {selected_name(args)}: {EX_INVSTP} {exit_code_text(EX_INVSTP)}: {error}")
+    return EX_INVSTP
+
+
 @listing_pairs
 async def _run_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
     units, command = await find_selected(session, args), build_pair_command(args)
-    losses = await list_delete_losses(session, units, command, args.timeout_seconds)
+    if exit_code := await _check_losses(session, units, command, args):
+        return exit_code
+    is_forced_delete = command.service_action is PairOut.DELETE and args.force
+    dropped = await list_dropped_reservations(session, units, args.timeout_seconds) if is_forced_delete else {}
     exit_code = await change_pairs(session, units, command, args.verb, args.timeout_seconds, print_error)
-    for line in losses if exit_code == OK else ():
-        print_error(line)
+    for name, what in dropped.items() if exit_code == OK else ():
+        print_error(f"delete {name}: dropped {what}; hosts that were fenced can write again")
     if exit_code == OK and args.json:
         units = await refresh_status(session, units, args)
         while getattr(args, "wait", False) and is_copying_or_verifying(units):
@@ -236,6 +300,7 @@ COMMANDS = [
         _run_change_pair,
         _add_create_arguments,
         selected_name,
+        dry_run=_dry_run_change,
         cci_name="paircreate",
         sites=SiteRule.CHOSEN,
     ),
@@ -245,6 +310,7 @@ COMMANDS = [
         _run_change_pair,
         _add_split_arguments,
         _check_split,
+        dry_run=_dry_run_change,
         cci_name="pairsplit",
         sites=SiteRule.ANY,
         needs_chosen_site=lambda args: args.force,
@@ -255,6 +321,7 @@ COMMANDS = [
         _run_change_pair,
         _add_resync_arguments,
         _check_resync,
+        dry_run=_dry_run_change,
         cci_name="pairresync",
         sites=SiteRule.ANY,
         needs_chosen_site=lambda args: args.swap,
@@ -266,6 +333,7 @@ COMMANDS = [
         _run_change_pair,
         _add_delete_arguments,
         selected_name,
+        dry_run=_dry_run_change,
         needs_chosen_site=lambda args: args.force,
     ),
 ]

@@ -3,21 +3,24 @@
 import argparse
 import json
 import math
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
-from initiator_shim.pairctl.commands.registry import Runner
+from initiator_shim.pairctl.commands.registry import Runner, call_array
+from initiator_shim.pairctl.connection import AnonymousSession
 from initiator_shim.pairctl.display import PairUnit, as_json, select_by_name, select_group
 from initiator_shim.pairctl.operations import find_pairs
 from storage_model.errors import UserError
 from storage_model.health.evaluate import select_pairs
 from storage_model.health.report import Health
+from storage_model.management.command import Request
+from storage_model.management.configuration import HEALTH
+from storage_model.management.pair import PAIR_USAGE, PairUsage, UsageRequest
 from storage_model.pair.states import PairState
-from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_status import StatusFlag
 
 POLL_SECONDS = 0.2
@@ -101,8 +104,23 @@ async def find_shown(session: IscsiSession, args: argparse.Namespace) -> list[Pa
 
 
 async def refresh_status(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
-    seconds = args.timeout_seconds
-    return [replace(unit, status=await report_pair_status(session, unit.lun, seconds)) for unit in units]
+    refreshed = []
+    for unit in units:
+        status = await report_pair_status(session, unit.lun, args.timeout_seconds)
+        refreshed.append(replace(unit, status=replace(status, is_name_shared=unit.status.is_name_shared)))
+    return refreshed
+
+
+async def fetch_usage(session: IscsiSession, units: Sequence[PairUnit], args: argparse.Namespace) -> PairUsage:
+    """Return the hosts and the unreplicated writes of the pairs. An array without management commands reports none."""
+    request, timeout = UsageRequest(tuple(unit.status.pair_name for unit in units)), args.timeout_seconds
+    with suppress(UserError):
+        return await call_array(session, PAIR_USAGE, request, timeout)
+    if isinstance(session, AnonymousSession):  # the change would use the admin socket too
+        await session.try_admin_socket(timeout)
+        with suppress(UserError):
+            return await call_array(session, PAIR_USAGE, request, timeout)
+    return PairUsage({}, {})
 
 
 async def fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
@@ -120,7 +138,7 @@ async def fetch_health(session: IscsiSession, args: argparse.Namespace) -> Healt
     if luns := await report_luns(session, args.timeout_seconds):
         health = (await report_array(session, min(luns), args.timeout_seconds)).health
     else:
-        health = Health.from_json(await run_command(session, ManagementRequest("health", {})))
+        health = await call_array(session, HEALTH, Request(), args.timeout_seconds)
     if not has_selection(args):
         return health
     return select_pairs(health, (unit.status.pair_name for unit in await find_selected(session, args)))

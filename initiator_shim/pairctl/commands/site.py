@@ -2,8 +2,8 @@
 
 import time
 
-from initiator_shim.pairctl.commands.registry import management_command
-from storage_model.protocol.management import JsonObject
+from initiator_shim.pairctl.commands.registry import array_command
+from storage_model.management.site import SITE_REPLACE, SiteReplaceResult
 
 _EPILOG = """\
 Run this on the machine of the site that survives. Nothing changes until the token is used. Then the lost machine is
@@ -11,29 +11,30 @@ locked out, and the new one receives its identity, volumes, hosts and witness. W
 """
 
 
-def _format_replace(result: JsonObject) -> str:
-    site, survivor = result["site"], result["survivor"]
-    if result["status"] == "rebuilding":
+def _format_replace(result: SiteReplaceResult) -> str:
+    site, survivor = result.site, result.survivor
+    if result.status == "rebuilding":
         return f"{site} has been replaced, and {survivor} is copying the volumes to it; follow with pairctl watch"
-    expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result["expires_at"]))
+    expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result.expires_at))
     lines = [
         f"On the new machine, run this with its address. The token works once, until {expiry}:",
-        f"  pairvol join {site} --address {result['address']} {result['token']}",
+        f"  pairvol join {site} --address {result.address} {result.token}",
         f"Then start pairvol-array there. {survivor} copies all volumes to it, and locks the old machine out.",
+        "The administrator's secret changes at that time; run pairctl profile again for remote administration.",
+        f"If {site} returns before, the token is void.",
     ]
-    if volumes := result["external_volumes"]:
+    if volumes := result.external_volumes:
         options = " ".join(f"--file {name}=PATH" for name in volumes)
         lines.append(f"To keep volumes outside its state directory, as {survivor} does, add {options}")
     return "\n".join(lines)
 
 
 COMMANDS = [
-    management_command(
-        "site replace",
+    array_command(
+        SITE_REPLACE,
         "print a token with which a new machine replaces the lost site",
         _format_replace,
-        lambda parser: parser.add_argument("site", metavar="SITE", help="the lost site"),
-        lambda args: {"name": args.site},
+        lambda parser: parser.add_argument("name", metavar="SITE", help="the lost site"),
         epilog=_EPILOG,
     ),
 ]

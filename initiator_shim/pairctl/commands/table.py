@@ -6,8 +6,10 @@ from initiator_shim.pairctl.commands import (
     copies,
     events,
     faults,
+    grants,
     health,
     hosts,
+    jobs,
     link,
     pairs,
     site,
@@ -22,12 +24,14 @@ from initiator_shim.pairctl.commands import (
 COMMANDS = [
     *health.COMMANDS,
     *events.COMMANDS,
+    *jobs.COMMANDS,
     *volumes.COMMANDS,
     *snapshots.COMMANDS,
     *hosts.COMMANDS,
     *site.COMMANDS,
     *link.COMMANDS,
     *witness.COMMANDS,
+    *grants.COMMANDS,
     *configuration.COMMANDS,
     *pairs.COMMANDS,
     *takeover.COMMANDS,
@@ -39,12 +43,14 @@ COMMANDS = [
 ]
 NOUNS = {
     "config": "show the configuration",
+    "grant": "list, rotate and revoke tokens, secrets and certificates",
     "host": "add, remove and list hosts",
+    "job": "list and cancel running commands",
     "link": "change the replication link",
     "portal": "change the iSCSI addresses",
     "site": "replace a lost site",
     "snapshot": "create, list, export, restore and delete snapshots",
-    "volume": "add, grow, replace, remove and list volumes",
-    "witness": "change the witness",
+    "volume": "add, change, grow, replace, remove and list volumes",
+    "witness": "change or remove the witness",
 }
 """The help text of the first word of each two-word command."""

@@ -10,20 +10,23 @@ from datetime import datetime
 
 from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule, print_error
+from initiator_shim.pairctl.commands.registry import CliCommand, SiteRule, print_error, print_plan
 from initiator_shim.pairctl.commands.selection import (
     POLL_SECONDS,
     add_selection,
+    fetch_usage,
     find_selected,
     refresh_status,
     selected_name,
 )
 from initiator_shim.pairctl.display import PairUnit, as_json
 from initiator_shim.pairctl.exit_codes import EX_ENORMT, EX_VOLCUR, OK
-from initiator_shim.pairctl.operations import Reporter, find_pairs, take_over
-from initiator_shim.pairctl.takeover import TakeoverResult, format_takeover_outcomes
+from initiator_shim.pairctl.operations import Reporter, find_pairs, report_takeover_error, take_over
+from initiator_shim.pairctl.pair_plans import plan_promotion
+from initiator_shim.pairctl.takeover import TakeoverImpossible, TakeoverResult, format_takeover_outcomes, plan_takeover
 from storage_model.errors import UserError
 from storage_model.health.report import list_names
+from storage_model.management.plan import Plan
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_status import ImageState, PairStatus
 
@@ -75,10 +78,10 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 def _check(args: argparse.Namespace) -> None:
     selected_name(args)
     _parse_owner(args.owner)
-    if args.force:
-        _confirm_forced_takeover(args)
-    elif args.yes_i_know or args.incomplete or args.owner:
+    if not args.force and (args.yes_i_know or args.incomplete or args.owner):
         raise UserError("takeover: --yes-i-know, --incomplete and --owner require --force")
+    if args.force and not args.dry_run:
+        _confirm_forced_takeover(args)
 
 
 def _parse_owner(text: str | None) -> ITNexus | None:
@@ -115,6 +118,19 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
         confirmation = sys.stdin.readline().strip()
     if confirmation != name:
         raise UserError(f"takeover --force is not confirmed: {confirmation!r} is not {name}; nothing was changed")
+
+
+async def _dry_run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
+    units = await find_selected(session, args)
+    usage, plan = await fetch_usage(session, units, args), Plan()
+    for status in (unit.status for unit in units):
+        try:
+            method = plan_takeover(status, force=args.force).method
+        except TakeoverImpossible as error:
+            report_takeover_error(print_error, status.pair_name, error.exit_code, str(error))
+            return error.exit_code
+        plan += plan_promotion(method, status, usage, is_incomplete=args.incomplete)
+    return print_plan(args, plan)
 
 
 async def _run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
@@ -191,6 +207,7 @@ COMMANDS = [
         _add_arguments,
         _check,
         epilog=_TAKEOVER_EPILOG,
+        dry_run=_dry_run_takeover,
         cci_name="horctakeover",
         error_status=EX_ENORMT,
         sites=SiteRule.CHOSEN,

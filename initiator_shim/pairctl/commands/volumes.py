@@ -1,27 +1,49 @@
-"""The commands ``pairctl volume add``, ``remove``, ``list``, ``grow`` and ``replace``. [IO]"""
+"""The commands ``pairctl volume add``, ``set``, ``remove``, ``list``, ``grow``, ``replace`` and ``accept``. [IO]"""
 
 import argparse
 import os
 
 from initiator_shim.pairctl.array_view import format_table
-from initiator_shim.pairctl.commands.registry import SiteRule, management_command
+from initiator_shim.pairctl.commands.registry import SiteRule, array_command
 from initiator_shim.pairctl.exit_codes import OK
+from storage_model.management.catalog import Mode
+from storage_model.management.stores import VOLUME_ACCEPT, VOLUME_REPLACE, AcceptResult, ReplaceRequest, ReplaceResult
+from storage_model.management.volumes import (
+    VOLUME_ADD,
+    VOLUME_GROW,
+    VOLUME_LIST,
+    VOLUME_REMOVE,
+    VOLUME_SET,
+    ListedVolume,
+    VolumeAddRequest,
+    VolumeGrowResult,
+    VolumeListResult,
+    VolumeRemoveResult,
+    VolumeResult,
+)
 from storage_model.options.sizes import format_exact_size
-from storage_model.protocol.management import JsonObject
 
 _NOT_REPLICATED = 1
 """The exit status of ``volume add`` if the pair exists but is not in PAIR."""
+_NOT_IN_SERVICE = 1
+"""The exit status of ``volume accept`` if hosts cannot use the volume yet."""
 _ADD_EPILOG = """\
 Without --stretched or --replicated, the volume exists at this site only. With either, the command pairs an existing
-local volume of that name, which keeps its data. Repeat the command to complete it after a crash, or undo it
-with volume remove.
+local volume of that name, which keeps its data. An interrupted command completes by itself.
 
 example:
   pairctl volume add db 100G --stretched --group shop"""
 
+_SET_EPILOG = """\
+--local keeps the volume at this site, and removes the other replica but not its file. It also works if the other site
+is lost. Any other change copies the volume again; its WWID stays, and the primary replica keeps serving hosts.
+
+example:
+  pairctl volume set db --stretched --group shop --force"""
+
 _GROW_EPILOG = """\
 Enlarge a block device, an NBD export or an RBD image first, at both sites; SIZE is then optional.
-Volumes cannot shrink. Repeat the command to complete it after a crash.
+Volumes cannot shrink.
 
 example:
   pairctl volume grow db 200G"""
@@ -34,37 +56,57 @@ example:
   pairctl volume replace db --site paris"""
 
 
+def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: str) -> None:
+    modes = parser.add_mutually_exclusive_group()
+    for mode, text in (
+        (Mode.STRETCHED, "at both sites, active/active"),
+        (Mode.REPLICATED, "at both sites, active/passive"),
+        (Mode.LOCAL, "at this site only"),
+    ):
+        modes.add_argument(f"--{mode}", dest="mode", action="store_const", const=mode, help=text)
+    parser.add_argument("--fence", choices=("never", "data", "status"), help="fence level of a --replicated volume")
+    parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
+
+
+def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    _add_replication_arguments(parser, "the current one, or NAME")
+
+
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume, and of its pair")
     parser.add_argument("size", metavar="SIZE", help="size, such as 100G")
-    mode = parser.add_mutually_exclusive_group()
-    for value, text in (("stretched", "active/active"), ("replicated", "active/passive")):
-        mode.add_argument(f"--{value}", dest="mode", action="store_const", const=value, help=f"at both sites, {text}")
-    parser.add_argument("--fence", choices=("never", "data", "status"), help="fence level of a --replicated volume")
-    parser.add_argument("--group", metavar="GROUP", help="consistency group (default: NAME)")
+    _add_replication_arguments(parser, "NAME")
     parser.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
     parser.add_argument("--block", type=int, choices=(512, 4096), help="block size in bytes (default: 512)")
     parser.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
     parser.add_argument("--quorum", action="store_true", help="make it a quorum disk")
     parser.add_argument("--file", metavar="PATH", help="file or block device (default: in the state directory)")
+    parser.add_argument(
+        "--wwid", help="with --file, keep the disk's WWID from another target, as multipath -ll shows it"
+    )
     parser.add_argument("--peer-file", metavar="PATH", help="new file at the peer, beside its other volumes")
 
 
-def _build_add_request(args: argparse.Namespace) -> JsonObject:
-    keys = ("name", "size", "mode", "fence", "group", "lun", "block", "full", "quorum", "peer_file")
-    return {key: getattr(args, key) for key in keys} | {"file": args.file and os.path.abspath(args.file)}
+def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
+    options = {key: value for key in VolumeAddRequest.__struct_fields__ if (value := getattr(args, key)) is not None}
+    return VolumeAddRequest(**options | ({"file": os.path.abspath(args.file)} if args.file else {}))
 
 
-def _format_added(result: JsonObject) -> str:
-    kind = f"{result['mode']}, group {result['group']}" if "group" in result else "at this site only"
-    rows = [("LUN", result["lun"]), ("WWID", result["wwid"])]
-    rows += [(site["site"], url) for site in result["sites"] for url in site["urls"]]
+def _get_exit_status(result: VolumeResult) -> int:
+    return OK if result.state in (None, "PAIR") else _NOT_REPLICATED
+
+
+def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
+    kind = "at this site only" if result.mode is Mode.LOCAL else f"{result.mode}, group {result.group}"
+    rows = [("LUN", result.lun), ("WWID", result.wwid)]
+    rows += [(site.site, url) for site in result.sites for url in site.urls]
     width = max(len(label) for label, _ in rows)
-    lines = [f"volume {result['name']} {'added' if result['is_changed'] else 'exists'}: {result['size']}, {kind}"]
+    lines = [f"volume {result.name} {changed if result.is_changed else unchanged}: {result.size}, {kind}"]
     lines += [f"  {label:{width}}  {value}" for label, value in rows]
-    if result.get("warning"):
-        lines.append(f"warning: {result['warning']}")
-    elif result.get("is_protected"):
+    if result.warning:
+        lines.append(f"warning: {result.warning}")
+    elif result.is_protected:
         lines.append("protected: if either site is lost, the other takes over")
     return "\n".join(lines)
 
@@ -72,31 +114,34 @@ def _format_added(result: JsonObject) -> str:
 def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
     parser.add_argument("--erase", action="store_true", help="also delete the volume's files (default: keep them)")
-    parser.add_argument("--force", action="store_true", help="remove it although a logged-in host has found it")
 
 
-def _format_removed(result: JsonObject) -> str:
-    lines = [f"volume {result['name']} {'removed' if result['sites'] else 'was already removed'}"]
-    for site in result["sites"]:
-        outcome = f"erased {site['file']}" if site["is_erased"] else f"the data is kept in {site['file']}"
-        if site["defined_in"]:
-            outcome = f"unpaired, but still served; delete its section in {site['defined_in']}, and run pairctl reload"
-        lines.append(f"  {site['site']}: {outcome}")
+def _format_removed(result: VolumeRemoveResult) -> str:
+    lines = [f"volume {result.name} {'removed' if result.sites else 'was already removed'}"]
+    for site in result.sites:
+        outcome = f"erased {site.file}" if site.is_erased else f"the data is kept in {site.file}"
+        if site.defined_in:
+            outcome = f"unpaired, but still served; delete its section in {site.defined_in}, and run pairctl reload"
+        lines.append(f"  {site.site}: {outcome}")
+    if result.absent_site:
+        lines.append(
+            f"  {result.absent_site}: not connected; it removes its replica when it connects, and keeps the file"
+        )
     return "\n".join(lines)
 
 
-def _describe_state(volume: JsonObject) -> str:
-    if volume["pending"]:
-        return f"incomplete: repeat volume {'remove' if volume['pending'] == 'remove' else 'add'}"
-    return "offline" if volume["is_offline"] else str(volume["pair_state"] or "-")
+def _describe_state(volume: ListedVolume) -> str:
+    if volume.pending:
+        return "being removed" if volume.pending == "remove" else "being added"
+    return "offline" if volume.is_offline else volume.pair_state or "-"
 
 
-def _format_list(result: JsonObject) -> str:
-    if not result["volumes"]:
-        return f"{result['site']} has no volumes; add one with pairctl volume add NAME SIZE"
+def _format_list(result: VolumeListResult) -> str:
+    if not result.volumes:
+        return f"{result.site} has no volumes; add one with pairctl volume add NAME SIZE"
     rows = [("NAME", "LUN", "SIZE", "MODE", "GROUP", "WWID", "STATE")] + [
-        (*(str(each.get(key, "-")) for key in ("name", "lun", "size", "mode", "group", "wwid")), _describe_state(each))
-        for each in result["volumes"]
+        (each.name, str(each.lun), each.size, each.mode, each.group or "-", each.wwid, _describe_state(each))
+        for each in result.volumes
     ]
     return "\n".join(format_table(rows))
 
@@ -106,15 +151,15 @@ def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("size", metavar="SIZE", nargs="?", help="new total size (default: that of the backing store)")
 
 
-def _format_grown(result: JsonObject) -> str:
-    size, old_size = (format_exact_size(result[key]) for key in ("size_bytes", "old_size_bytes"))
-    change = f"has grown from {old_size} to {size}" if result["is_changed"] else f"already has {size}"
+def _format_grown(result: VolumeGrowResult) -> str:
+    size, old_size = format_exact_size(result.size_bytes), format_exact_size(result.old_size_bytes)
+    change = f"has grown from {old_size} to {size}" if result.is_changed else f"already has {size}"
     return "\n".join(
         (
-            f"volume {result['name']} {change} at {' and '.join(result['sites'])}",
+            f"volume {result.name} {change} at {' and '.join(result.sites)}",
             "On each Linux host that uses it, run these commands, and then grow the file system:",
             "  iscsiadm -m session --rescan",
-            f"  multipathd resize map {result['wwid']}",
+            f"  multipathd resize map {result.wwid}",
             "  multipathd reconfigure",
         )
     )
@@ -126,56 +171,74 @@ def _add_replace_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--file", metavar="PATH", help="new file or block device; only on that site's machine (default: NAME.N.img)"
     )
-    parser.add_argument("--overwrite", action="store_true", help="use --file although it has data")
-    parser.add_argument("--force", action="store_true", help="accept the loss of writes that only this replica has")
     parser.add_argument("--no-wait", action="store_true", help="return as soon as the copy has started")
 
 
-def _build_replace_request(args: argparse.Namespace) -> JsonObject:
-    keys = ("name", "site", "overwrite", "force", "no_wait")
-    return {key: getattr(args, key) for key in keys} | {"file": args.file and os.path.abspath(args.file)}
+def _build_replace_request(args: argparse.Namespace) -> ReplaceRequest:
+    return ReplaceRequest(args.name, args.site, args.file and os.path.abspath(args.file), args.no_wait)
 
 
-def _format_replaced(result: JsonObject) -> str:
-    outcome = "replaced" if result["is_changed"] else "was already replaced (to move it again, give --file)"
-    lines = [f"volume {result['name']} at {result['site']} {outcome}: {result['file']}, {result['state']}"]
-    if result["old"] not in (None, result["file"]):
-        lines.append(f"  {result['old']} is no longer used, and was not erased")
+def _format_replaced(result: ReplaceResult) -> str:
+    outcome = "replaced" if result.is_changed else "was already replaced (to move it again, give --file)"
+    lines = [f"volume {result.name} at {result.site} {outcome}: {result.file}, {result.state}"]
+    if result.old not in (None, result.file):
+        lines.append(f"  {result.old} is no longer used, and was not erased")
     return "\n".join(lines)
 
 
+def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="the offline volume")
+    parser.add_argument(
+        "--same-data", action="store_true", help="the file is an exact copy: keep the WWID and the snapshots"
+    )
+
+
+def _format_accepted(result: AcceptResult) -> str:
+    state = f"is not in service: {result.problem}" if result.problem else f"is online, with WWID {result.wwid}"
+    return f"volume {result.name} at {result.site} {state}"
+
+
 COMMANDS = [
-    management_command(
-        "volume add",
+    array_command(
+        VOLUME_ADD,
         "add a volume at this site or at both, and print its LUN, WWID and URLs",
-        _format_added,
+        lambda result: _format_volume(result, "added", "exists"),
         _add_arguments,
         _build_add_request,
-        lambda result: OK if result.get("state", "PAIR") == "PAIR" else _NOT_REPLICATED,
+        _get_exit_status,
         epilog=_ADD_EPILOG,
     ),
-    management_command(
-        "volume remove",
-        "remove a volume that no host uses, at both sites",
-        _format_removed,
-        _add_remove_arguments,
-        lambda args: {"name": args.name, "erase": args.erase, "force": args.force},
+    array_command(
+        VOLUME_SET,
+        "start or stop replicating a volume, or change its mode, group or fence level",
+        lambda result: _format_volume(result, "changed", "is unchanged"),
+        _add_set_arguments,
+        exit_status=_get_exit_status,
+        epilog=_SET_EPILOG,
     ),
-    management_command("volume list", "list the volumes of this site", _format_list, sites=SiteRule.ANY),
-    management_command(
-        "volume grow",
+    array_command(VOLUME_REMOVE, "remove a volume, at both sites", _format_removed, _add_remove_arguments),
+    array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
+    array_command(
+        VOLUME_GROW,
         "enlarge a volume while hosts use it, at both sites",
         _format_grown,
         _add_grow_arguments,
-        lambda args: {"name": args.name, "size": args.size},
         epilog=_GROW_EPILOG,
     ),
-    management_command(
-        "volume replace",
+    array_command(
+        VOLUME_REPLACE,
         "give one site's replica a new disk, and resync it",
         _format_replaced,
         _add_replace_arguments,
         _build_replace_request,
         epilog=_REPLACE_EPILOG,
+    ),
+    array_command(
+        VOLUME_ACCEPT,
+        "serve an offline volume from a different disk, or without its snapshots",
+        _format_accepted,
+        _add_accept_arguments,
+        exit_status=lambda result: _NOT_IN_SERVICE if result.problem else OK,
+        sites=SiteRule.CHOSEN,
     ),
 ]

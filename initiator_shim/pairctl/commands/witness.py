@@ -1,13 +1,13 @@
-"""The command ``pairctl witness set``. [IO]"""
+"""The commands ``pairctl witness set`` and ``remove``. [IO]"""
 
 import argparse
 from pathlib import Path
 
-from initiator_shim.pairctl.commands.registry import management_command
+from initiator_shim.pairctl.commands.registry import array_command
 from storage_model.errors import UserError
+from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSetRequest
 from storage_model.options.secret import SecretSource
 from storage_model.process.secret_files import read_secret_file
-from storage_model.protocol.management import JsonObject
 
 _MAX_FILE_BYTES = 16 << 10
 
@@ -24,22 +24,21 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _build_request(args: argparse.Namespace) -> JsonObject:
+def _build_request(args: argparse.Namespace) -> WitnessSetRequest:
     """Return the settings with the contents of their files, which the array's user may be unable to read."""
     if bool(args.certificate) != bool(args.private_key):
         raise UserError("--certificate and --private-key must be given together")
     if bool(args.user) != bool(args.password_file) and not args.keep_credentials:
         raise UserError("--user and --password-file must be given together")
-    settings = {
-        "endpoints": args.endpoints,
-        "keep_credentials": args.keep_credentials,
-        "user": args.user,
-        "ca": _read("--ca", args.ca),
-        "certificate": _read("--certificate", args.certificate),
-        "private_key": _read("--private-key", args.private_key, is_secret=True),
-        "password": _read("--password-file", args.password_file, is_secret=True),
-    }
-    return {"settings": settings}
+    return WitnessSetRequest(
+        tuple(args.endpoints),
+        args.keep_credentials,
+        args.user,
+        _read("--ca", args.ca),
+        _read("--certificate", args.certificate),
+        _read("--private-key", args.private_key, is_secret=True),
+        _read("--password-file", args.password_file, is_secret=True),
+    )
 
 
 def _read(option: str, path: str | None, *, is_secret: bool = False) -> str | None:
@@ -64,12 +63,15 @@ def _read(option: str, path: str | None, *, is_secret: bool = False) -> str | No
         ) from None
 
 
-def _format(result: JsonObject) -> str:
-    lines = [f"the witness of both sites is {', '.join(result['endpoints'])}"]
-    lines += [f"protected: {', '.join(result['protected'])}"] if result["protected"] else []
-    return "\n".join(lines + [f"{name}: NOT PROTECTED: {reason}" for name, reason in result["unprotected"].items()])
+def _format(result: WitnessResult) -> str:
+    lines = [
+        f"the witness of both sites is {', '.join(result.endpoints)}" if result.endpoints else "there is no witness"
+    ]
+    lines += [f"protected: {', '.join(result.protected)}"] if result.protected else []
+    return "\n".join(lines + [f"{name}: NOT PROTECTED: {reason}" for name, reason in result.unprotected.items()])
 
 
 COMMANDS = [
-    management_command("witness set", "replace the witness at both sites", _format, _add_arguments, _build_request)
+    array_command(WITNESS_SET, "replace the witness at both sites", _format, _add_arguments, _build_request),
+    array_command(WITNESS_REMOVE, "remove the witness at both sites", _format),
 ]

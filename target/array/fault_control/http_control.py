@@ -6,7 +6,7 @@ It has no authentication, and therefore listens only on a loopback address and r
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
 
 from aiohttp import web
@@ -15,6 +15,7 @@ from storage_model.errors import UserError
 from storage_model.faults.requests import RequestKind
 from storage_model.faults.syntax import parse_faults, parse_seconds
 from storage_model.options.address import Address, format_address, is_loopback
+from storage_model.process.tcp import listen_http
 from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.array.fault_control.control import Testbed
@@ -34,12 +35,14 @@ async def serving_http_control(testbed: Testbed, address: Address) -> AsyncItera
     application.add_routes(_Resources(testbed).list_routes())
     runner = web.AppRunner(application, access_log=None, handler_cancellation=True, shutdown_timeout=0.1)
     await runner.setup()
+    assert runner.server is not None
     try:
         try:
-            await web.TCPSite(runner, address.host, address.port).start()
+            listener = await listen_http(runner.server, *address)
         except OSError as error:
             raise UserError(f"--fault-control {format_address(address)}: cannot listen: {error.strerror}") from None
-        yield f"http://{format_address(runner.addresses[0][:2])}"
+        with closing(listener):
+            yield f"http://{format_address(listener.sockets[0].getsockname()[:2])}"
     finally:
         await runner.cleanup()
 

@@ -200,4 +200,5 @@ class SnapshotExports:
 
 
 def make_export_identity(export: SnapshotExport) -> UnitIdentity:
-    return UnitIdentity(export.serial)
+    """Return the identity of an export. Its product ID lets hosts give it multipath settings of its own."""
+    return UnitIdentity(export.serial, product="SNAPSHOT")

@@ -1,5 +1,8 @@
 """The lookup, creation and deletion of the snapshots that an operator names. [IO]"""
 
+from collections.abc import Sequence
+from functools import partial
+
 from storage_model.errors import UserError, did_you_mean
 from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord
 from target.array.array import Array
@@ -52,36 +55,43 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
     return records
 
 
+def check_creation(array: Array, name: str, snapshot: str) -> list[str]:
+    """Return the volumes of ``name``. Raises UserError unless the snapshot ``snapshot`` of them can be taken now."""
+    if check_name(snapshot, "snapshot name") == RESYNC_IMAGE_NAME:
+        raise UserError(f"snapshot name: {snapshot} is reserved", fix="choose another name")
+    volumes = find_volumes(array, name)
+    _check_consistent(array, volumes)
+    for volume in volumes:
+        array.snapshots.check_can_create(volume, snapshot, SnapshotKind.USER)
+    return volumes
+
+
+def _check_consistent(array: Array, volumes: Sequence[str]) -> None:
+    array.volumes.check_no_operation(volumes)
+    for volume in volumes:
+        unit = array.volumes[volume].unit
+        if unit.is_restoring:
+            raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairctl snapshot list)")
+        if unit.offline is not None:
+            raise UserError(f"volume {volume} serves no host, and may not have its data yet", fix="see pairctl health")
+    if controls := array.volumes.list_controls(volumes):
+        from target.array.snapshots.pairs import check_snapshot_point  # see import_deferred_modules
+
+        check_snapshot_point([control.replica for control in controls])
+
+
 async def create_snapshot(array: Array, name: str, snapshot: str) -> list[SnapshotRecord]:
     """Take a snapshot of the volume, pair or group ``name``, and return its records.
 
     Raises UserError or VolumeError.
     """
-    if check_name(snapshot, "snapshot name") == RESYNC_IMAGE_NAME:
-        raise UserError(f"snapshot name: {snapshot} is reserved", fix="choose another name")
-    volumes = find_volumes(array, name)
-
-    def check() -> None:
-        array.volumes.check_no_operation(volumes)
-        for volume in volumes:
-            if array.volumes[volume].unit.is_restoring:
-                raise UserError(
-                    f"volume {volume} is being restored", fix="complete that first (see pairctl snapshot list)"
-                )
-        if controls := array.volumes.list_controls(volumes):
-            from target.array.snapshots.pairs import check_snapshot_point  # see import_deferred_modules
-
-            check_snapshot_point([control.replica for control in controls])
-
-    check()
-    return array.snapshots.list_records(number=await array.snapshots.create(volumes, name, snapshot, check=check))
+    volumes = check_creation(array, name, snapshot)
+    number = await array.snapshots.create(volumes, name, snapshot, check=partial(_check_consistent, array, volumes))
+    return array.snapshots.list_records(number=number)
 
 
-async def delete_snapshot(array: Array, name: str, snapshot: str) -> list[SnapshotRecord]:
-    """Delete a snapshot of ``name``, wait until its space is free, and return its former records.
-
-    Raises UserError or VolumeError.
-    """
+def check_deletion(array: Array, name: str, snapshot: str) -> list[SnapshotRecord]:
+    """Return the records of a snapshot of ``name``. Raises UserError unless an operator can delete it now."""
     records = find_snapshot(array, name, snapshot, may_be_deleted=True)
     if records[0].kind is SnapshotKind.RESYNC:
         raise UserError(
@@ -89,7 +99,17 @@ async def delete_snapshot(array: Array, name: str, snapshot: str) -> list[Snapsh
             f" PAIR or space runs out",
             fix="to free it now, delete the pair",
         )
-    if any(each.is_restore_failed and each.is_restore_unfinished for each in records):
-        await array.restores.abandon(records)
+    array.snapshots.check_can_delete(records)
+    return records
+
+
+async def delete_snapshot(array: Array, name: str, snapshot: str) -> list[SnapshotRecord]:
+    """Delete a snapshot of ``name``, wait until its space is free, and return its former records.
+
+    If it became invalid during its restore, that is aborted first. Raises UserError or VolumeError.
+    """
+    records = check_deletion(array, name, snapshot)
+    if any(each.is_restore_failed for each in records):
+        await array.restores.abort(records[0].number)
     await array.snapshots.delete(records[0].number)
     return records

@@ -11,11 +11,11 @@ from contextlib import asynccontextmanager
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.pair.record import MIRRORED_STATES, PairRefused
+from storage_model.pair.record import MIRRORED_STATES, PairRefused, PendingRestore
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest
 from storage_model.pair.resync_image import was_suspended_with
-from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
 from target.replication.data_path.host_access import AccessCase, classify_access
@@ -42,15 +42,22 @@ class RestoredPairs:
         paired = [each for each in restored if each.replica.role is not PairRole.SMPL]
         is_stretched = any(each.replica.identity.is_stretched for each in paired)
         others = [each for each in group if each.replica.is_member and each not in paired]
+        self.paired = paired
         self.controls = paired + others if is_stretched else paired
+        self.armed = [each for each in self.controls if _should_arm(each.replica)]
+        """The quorum disks that the resync arms again."""
         self._is_whole_group = is_stretched or not others
         self.to_resync: Sequence[PairControl] = ()
-        """The pairs that :meth:`resync` resumes. Until the data has changed, those that were split stay split."""
+        """The pairs to resync if the restore is refused. Those that were split before stay split."""
+
+    def check_usable(self) -> None:
+        """Raise UserError if the state of a pair rules out a restore."""
+        for each in self.controls:
+            _check_usable(each.replica, can_swap=self._is_whole_group)
 
     async def suspend(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Move the P-VOLs to this array, and split the pairs that are mirroring. Raises UserError."""
-        for each in self.controls:
-            _check_usable(each.replica, can_swap=self._is_whole_group)
+        self.check_usable()
         self.to_resync = [each for each in self.controls if each.replica.state is not PairState.PSUS]
         waited_seconds = 0.0
         while control := next((each for each in self.controls if not _is_suspended_p_vol(each.replica)), None):
@@ -105,13 +112,15 @@ class RestoredPairs:
             for control in self._restored:
                 if (replica := control.replica).role is not PairRole.SMPL:
                     ranges = await list_changes(replica.identity.volume_name)
+                    if replica.record.pending_restore is None:
+                        await replica.save_pending_restore(PendingRestore(should_arm=control in self.armed))
                     await control.pair.p_vol.admit_unmirrored_write()
                     await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
 
-    async def resync(self, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Start the resync as soon as the peer is connected, except for pairs that an operator changes until then."""
-        split = {each: each.replica.record.committed.epoch for each in self.to_resync if _is_split_p_vol(each.replica)}
-        if any(each.replica.state is PairState.PSUE for each in self.to_resync):
+    async def resync(self, controls: Sequence[PairControl], sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Resync ``controls`` as soon as the peer is connected, except those that an operator changes until then."""
+        split = {each: each.replica.record.committed.epoch for each in controls if _is_split_p_vol(each.replica)}
+        if any(each.replica.state is PairState.PSUE for each in controls):
             self.controls[0].group.start_auto_resync()  # it was refused during the restore
         while due := [each for each, epoch in split.items() if each.replica.record.committed.epoch == epoch]:
             try:
@@ -131,11 +140,60 @@ class RestoredPairs:
         for control in self._restored:
             async with control.replica.change_lock:
                 await control.replica.save_rolled_back({control.serial})
-            control.replica.send_status()
+
+    def check_peer_usable(self) -> None:
+        """Raise UserError unless the peer's replicas can replace the half-restored ones now."""
+        for replica in (each.replica for each in self.paired):
+            name, peer, record = replica.identity.name, replica.identity.peer_serial, replica.record
+            if not replica.is_connected:
+                raise UserError(f"pair {name}: {replica.sites.peer} is not connected", fix="see pairctl health")
+            if not record.is_complete(peer) or peer in (*record.rolled_back, *record.disk_failed):
+                raise UserError(
+                    f"pair {name}: the replica at {replica.sites.peer} is incomplete", fix="complete the restore"
+                )
+
+    async def copy_from_peer(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Start the resync of the connected replicas that :meth:`mark_damaged` has marked. Raises UserError.
+
+        A stretched group moves to the peer if it can as a whole, so that its hosts do not depend on the local disk.
+        The peer does not learn of the marks, and so copies only the dirty regions.
+        """
+        is_whole = self._is_whole_group and self.paired == self.controls
+        for control in self.paired:
+            replica, deadline = control.replica, control.replica.peer.clock() + SETTLE_SECONDS
+            while replica.is_rolled_back and replica.is_connected:
+                is_p_vol, epoch = replica.role is PairRole.P_VOL, replica.record.committed.epoch
+                moves = is_p_vol and is_whole and replica.identity.is_stretched
+                request = PairRequest(
+                    PairVerb.SWAP_RECOVER if moves else PairVerb.RECOVER,
+                    replica.identity.peer_serial if moves else control.serial,
+                    epoch,
+                    good_side=Side.S_VOL if is_p_vol else Side.P_VOL,
+                    group=is_whole,
+                )
+                try:
+                    await control.request(request)
+                except PairRefused as refused:
+                    if refused.refusal not in _TRANSIENT_REFUSALS or replica.peer.clock() > deadline:
+                        problem = f"pair {replica.identity.name}: the resync did not start"
+                        raise UserError(
+                            f"{problem}: {refused.describe(replica.sites)}", fix="see pairctl health"
+                        ) from None
+                    await sleep(POLL_SECONDS)
+
+    def send_status(self) -> None:
+        """Send the state of the pairs to the peer."""
+        if self.paired:
+            self.paired[0].replica.send_status()
 
 
 def _is_suspended_p_vol(replica: Replica) -> bool:
     return replica.role is PairRole.P_VOL and replica.state not in MIRRORED_STATES
+
+
+def _should_arm(replica: Replica) -> bool:
+    pending = replica.record.pending_restore
+    return replica.is_armed if pending is None else pending.should_arm
 
 
 def _is_split_p_vol(replica: Replica) -> bool:

@@ -1,7 +1,8 @@
 """The restores of an operator's snapshots: their start, their resumption after a crash, and their end. [IO]
 
 A restore suspends the pairs, makes the LUs not ready, marks the regions that will change as dirty, and only then saves
-the state RESTORING. From that save on it is never undone, and the LUs are not ready after a restart either.
+the state RESTORING. From that save on only an operator can abort it, and the LUs are not ready after a restart either.
+The restored volumes get new WWIDs before they become ready, so that no host continues with what it knew of the data.
 """
 
 from __future__ import annotations
@@ -17,12 +18,15 @@ from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.volumes import ServedVolumes
+from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:
     from target.array.snapshots.pairs import RestoredPairs
-    from target.scsi.unit.logical_unit import LogicalUnit
+    from target.replication.control.control import PairControl
 
 log = logging.getLogger("pairvol.snapshot")
+
+STOP_TIMEOUT_SECONDS = 10.0
 
 
 async def _allow_hosts() -> None:
@@ -36,6 +40,7 @@ class Restore:
     records: Sequence[SnapshotRecord]
     total_bytes: int | None = None
     done_bytes: int = 0
+    is_aborted: bool = False
     task: asyncio.Task[None] = field(init=False)
 
     @property
@@ -50,6 +55,11 @@ class Restore:
         """Wait until the volumes are restored. Cancelling this does not cancel the restore. Raises UserError."""
         await asyncio.shield(self.task)
 
+    def check_wanted(self) -> None:
+        """Raise UserError after an abort. A cancellation would leave a write in flight, to land at any time."""
+        if self.is_aborted:
+            raise UserError("an operator has aborted it", fix="see pairctl events")
+
 
 class Restores:
     """The restores of one array. Each runs as a task, and starts the resync of its pairs when it has ended."""
@@ -62,40 +72,66 @@ class Restores:
         self._resyncs: dict[frozenset[object], asyncio.Task[None]] = {}  # by pairs; they may wait for the peer
 
     def start(
-        self, records: Sequence[SnapshotRecord], check_hosts: Callable[[], Awaitable[None]] = _allow_hosts
+        self,
+        records: Sequence[SnapshotRecord],
+        check_hosts: Callable[[], Awaitable[None]] = _allow_hosts,
+        *,
+        keeps_wwids: bool = False,
     ) -> Restore:
         """Start or continue the restore of the snapshot that has ``records``, or return it if it is running.
 
-        ``check_hosts`` raises UserError to refuse the restore. It is called before any change, and again once no host
-        can write. Raises UserError.
+        ``check_hosts`` is called once no host can write, and raises UserError to refuse the restore. A restore that
+        continues ignores both options. Raises UserError.
         """
-        number = records[0].number
-        if number not in self.running:
-            self._check_snapshot(records)
-            restore = self.running[number] = Restore(records)
-            restore.task = asyncio.create_task(self._run(restore, check_hosts))
-            restore.task.add_done_callback(partial(self._on_ended, number))
-        return self.running[number]
+        if records[0].number not in self.running:
+            self.check_snapshot(records)
+            self._start_task(Restore(records), partial(self._restore, check_hosts, keeps_wwids))
+        return self.running[records[0].number]
 
     def resume(self) -> None:
-        """Continue the restores that a crash or an error has interrupted. The pairs must have been started."""
-        for record in filter(None, map(self._snapshots.find_unfinished_restore, self._snapshots.volumes)):
-            try:
-                self.start(self._snapshots.list_records(number=record.number))
-            except UserError as error:
-                log.error("volume %s: not ready, because its restore is unfinished: %s", record.volume, error)
+        """Continue the restores, and their resyncs, that a crash or an error has interrupted. The pairs must run."""
+        for record in self._snapshots.list_records():
+            if record.restore is not None and record.volume in self._volumes and record.number not in self.running:
+                try:
+                    self._start_task(Restore(self._snapshots.list_records(number=record.number)), self._continue)
+                except UserError as error:
+                    log.error("volume %s: not ready, because its restore is unfinished: %s", record.volume, error)
+        by_group: dict[str, list[str]] = {}
+        for volume in self._volumes.values():
+            if volume.control and volume.control.replica.record.pending_restore and not volume.unit.is_restoring:
+                by_group.setdefault(volume.control.group_name, []).append(volume.name)
+        for pairs in map(self.find_pairs, by_group.values()):
+            self._start_resync(pairs, pairs.controls)
 
-    async def abandon(self, records: Sequence[SnapshotRecord]) -> None:
-        """Delete a snapshot that became invalid during its restore, and release its half-restored volumes."""
-        volumes = [record.volume for record in records]
-        units = [self._volumes.require(volume).unit for volume in volumes]
-        if records[0].number in self.running:
-            raise UserError(f"snapshot {records[0].name} is being restored", fix="wait until that has ended")
-        await self.find_pairs(volumes).mark_damaged()
-        await self._snapshots.delete(records[0].number, wait=False)
-        for unit in units:
-            unit.is_restoring = False
-        log.warning("volume %s: restore abandoned; the data is a mix of two points in time", ", ".join(volumes))
+    def _start_task(self, restore: Restore, work: Callable[[Restore, RestoredPairs], Awaitable[None]]) -> None:
+        for volume in restore.volumes:
+            self._volumes.require(volume)
+        number, pairs = restore.records[0].number, self.find_pairs(restore.volumes)
+        self.running[number] = restore
+        restore.task = asyncio.create_task(self._run(restore, pairs, work))
+        restore.task.add_done_callback(partial(self._on_ended, number))
+
+    async def abort(self, number: int) -> None:
+        """Stop the restore of a snapshot. If it has changed its volumes, give them up. Raises UserError or VolumeError.
+
+        A replica counts as rolled back, and is resynced from the peer if that is connected. An unpaired volume is
+        served half restored, under its new WWID.
+        """
+        if (restore := self.running.get(number)) is not None:
+            restore.is_aborted = True
+            if not (await asyncio.wait([restore.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
+                raise UserError(
+                    f"{restore.label}: the restore still waits for the disk, and stops when that responds",
+                    fix="see pairctl health, and repeat the command",
+                )
+            if not restore.task.cancelled() and restore.task.exception() is None:
+                raise UserError(f"{restore.label}: the restore has just finished")
+        if records := [each for each in self._snapshots.list_records(number=number) if each.restore is not None]:
+            restore = Restore(records, is_aborted=True)
+            if number in self.running:
+                raise UserError(f"{restore.label}: its restore has been started again", fix="repeat the command")
+            self._start_task(restore, self._give_up)
+            await restore.wait()
 
     async def stop(self) -> None:
         """Cancel all restores. They continue after the next start."""
@@ -118,16 +154,17 @@ class Restores:
         group = [each for each in controls if restored and each.group is restored[0].group]
         return RestoredPairs(restored, group)
 
-    def _check_snapshot(self, records: Sequence[SnapshotRecord]) -> None:
+    def check_snapshot(self, records: Sequence[SnapshotRecord]) -> None:
+        """Raise UserError if the state of a snapshot or of its volumes rules out a restore."""
         names, volumes = f"{records[0].scope} {records[0].name}", [record.volume for record in records]
         if records[0].kind is not SnapshotKind.USER:
             raise UserError(f"{records[0].name} is a resync image, which only pairctl takeover --force restores")
         for record in records:
             if record.state is SnapshotState.INVALID:
-                fix = "release the half-restored volumes" if record.is_restore_unfinished else "remove it"
+                release = f"to release the half-restored volumes, run pairctl snapshot delete {names} --force"
                 raise UserError(
                     f"snapshot {record.name} of volume {record.volume} is invalid: {record.problem}",
-                    fix=f"to {fix}, run pairctl snapshot delete {names}",
+                    fix=release if record.is_restore_failed else f"to remove it, run pairctl snapshot delete {names}",
                 )
             others = [each.records[0] for each in self.running.values() if record.volume in each.volumes]
             other = others[0] if others else self._snapshots.find_unfinished_restore(record.volume)
@@ -141,30 +178,69 @@ class Restores:
             if self._volumes[name].config.write_protected:
                 raise UserError(f"volume {name} is write-protected", fix="export the snapshot instead")
 
-    async def _run(self, restore: Restore, check_hosts: Callable[[], Awaitable[None]]) -> None:
-        """Run a restore. If this is cancelled, the LUs stay not ready, because the state may be being saved."""
-        first, pairs = restore.records[0], self.find_pairs(restore.volumes)
-        units = [self._volumes.require(volume).unit for volume in restore.volumes]
+    async def _run(
+        self, restore: Restore, pairs: RestoredPairs, work: Callable[[Restore, RestoredPairs], Awaitable[None]]
+    ) -> None:
+        """Run ``work``. If this is cancelled, the LUs stay not ready, because the state may be being saved."""
+        first, units = restore.records[0], [self._volumes[volume].unit for volume in restore.volumes]
         try:
-            if first.state is SnapshotState.RESTORING:
-                log.info("%s: resuming its restore", restore.label)
-            else:
-                await self._begin(restore, pairs, check_hosts)
-            await self._write_back(restore)
+            await work(restore, pairs)
         except (UserError, VolumeError) as error:
-            if any(unit.is_restoring for unit in units) and not await self._is_unchanged(restore):
-                message = (
-                    f"{restore.label}: the restore failed: {error}; the volumes stay not ready. Fix the cause, and run"
-                    f" pairctl snapshot restore {first.scope} {first.name}"
-                )
-                log.error("%s", message)
-                raise UserError(message) from None
-            self._release(units, pairs)
             cause = UserError.of(error)
+            if any(unit.is_restoring for unit in units) and not await self._is_unchanged(restore):
+                failure = UserError(
+                    f"{restore.label}: the restore failed: {cause.problem}; the volumes stay not ready",
+                    fix=cause.fix or f"fix the cause, and run pairctl snapshot restore {first.scope} {first.name}",
+                )
+                log.error("%s", failure)
+                raise failure from None
+            self._make_ready(restore)
+            self._start_resync(pairs, pairs.to_resync)
             fix = cause.fix or "see pairctl snapshot list and pairctl health"
             raise UserError(f"{restore.label} was not restored: {cause.problem}", fix=fix) from None
-        pairs.to_resync = pairs.controls
-        self._release(units, pairs)
+
+    async def _restore(
+        self, check_hosts: Callable[[], Awaitable[None]], keeps_wwids: bool, restore: Restore, pairs: RestoredPairs
+    ) -> None:
+        if restore.records[0].state is not SnapshotState.RESTORING:
+            await self._begin(restore, pairs, check_hosts, keeps_wwids)
+        await self._write_back(restore)
+        await self._end(restore, restore.volumes)
+        self._start_resync(pairs, pairs.controls)
+
+    async def _continue(self, restore: Restore, pairs: RestoredPairs) -> None:
+        """Continue a restore if its volumes are half restored. Otherwise they may have later writes of hosts."""
+        if await self._snapshots.is_half_restored(restore.records[0].number):
+            self.check_snapshot(restore.records)
+            log.info("%s: resuming its restore", restore.label)
+            await self._write_back(restore)
+        else:
+            log.warning(
+                "%s: its restore is not resumed, because no volume is half restored: it had either finished or changed"
+                " nothing yet. The volumes keep their present data",
+                restore.label,
+            )
+        await self._end(restore, restore.volumes)
+        self._start_resync(pairs, pairs.controls)
+
+    async def _give_up(self, restore: Restore, pairs: RestoredPairs) -> None:
+        paired = {each.replica.identity.volume_name for each in pairs.paired}
+        await pairs.mark_damaged()
+        try:
+            await self._end(restore, [each for each in restore.volumes if each not in paired])
+            log.warning("%s: restore aborted; the local data is a mix of two points in time", restore.label)
+            await pairs.copy_from_peer(asyncio.sleep)
+        finally:
+            pairs.send_status()
+            self._start_resync(pairs, [each for each in pairs.controls if each not in pairs.paired])
+
+    async def _end(self, restore: Restore, changed: Sequence[str]) -> None:
+        """Give the ``changed`` volumes their new WWIDs, end the state RESTORING, and make the LUs ready."""
+        for record in self._snapshots.list_records(number=restore.records[0].number):
+            if record.restore is not None and record.restore.wwid and record.volume in changed:
+                await self._volumes.require(record.volume).set_wwid(record.restore.wwid)
+        await self._snapshots.end_restore(restore.records[0].number)
+        self._make_ready(restore)
 
     async def _is_unchanged(self, restore: Restore) -> bool:
         """Return True if a failed restore has changed no volume, and a restart would not continue it."""
@@ -174,9 +250,14 @@ class Restores:
             return False
         return not any(map(self._snapshots.find_unfinished_restore, restore.volumes))
 
-    async def _begin(self, restore: Restore, pairs: RestoredPairs, check_hosts: Callable[[], Awaitable[None]]) -> None:
+    async def _begin(
+        self, restore: Restore, pairs: RestoredPairs, check_hosts: Callable[[], Awaitable[None]], keeps_wwids: bool
+    ) -> None:
+        async def mark_changes() -> None:
+            restore.check_wanted()
+            await pairs.mark_changes(lambda name: snapshots.get_snapshots(name).list_changes(number))
+
         snapshots, number = self._snapshots, restore.records[0].number
-        await check_hosts()
         await pairs.suspend(asyncio.sleep)
         async with pairs.locked():
             volumes = [self._volumes.require(name) for name in restore.volumes]
@@ -190,32 +271,33 @@ class Restores:
             await volume.unit.volume.flush()  # an emulated write cache must not undo older writes later
         await check_hosts()
         self._volumes.check_no_operation(restore.volumes)
-        await snapshots.begin_restore(
-            number, lambda: pairs.mark_changes(lambda name: snapshots.get_snapshots(name).list_changes(number))
-        )
+        wwids = {} if keeps_wwids else {name: generate_volume_id() for name in restore.volumes}
+        await snapshots.begin_restore(number, mark_changes, wwids)
         log.warning("%s: valid -> restoring; the volumes are not ready until the restore has ended", restore.label)
 
     async def _write_back(self, restore: Restore) -> None:
         def on_progress(length_bytes: int) -> None:
             restore.done_bytes += length_bytes
+            restore.check_wanted()
 
         snapshots, number = self._snapshots, restore.records[0].number
         changes = [await snapshots.get_snapshots(volume).list_changes(number) for volume in restore.volumes]
         restore.total_bytes = sum(length for ranges in changes for _, length in ranges)
-        await snapshots.restore(number, on_progress)
-        log.info("%s: restoring -> valid; the volumes are restored", restore.label)
+        await snapshots.write_back(number, on_progress)
+        log.info("%s: the volumes are restored", restore.label)
 
     def _on_ended(self, number: int, task: asyncio.Task[None]) -> None:
         restore = self.running.pop(number)
         if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, UserError):
             log.error("%s: internal error in the restore: %r", restore.label, error)
 
-    def _release(self, units: Sequence[LogicalUnit], pairs: RestoredPairs) -> None:
-        """Make the LUs ready, and start the resync of their pairs."""
-        for unit in units:
-            unit.is_restoring = False
-        if key := frozenset(pairs.to_resync):
+    def _make_ready(self, restore: Restore) -> None:
+        for volume in filter(None, map(self._volumes.get, restore.volumes)):
+            volume.unit.is_restoring = False
+
+    def _start_resync(self, pairs: RestoredPairs, controls: Sequence[PairControl]) -> None:
+        if key := frozenset(controls):
             if (earlier := self._resyncs.pop(key, None)) is not None:
                 earlier.cancel()
             self._resyncs = {each: task for each, task in self._resyncs.items() if not task.done()}
-            self._resyncs[key] = asyncio.create_task(pairs.resync(asyncio.sleep))
+            self._resyncs[key] = asyncio.create_task(pairs.resync(controls, asyncio.sleep))

@@ -1,4 +1,4 @@
-"""The configuration that a joining site receives: the witness, the hosts, and the volumes that have a pair. [IO]"""
+"""The configuration that a joining site receives: the witness, the catalog, and the volumes that have a pair. [IO]"""
 
 import os
 from collections.abc import Iterable, Mapping
@@ -7,8 +7,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.management.catalog_version import CatalogVersion
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.schema import Document
+from target.management.catalog.host_drop_in import HOSTS_DROP_IN, render_hosts
+from target.management.catalog.shared import CATALOG_FILE
 from target.management.setup.site_directory import CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD, read_file
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
@@ -21,8 +24,8 @@ _WITNESS_FILES = {
 _LOCAL_VOLUME_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user")
 _SECTIONS = {
     "admin": {"access"},
-    "host-*": {"access"},
-    "volume-*": {"volumes", "pairs"},
+    HOSTS_DROP_IN: {"access"},
+    "volume-*": {"catalog", "volumes", "pairs"},
     "witness": {"witness"},
 }
 """The sections that a received drop-in may have, by the pattern of its name. Other names are refused."""
@@ -77,8 +80,13 @@ class Bundle:
         self.drop_ins["witness"] = {"witness": table}
 
 
-def build_bundle(config: ArrayConfig, drop_ins: Mapping[str, Document], sizes: Mapping[str, int]) -> Bundle:
+def build_bundle(
+    config: ArrayConfig, drop_ins: Mapping[str, Document], version: CatalogVersion, sizes: Mapping[str, int]
+) -> Bundle:
     """Return the peer's counterpart of ``config``. ``sizes`` has the volume sizes in bytes. Blocks; raises UserError.
+
+    The site's reconciler could derive the hosts and most volumes from the catalog. They are included so that hosts can
+    log in from the first start, and find the LUNs not ready instead of missing.
 
     Hand-written access rules are not included, because their secrets and addresses may be specific to this site.
     """
@@ -90,22 +98,21 @@ def build_bundle(config: ArrayConfig, drop_ins: Mapping[str, Document], sizes: M
     volumes = {volume["name"]: volume for volume in document.get("volumes", ())}
     for pair in document.get("pairs", ()):
         volume = {key: value for key, value in volumes[pair["volume"]].items() if key not in _LOCAL_VOLUME_KEYS}
-        bundle.drop_ins[f"volume-{volume['name']}"] = {"volumes": [volume], "pairs": [pair]}
-    for name, drop_in in drop_ins.items():
-        if name == "admin" or name.startswith("host-"):
-            rules = [_rule_for_peer(rule, config, bundle) for rule in drop_in["access"]]
-            bundle.drop_ins[name] = {"access": rules}
+        name = f"volume-{volume['name']}"
+        origin = {key: value for key, value in drop_ins.get(name, {}).items() if key == "catalog"}
+        bundle.drop_ins[name] = {**origin, "volumes": [volume], "pairs": [pair]}
+    if "admin" in drop_ins:
+        bundle.drop_ins["admin"] = {
+            "access": [_copy_rule(rule, config, bundle) for rule in drop_ins["admin"]["access"]]
+        }
+    rules, files = render_hosts(version.catalog, config.site_names.peer_serial)
+    bundle.drop_ins |= {HOSTS_DROP_IN: {"access": rules}} if rules else {}
+    for name, data in {**files, CATALOG_FILE: version.encode().encode()}.items():
+        bundle.add_secret(name, data)
     return bundle
 
 
-def _rule_for_peer(rule: Document, config: ArrayConfig, bundle: Bundle) -> Document:
-    """Return an access rule as the peer needs it, and add its secrets to ``bundle``."""
-    rule = dict(rule)
-    for key in (key for key in rule if key.endswith("_file")):
-        path = Path(str(config.state_dir), rule[key])
-        rule[key] = bundle.add_secret(path.name, read_file(path))
-    if "near" in rule:
-        rule["near"] = not rule["near"]
-    if "volumes" in rule:  # otherwise a later volume with the name of a local one would inherit its hosts
-        rule["volumes"] = [pair.volume for pair in config.pairs if pair.volume in rule["volumes"]]
-    return rule
+def _copy_rule(rule: Document, config: ArrayConfig, bundle: Bundle) -> Document:
+    """Return an access rule with the paths that its secrets have in ``bundle``, and add those to it."""
+    paths = {key: Path(str(config.state_dir), rule[key]) for key in rule if key.endswith("_file")}
+    return rule | {key: bundle.add_secret(path.name, read_file(path)) for key, path in paths.items()}

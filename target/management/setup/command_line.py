@@ -5,12 +5,14 @@ import asyncio
 import importlib.util
 import os
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.address import is_host, is_wildcard_address
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
+from target.configuration.config import check_iqn
 from target.configuration.credentials import load_witness_credentials
 from target.configuration.schema import Origin, parse_address, read_table
 from target.configuration.volumes import check_name
@@ -67,6 +69,7 @@ def run_command(args: argparse.Namespace) -> JsonObject:
     if args.verb == "token":
         return commands.issue_token(state_dir)
     if args.verb == "init":
-        return commands.init(state_dir, _site_options(args), _read_witness(args))
+        target_name = None if args.target_name is None else check_iqn(args.target_name, "--target-name")
+        return commands.init(state_dir, replace(_site_options(args), target_name=target_name), _read_witness(args))
     token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
     return asyncio.run(commands.join(state_dir, _site_options(args), token, _parse_files(args.file)))

@@ -5,7 +5,6 @@ Each can be repeated after a crash. ``site.toml`` is the commit point: a directo
 
 import asyncio
 import errno
-import secrets
 import socket
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -29,6 +28,8 @@ from target.management.setup.site_directory import (
     SiteDirectory,
     admin_document,
     digest,
+    find_shared_target_name,
+    generate_secret,
     portal_of,
     site_document,
 )
@@ -48,6 +49,7 @@ class SiteOptions:
     iscsi_port: int | None = None
     link_port: int | None = None
     http: Address | None = None
+    target_name: str | None = None
 
 
 class _Site:
@@ -63,10 +65,16 @@ class _Site:
         self.listen = Address(options.host, options.link_port or _port_of(old and old_listen, LINK_PORT))
         portal = Address(options.host, options.iscsi_port or _port_of(old and portal_of(old), ISCSI_PORT))
         http = options.http or (split_address(old["http"]["listen"]) if old and "http" in old else None)
-        self.document = site_document(options.name, self.serial, portal, http)
+        old_target = find_shared_target_name(old) if old else ""
+        target = old_target if options.target_name is None else options.target_name
+        self.document = site_document(options.name, self.serial, portal, http, target)
         if old and self.link and not self.record.pending_token:  # pairctl may have changed the portals
             if options.iscsi_port not in (None, split_address(portal_of(old)).port):
                 raise UserError(f"{options.name} serves hosts at {portal_of(old)}", fix="see pairctl portal set")
+            if target != old_target:
+                raise UserError(
+                    f"{options.name} has the target name {old['array']['iqn']}, which cannot change any more"
+                )
             self.document = old | {key: value for key, value in self.document.items() if key == "http"}
         if self.link and str(self.listen) != old_listen:
             raise UserError(f"{options.name} has its link at {old_listen}", fix="to change that, run pairctl link move")
@@ -102,7 +110,7 @@ class _Site:
         """Write the site's own settings. An array can start afterwards, and lets only the administrator log in."""
         for name in (ADMIN_SECRET, *([WEB_PASSWORD] if "token_file" in self.document.get("http", {}) else [])):
             if self.directory.read_secret(name) is None:
-                self.directory.write_secret(name, secrets.token_urlsafe(24).encode())
+                self.directory.write_secret(name, generate_secret().encode())
         self.directory.save_record(self.record)
         self.directory.write({"admin": self.drop_ins.get("admin", admin_document()), "site": self.document})
 
@@ -151,7 +159,7 @@ def issue_token(state_dir: Path) -> JsonObject:
     own = site and directory.load_certificate(site["array"]["serial"])
     if not site or not own or record.pending_token:
         raise UserError(f"{state_dir} has no first site", fix="run pairvol token where you ran pairvol init")
-    token = directory.issue_token(site, split_address(record.listen), own.certificate, is_replacement=False)
+    token = directory.issue_token(site, split_address(record.listen), own.certificate)
     return {"token": token.encode(), "expires_at": token.expires_at}
 
 
@@ -165,7 +173,7 @@ async def join(state_dir: Path, options: SiteOptions, token: JoinToken, files: d
     directory = SiteDirectory(state_dir)
     _check_is_local(options.host)
     with directory.try_lock() as is_stopped:
-        site = _Site(directory, options, token.serial, is_stopped=is_stopped)
+        site = _Site(directory, replace(options, target_name=token.target_name), token.serial, is_stopped=is_stopped)
         if site.listen == token.address:
             raise UserError(
                 f"{token.issuer} has its link at {token.address}", fix="choose another --address or --link-port"

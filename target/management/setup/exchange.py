@@ -1,7 +1,8 @@
 """The join protocol: one JSON request and one JSON reply over TLS 1.3, on the issuer's link port. [IO]
 
 The client starts with a plain-text preamble, which distinguishes it from a replication link. It sends its request only
-if the server's certificate has the fingerprint in the token. The token's secret authenticates the client.
+if the server's certificate has the fingerprint in the token. The token's secret authenticates the client. An
+empty request needs no token, and gets the array's greeting (``target.management.greeting``).
 """
 
 import asyncio
@@ -10,13 +11,13 @@ import os
 import socket
 import ssl
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from storage_model.errors import PairvolError, UserError
 from storage_model.formats import Message, decode_json, encode_json
 from storage_model.options.address import Address
+from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.process.tcp import listen
 from storage_model.protocol.management import JsonObject
@@ -32,6 +33,7 @@ from target.management.setup.site_directory import (
 )
 from target.management.setup.token import JoinToken, certificate_fingerprint, renewal_hint
 from target.replication.link.tls import SiteCertificate
+from target.runtime.background_tasks import RunningTasks
 from target.volumes.block_device import is_block_device
 
 log = logging.getLogger("pairvol.join")
@@ -55,31 +57,40 @@ async def send_request(token: JoinToken, request: JsonObject) -> JsonObject:
 
     Raises UserError if the issuer refuses or is an impostor, and IssuerUnavailable.
     """
-    writer = None
     try:
-        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-            reader, writer = await asyncio.open_connection(*token.address, limit=MAX_REPLY_BYTES)
-        async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
-            writer.write(PREAMBLE)
-            await writer.start_tls(_client_context(), ssl_handshake_timeout=REQUEST_TIMEOUT_SECONDS)
-            certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-            if certificate_fingerprint(certificate) != token.fingerprint:
-                raise UserError(f"the array at {token.address} is not the one that issued this token")
-            writer.write(_encode(request))
-            reply = await _read_message(reader)
+        reply, _ = await call_join_listener(token.address, request, token.fingerprint)
     except (OSError, ValueError) as error:  # TimeoutError and ssl.SSLError are OSErrors
-        cause = "closed the connection" if writer is not None else "does not answer"
         raise IssuerUnavailable(
-            f"{token.issuer} at {token.address} {cause} ({_describe(error)}); its array must run, and that port be open"
+            f"{token.issuer} at {token.address} does not answer ({_describe(error)}); its array must run, and that port"
+            " be open"
         ) from None
-    finally:
-        if writer is not None:
-            writer.transport.abort()
     if "retry" in reply:
         raise IssuerUnavailable(f"{token.issuer} cannot accept the join yet: {reply['retry']}")
     if "error" in reply:
         raise UserError(reply["error"])
     return reply
+
+
+async def call_join_listener(
+    address: Address, request: JsonObject, fingerprint: bytes | None = None
+) -> tuple[JsonObject, bytes]:
+    """Send ``request`` to ``address``, and return the reply and the server's certificate in DER format.
+
+    Raises OSError or ValueError. With ``fingerprint``, a server with another certificate gets no request (UserError).
+    """
+    async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+        reader, writer = await asyncio.open_connection(*address, limit=MAX_REPLY_BYTES)
+    try:
+        async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
+            writer.write(PREAMBLE)
+            await writer.start_tls(_client_context(), ssl_handshake_timeout=REQUEST_TIMEOUT_SECONDS)
+            certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            if fingerprint not in (None, certificate_fingerprint(certificate)):
+                raise UserError(f"the array at {address} is not the one that issued this token")
+            writer.write(_encode(request))
+            return await _read_message(reader), certificate
+    finally:
+        writer.transport.abort()
 
 
 class JoinServer:
@@ -99,7 +110,8 @@ class JoinServer:
         self._handle = handle
         self._listener: asyncio.Server | None = None
         self._address: Address | None = None
-        self._clients: dict[asyncio.Task[None], str] = {}  # task -> remote address, oldest first
+        self._clients = EvictingPool[asyncio.Task[None]](MAX_CLIENTS, MAX_CLIENTS)
+        self._tasks = RunningTasks()
         self._last_refusal = ("", "")  # a joining array repeats its request
         self._log_limit = LogRateLimit(10, 0.1)
 
@@ -121,23 +133,18 @@ class JoinServer:
             connection.close()
             return
         task = asyncio.create_task(self._serve(connection, host))
-        self._clients[task] = host
-        task.add_done_callback(lambda _: self._on_done(task, connection))
-        if len(self._clients) > MAX_CLIENTS:
-            (busiest, _), *_ = Counter(self._clients.values()).most_common(1)
-            oldest = next(task for task, host in self._clients.items() if host == busiest)
-            del self._clients[oldest]
-            oldest.cancel()
+        self._tasks.add(task)
+        task.add_done_callback(lambda _: self._on_done(task, connection, host))
+        if (evicted := self._clients.add(host, task)) is not None:
+            evicted.cancel()
 
     async def stop(self) -> None:
         """Stop listening and disconnect all clients."""
         await self.listen_on(None)
-        for task in self._clients:
-            task.cancel()
-        await asyncio.gather(*self._clients, return_exceptions=True)
+        await self._tasks.stop()
 
-    def _on_done(self, task: asyncio.Task[None], connection: socket.socket) -> None:
-        self._clients.pop(task, None)
+    def _on_done(self, task: asyncio.Task[None], connection: socket.socket, host: str) -> None:
+        self._clients.discard(host, task)
         connection.close()
 
     async def _serve(self, connection: socket.socket, host: str) -> None:
@@ -242,6 +249,8 @@ class JoinRequest(Message, frozen=True):
     """The volumes whose chosen store is a block device, which may be larger than the volume."""
     has_joined: bool
     """True if the site has completed a join before, and so may hold pair records."""
+    sent_at: int
+    """The time on the site's clock, in seconds since the epoch."""
 
     def validate(self) -> None:
         bytes.fromhex(self.secret)
@@ -266,8 +275,9 @@ async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: Setu
     retry_secret = digest(own.private_key.encode())
     sizes = {name: await asyncio.to_thread(_measure, path) for name, path in record.files.items()}
     devices = [name for name, path in record.files.items() if is_block_device(Path(path))]
+    has_joined, now = bool(record.joined_with), int(time.time())
     request = JoinRequest(
-        token.secret.hex(), retry_secret, site, record.listen, own.certificate, sizes, devices, bool(record.joined_with)
+        token.secret.hex(), retry_secret, site, record.listen, own.certificate, sizes, devices, has_joined, now
     )
     try:
         reply = JoinReply.from_json(await send_request(token, request.as_json()))

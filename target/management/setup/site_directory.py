@@ -16,13 +16,13 @@ from msgspec import field
 from storage_model.errors import UserError
 from storage_model.formats import Stored, encode_json
 from storage_model.options.address import Address, is_loopback
+from storage_model.process.locations import LOCK_FILE
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from target.configuration.portals import DEFAULT_GROUP_TAG
 from target.configuration.schema import Document
 from target.management.setup.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
-from target.replication.link.tls import ARRAY_URI_PREFIX, SiteCertificate, generate_certificate
+from target.replication.link.tls import SiteCertificate, generate_certificate, names_array
 from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
-from target.state.state_directory import LOCK_FILE
 
 MAX_TOKENS = 8
 """The number of issued tokens that are remembered. Issuing one more invalidates the oldest."""
@@ -36,14 +36,32 @@ ADMIN_SECRET = "admin.chap"  # noqa: S105 - a file name
 WEB_PASSWORD = "http.token"  # noqa: S105 - a file name
 
 
+class Outage(Stored, frozen=True):
+    """The outage of the peer for which a replacement token is valid."""
+
+    generation: int
+    """The issuer's generation number, which increases as soon as the peer connects again."""
+    abandoned_pairs: tuple[str, ...] = ()
+    """The pairs for which the operator has accepted that the issuer has no usable replica."""
+
+
 class IssuedToken(Stored, frozen=True):
-    """The issuer's record of a token. ``digest`` is the hash of its secret."""
+    """The issuer's record of a token. ``digest`` is the hash of its secret, and ``outage`` None for a first join."""
 
     digest: str
     expires_at: int
-    is_replacement: bool
+    outage: Outage | None = None
     used_by: str = ""
     """The hash of the retry secret of the site that has used the token. Only that site may use it again."""
+
+    @property
+    def name(self) -> str:
+        """The token's name in ``grant list``."""
+        return self.digest[:8]
+
+    def has_outage_ended(self, generation: int) -> bool:
+        """Return True if a peer has connected since a replacement token was issued. ``generation`` is the issuer's."""
+        return self.outage is not None and self.outage.generation != generation
 
 
 class SetupRecord(Stored, frozen=True):
@@ -60,6 +78,11 @@ class SetupRecord(Stored, frozen=True):
     """The hash of the secret of the token with which this site has joined."""
 
 
+def generate_secret() -> str:
+    """Return a random secret for the administrator or the web UI."""
+    return secrets.token_urlsafe(24)
+
+
 def digest(secret: bytes) -> str:
     """Return the form in which a random secret is stored."""
     return sha256(secret).hexdigest()
@@ -67,16 +90,6 @@ def digest(secret: bytes) -> str:
 
 class SiteDirectory(DropInStore):
     """A state directory with its setup record and its link certificate. Methods block, and raise UserError."""
-
-    def read_secret(self, name: str) -> bytes | None:
-        """Return the contents of a file in ``secrets``, or None if it does not exist."""
-        path = self.state_dir / SECRETS_DIRECTORY / name
-        try:
-            return path.read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
-            return None
-        except OSError as error:
-            raise UserError(f"{path}: {error.strerror}") from None
 
     def store_secrets(self, files: Iterable[tuple[str, bytes]]) -> None:
         """Write secret files, given as (name, contents)."""
@@ -114,15 +127,17 @@ class SiteDirectory(DropInStore):
         self.write_secret(CERTIFICATE, made.certificate.encode())
         return made
 
-    def issue_token(self, site: Document, listen: Address, certificate: str, *, is_replacement: bool) -> JoinToken:
+    def issue_token(self, site: Document, listen: Address, certificate: str, outage: Outage | None = None) -> JoinToken:
         """Record and return a new token. ``site`` is ``site.toml``, and ``certificate`` this array's, in PEM format."""
         secret, expires_at = secrets.token_bytes(SECRET_BYTES), int(time.time()) + LIFETIME_SECONDS
         record = self.load_record()
-        issued = [*record.issued, IssuedToken(digest(secret), expires_at, is_replacement)][-MAX_TOKENS:]
+        issued = [*record.issued, IssuedToken(digest(secret), expires_at, outage)][-MAX_TOKENS:]
         self.save_record(replace(record, issued=issued))
         fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(certificate))
         name, serial = site["array"]["site"], peer_serial_of(site["array"]["serial"])
-        return JoinToken(name, listen, fingerprint, serial, expires_at, is_replacement, secret)
+        return JoinToken(
+            name, listen, fingerprint, serial, expires_at, outage is not None, secret, find_shared_target_name(site)
+        )
 
     @contextmanager
     def try_lock(self) -> Iterator[bool]:
@@ -149,7 +164,7 @@ def is_certificate_for(certificate: str, serial: str) -> bool:
         der = ssl.PEM_cert_to_DER_cert(certificate)
     except (ValueError, TypeError, ssl.SSLError):
         return False
-    return certificate.count("-----BEGIN") == 1 and (ARRAY_URI_PREFIX + serial).encode() in der
+    return certificate.count("-----BEGIN") == 1 and names_array(der, serial)
 
 
 def _try_flock(descriptor: int) -> bool:
@@ -173,14 +188,13 @@ def peer_serial_of(serial: str) -> str:
     return str(int(serial) ^ 1)
 
 
-def site_document(site: str, serial: str, portal: Address, http: Address | None) -> Document:
+def site_document(site: str, serial: str, portal: Address, http: Address | None, target_name: str) -> Document:
     """Return ``site.toml``. The sites get different portal group tags, because ALUA identifies them by their tags.
 
     The first site has an even serial number and the second site the next one. The serial number also determines the
-    portal group tag, so a token tells a joining site its whole identity.
+    portal group tag, so a token tells a joining site its whole identity. An empty ``target_name`` selects the default.
     """
-    name = site.lower().replace("_", "-")
-    array = {"site": site, "serial": serial, "iqn": f"iqn.2026-11.org.pairvol:{name}-{serial}"}
+    array = {"site": site, "serial": serial, "iqn": target_name or _default_target_name(site, serial)}
     document: Document = {"array": array | {"portals": [str(portal)]}}
     if int(serial) % 2:
         groups = [{"tag": DEFAULT_GROUP_TAG + 1, "portals": [str(portal)]}]
@@ -189,6 +203,16 @@ def site_document(site: str, serial: str, portal: Address, http: Address | None)
         password = {} if is_loopback(http.host) else {"token_file": f"secrets/{WEB_PASSWORD}"}
         document["http"] = {"listen": str(http), **password}
     return document
+
+
+def _default_target_name(site: str, serial: str) -> str:
+    return f"iqn.2026-11.org.pairvol:{site.lower().replace('_', '-')}-{serial}"
+
+
+def find_shared_target_name(site: Document) -> str:
+    """Return the target name in ``site.toml`` if it was chosen for both sites, and otherwise ""."""
+    array = site["array"]
+    return "" if array["iqn"] == _default_target_name(array["site"], array["serial"]) else str(array["iqn"])
 
 
 def portal_of(site: Document) -> str:

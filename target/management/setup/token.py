@@ -14,8 +14,9 @@ LIFETIME_SECONDS = 24 * 3600
 SECRET_BYTES = 12
 _FINGERPRINT_BYTES = 16
 _PREFIX = "pv1"
-_HEADER = struct.Struct(f">?5sI{_FINGERPRINT_BYTES}s{SECRET_BYTES}sHB")
-"""is_replacement, serial, expires_at, fingerprint, secret, port, length of the site name. Name and host follow."""
+_HEADER = struct.Struct(f">?5sI{_FINGERPRINT_BYTES}s{SECRET_BYTES}sHH")
+"""is_replacement, serial, expires_at, fingerprint, secret, port, length of the site name. Name and host follow.
+A target name follows the site name, after a space."""
 _CHECKSUM_BYTES = 3
 _HOST_NAME = 0
 """The first byte of the host field if a name follows. Otherwise it is the IP version, and the address follows."""
@@ -33,10 +34,12 @@ class JoinToken:
     """Seconds since the epoch."""
     is_replacement: bool
     secret: bytes = field(repr=False)
+    target_name: str = ""
+    """The iSCSI target name of both sites, or "" if each has its own."""
 
     def encode(self) -> str:
         """Return the token as one word of lower-case letters and digits."""
-        name, serial = self.issuer.encode(), int(self.serial).to_bytes(5, "big")
+        name, serial = f"{self.issuer} {self.target_name}".strip().encode(), int(self.serial).to_bytes(5, "big")
         values = self.is_replacement, serial, self.expires_at, self.fingerprint, self.secret, self.address.port
         data = _HEADER.pack(*values, len(name)) + name + _encode_host(self.address.host)
         return _PREFIX + base64.b32encode(data + _checksum(data)).decode().rstrip("=").lower()
@@ -49,9 +52,10 @@ class JoinToken:
         try:
             data = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-_CHECKSUM_BYTES]
             is_replacement, serial, expires_at, fingerprint, secret, port, length = _HEADER.unpack_from(data)
-            issuer, host = data[_HEADER.size :][:length].decode(), _decode_host(data[_HEADER.size + length :])
+            issuer, _, target = data[_HEADER.size :][:length].decode().partition(" ")
+            host = _decode_host(data[_HEADER.size + length :])
             number = str(int.from_bytes(serial, "big"))
-            token = cls(issuer, Address(host, port), fingerprint, number, expires_at, is_replacement, secret)
+            token = cls(issuer, Address(host, port), fingerprint, number, expires_at, is_replacement, secret, target)
             if token.encode() == word:  # verifies the prefix and the checksum
                 return token
         except (ValueError, IndexError, struct.error):

@@ -1,319 +1,426 @@
-"""The command ``volume add``, which creates a volume at one site, or a pair at both. [IO]
-
-For a pair, it configures a pending volume at both sites, creates the pair, and only then shows the volume to hosts.
-Hosts therefore never see the S-VOL under a WWID of its own, and two new volumes are known to be equal without a copy.
-"""
+"""The command ``volume add``, which creates a local volume, or enters a replicated one into the catalog. [IO]"""
 
 import asyncio
 import os
+import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from msgspec.structs import asdict
 
 from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeAtSite, VolumeResult
 from storage_model.options.sizes import format_exact_size, parse_size
-from storage_model.pair.record import PairRefused
-from storage_model.pair.request import PairRequest
-from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection
-from storage_model.protocol.management import JsonObject
-from storage_model.standards.scsi_sense import SenseKey
 from target.configuration.lun_history import first_free
 from target.configuration.volumes import MAX_LUN, Pending, check_name
-from target.management.context import Arguments, Context, PeerUnavailable
-from target.management.volume.steps import (
-    LOCAL,
-    REPLICATED,
-    STRETCHED,
-    CommandSite,
-    SiteFacts,
+from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
+from target.management.catalog.shared import HOSTS, name_volume
+from target.management.catalog.volume_drop_in import probe_file_data
+from target.management.context import Context, handles, require_trusted_link, step
+from target.management.volume.facts import (
+    InspectedSite,
     VolumeFacts,
-    find_control,
-    take_name,
+    VolumeRequest,
+    inspect_sites,
+    list_replicas,
+    open_volume,
+    probe_data,
+    summarize_volume,
 )
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
+from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
 
 POLL_SECONDS = 0.02
 PROGRESS_SECONDS = 2.0
-PAIR_CHANGE_SECONDS = 20.0  # how long a command retries a pair change that is refused for a transient reason
 WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
 SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
+_LINUX_WWID = re.compile(r"3(6[0-9a-f]{31}|[235][0-9a-f]{15})")  # "3", then an NAA designator (SPC-4 7.8.6.6)
 
-_Facts = Mapping[CommandSite, SiteFacts]
+
+class _StoreRequest(Request, frozen=True):
+    name: str
+    settings: VolumeSettings
+    file: str | None = None
+
+
+class _NewStore(Message, frozen=True):
+    """The file or device that a site would use for a volume that it does not have."""
+
+    path: str
+    has_data: bool
 
 
 @dataclass(frozen=True, slots=True)
-class _Request:
-    """The validated arguments. ``settings`` has the keys of ``VolumeFacts.settings`` that the command can set."""
+class Addition:
+    """The planned entry of a replicated volume. ``own_file`` is the store that the operator has chosen at this site."""
 
-    name: str
-    settings: dict[str, Any]
-    lun: int | None
-    file: str | None
-    peer_file: str | None
-
-    def file_at(self, site: CommandSite) -> str | None:
-        return self.file if site.peer is None else self.peer_file
+    entry: VolumeEntry
+    plan: Plan
+    own_file: Path | None
+    wwid: str | None
 
 
-async def add_volume(context: Context, arguments: Arguments) -> JsonObject:
-    """Add a volume, or complete an earlier attempt. Return its LUN, WWID and URLs once it is protected."""
-    request, here = _parse_request(context, arguments), CommandSite(context)
-    _ = context.drop_ins  # fails without a state directory
-    if request.settings["mode"] == LOCAL:
-        async with context.this_site():
-            facts = {here: await here.inspect(request.name)}
-            _check_existing(request, facts)
-            numbers = _choose_numbers(request, facts, await _ask_peer(context, request.name))
-            await _configure(request, here, request.settings, numbers[here])
-            return _describe_result(request, {here: await here.inspect(request.name)}, facts)
-    async with context.both_sites() as peer:
-        sites = CommandSite(context, peer), here
-        before = await _inspect(sites, request.name)
-        await _add_pair(context, request, before)
-        for site in sites:
-            await site.run("volume.set-pending", name=request.name)
-        result = _describe_result(request, await _inspect(sites[::-1], request.name), before)
-    return result | await _wait_until_protected(context, request.name)
+@handles(VOLUME_ADD)
+async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResult:
+    """Add a volume, or replicate a local one. Return its LUN, WWID and URLs once it is protected."""
+    name, settings = check_name(request.name, "volume name"), _parse_request(context, request)
+    if settings.mode is Mode.LOCAL:
+        return await _add_local(context, request, settings)
+    async with changing_catalog(context, needs_peer=True) as change:
+        with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
+            await change.wait_for_removal(name)
+        before = await inspect_sites(change.sites, name)
+        for site, file in zip(before, (request.file, request.peer_file), strict=True):
+            _check_existing(site, request, settings, file)
+            _check_wwid_unused(site, request)
+        if addition := await plan_addition(change, before, name, settings, request):
+            await context.present(addition.plan)
+            await replicate(change, name, addition)
+        else:
+            await context.present(Plan())
+            await _resume(change, name)
+        after = await inspect_sites(change.sites, name)
+    return await wait_until_protected(context, describe_result(name, before, after))
 
 
-def _parse_request(context: Context, arguments: Arguments) -> _Request:
-    name, mode, block = take_name(arguments), arguments.take("mode", str, LOCAL), arguments.take("block", int, 512)
-    size_bytes = parse_size(arguments.take("size", str, required=True), "size")
-    group, fence, lun = arguments.take("group", str), arguments.take("fence", str), arguments.take("lun", int)
-    file, peer_file = arguments.take("file", str), arguments.take("peer_file", str)
-    settings = {
-        "block": block,
-        "provisioning": "full" if arguments.take("full", bool, False) else "thin",
-        "quorum": arguments.take("quorum", bool, False),
-        "mode": mode,
-    }
-    arguments.reject_unknown_keys()
+def _parse_request(context: Context, request: VolumeAddRequest) -> VolumeSettings:
+    """Return the requested settings, with LUN 0 unless one is given. Raises UserError."""
+    size_bytes, block, mode, lun = parse_size(request.size, "size"), request.block, request.mode, request.lun
+    files = [file for file in (request.file, request.peer_file) if file is not None]
+    needs_pair = request.group or request.peer_file
     for is_invalid, message in (
-        (mode not in (LOCAL, REPLICATED, STRETCHED), f"mode {mode!r} must be local, replicated or stretched"),
-        (block not in (512, 4096), f"--block {block} must be 512 or 4096"),
-        (block and size_bytes % block, f"size: {size_bytes} bytes are not a whole number of {block}-byte blocks"),
-        (fence is not None and mode != REPLICATED, "--fence requires --replicated"),
-        (fence and fence.upper() not in FenceLevel.__members__, f"--fence {fence} must be never, data or status"),
-        (mode == LOCAL and (group or peer_file), "--group and --peer-file require --stretched or --replicated"),
+        (size_bytes % block, f"size: {size_bytes} bytes are not a whole number of {block}-byte blocks"),
+        (request.fence is not None and mode is not Mode.REPLICATED, "--fence requires --replicated"),
+        (mode is Mode.LOCAL and needs_pair, "--group and --peer-file require --stretched or --replicated"),
         (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
-        ((file or peer_file) and not context.is_local, "--file and --peer-file work only on the array's machine"),
-        (any(path and not os.path.isabs(path) for path in (file, peer_file)), "--peer-file must be an absolute path"),
+        (files and not context.is_local, "--file and --peer-file work only on the array's machine"),
+        (request.wwid is not None and request.file is None, "--wwid requires --file, which has the disk's data"),
+        (
+            request.wwid is not None and not _LINUX_WWID.fullmatch(request.wwid),
+            "--wwid must be 3 and then the 32 or 16 hexadecimal digits of an NAA identifier, as multipath -ll shows it",
+        ),
+        (not all(map(os.path.isabs, files)), "--peer-file must be an absolute path"),
     ):
         if is_invalid:
             raise UserError(message)
-    if mode != LOCAL:
-        group = check_name(name if group is None else group, "--group")
-        settings |= {"group": group, "fence": (fence or "never").lower()}
-    return _Request(name, {"size": format_exact_size(size_bytes), **settings}, lun, file or None, peer_file or None)
+    group = (
+        "" if mode is Mode.LOCAL else check_name(request.name if request.group is None else request.group, "--group")
+    )
+    traits = not request.full, request.quorum, mode, group, request.fence or "never"
+    return VolumeSettings(lun or 0, size_bytes, block, None, *traits)
 
 
-async def _inspect(sites: Sequence[CommandSite], name: str) -> dict[CommandSite, SiteFacts]:
-    return {site: await site.inspect(name) for site in sites}
+def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: VolumeSettings, file: str | None) -> None:
+    """Raise UserError if the volume exists, and the request neither repeats its creation nor replicates it."""
+    if (volume := site.facts.volume) is None:
+        return
+    name, where = request.name, f"volume {request.name} exists at {site.facts.name}"
+    if volume.is_offline:
+        raise UserError(f"{where}, but is offline", fix="see pairctl health")
+    found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
+    wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
+    wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
+    wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
+    for key, value in found.items():
+        if wanted[key] in (None, value) or (key in ("mode", "group", "fence") and not volume.has_pair):
+            continue
+        fix = "repeat the original options"
+        if key == "size" and settings.size_bytes > volume.settings.size_bytes:
+            fix = f"run pairctl volume grow {name} {format_exact_size(settings.size_bytes)}"
+        elif key in ("mode", "group", "fence"):
+            fix = "change that with pairctl volume set"
+        raise UserError(f"{where} with {key} {value}, not {wanted[key]}", fix=f"{fix}, or choose another name")
 
 
-async def _ask_peer(context: Context, name: str) -> list[SiteFacts]:
-    """Return the peer's facts if it responds, so that a local volume gets a LUN with which it can be paired later."""
-    try:
-        return [SiteFacts.from_json(await context.query_peer("volume.inspect", name=name))]
-    except UserError:
-        return []
+def _check_wwid_unused(site: InspectedSite, request: VolumeAddRequest) -> None:
+    if (owner := site.facts.volumes_by_wwid.get(request.wwid or "", request.name)) != request.name:
+        raise UserError(f"--wwid {request.wwid} belongs to volume {owner} at {site.facts.name}", fix="omit the option")
 
 
-def _list_volumes(facts: _Facts) -> dict[CommandSite, VolumeFacts]:
-    return {site: each.volume for site, each in facts.items() if each.volume is not None}
+async def _import_wwid(context: Context, name: str, wwid: str | None) -> None:
+    """Give a volume that is still pending and unpaired the WWID of ``--wwid``, if any."""
+    served = context.array.volumes.get(name)
+    if wwid is not None and served is not None and served.unit.identity.linux_wwid != wwid:
+        await served.set_wwid(IMPORTED_WWID_PREFIX + wwid.removeprefix("3"))
 
 
-def _check_existing(request: _Request, facts: _Facts) -> None:
-    """Raise UserError if a volume of this name exists, and the request neither repeats its creation nor pairs it."""
-    name, volumes = request.name, _list_volumes(facts)
-    is_intact = len(volumes) == 2 and all(volume.is_paired for volume in volumes.values())
-    for site, volume in volumes.items():
-        where = f"volume {name} exists at {site.name}"
-        if volume.is_offline:
-            raise UserError(f"{where}, but is offline", fix="see pairctl health")
-        if volume.pending == Pending.REMOVE.value and not is_intact:
-            raise UserError(f"{where}, but its removal was interrupted", fix=f"first run pairctl volume remove {name}")
-        found = volume.settings | {"LUN": volume.lun, "file": volume.location}
-        wanted = request.settings | {"LUN": request.lun, "file": request.file_at(site)}
-        if not volume.has_pair:
-            del found["mode"]
-        for key, value in found.items():
-            if wanted.get(key) not in (None, value):
-                is_larger = key == "size" and parse_size(str(wanted[key]), key) > parse_size(str(value), key)
-                fix = f"run pairctl volume grow {name} {wanted[key]}" if is_larger else "repeat the original options"
-                raise UserError(f"{where} with {key} {value}, not {wanted[key]}", fix=f"{fix}, or choose another name")
-    if any(volume.is_paired for volume in volumes.values()) and sum(each.has_pair for each in volumes.values()) < 2:
-        raise UserError(f"pair {name} exists, but only one site has it in its configuration", fix="see pairctl health")
+@step("volume.choose-store", is_read_only=True)
+async def choose_store(context: Context, request: _StoreRequest) -> _NewStore:
+    """Return the store for a volume that this site does not have. Raises UserError if the volume cannot be added."""
+    if request.file is not None and not context.is_local:
+        require_trusted_link(context.array)  # the answer reveals files
+    path = await open_volume(context, request.name).choose_file(
+        request.settings, request.file, is_trusted=context.is_local
+    )
+    return _NewStore(str(path), await probe_file_data(path, request.settings.block))
 
 
-def _choose_numbers(
-    request: _Request, facts: _Facts, others: Sequence[SiteFacts] = ()
-) -> dict[CommandSite, tuple[int, int]]:
-    """Return the LUN and LDEV for each site. A new volume gets the LUN of its other replica if that is free."""
-    known = (*facts.values(), *others)
-    luns, ldevs = {lun for each in known for lun in each.luns}, {ldev for each in known for ldev in each.ldevs}
-    volumes, numbers = [each.volume for each in known if each.volume is not None], {}
-    for site, each in facts.items():
-        lun = request.lun
-        if lun is not None and each.volume is None and each.volume_at(lun):
-            raise UserError(
-                f"--lun {lun} belongs to volume {each.volume_at(lun)} at {site.name}", fix="omit the option"
-            )
-        if lun is None:
-            lun = volumes[0].lun if volumes and not each.volume_at(volumes[0].lun) else first_free(luns, 0, 0)
-        ldev = volumes[0].ldev if volumes and volumes[0].ldev not in each.ldevs else first_free(ldevs, lun + 1, 1)
-        numbers[site] = lun, ldev
-    return numbers
+def _plan_store(site: InspectedSite, store: _NewStore, settings: VolumeSettings) -> Plan:
+    where, size = site.facts.name, format_exact_size(settings.size_bytes)
+    space = () if settings.is_thin or store.has_data else (SpaceNeed(where, store.path, settings.size_bytes),)
+    source = f"with the data in {store.path}" if store.has_data else f"in {store.path}"
+    return Plan((f"add a volume of {size} as LUN {settings.lun} at {where}, {source}",), space=space)
 
 
-async def _configure(request: _Request, site: CommandSite, settings: JsonObject, numbers: tuple[int, int]) -> bool:
-    """Configure the volume at one site. Return True if that has created its file."""
-    lun, ldev = numbers
-    arguments = {"name": request.name, "settings": settings, "lun": lun, "ldev": ldev, "file": request.file_at(site)}
-    return bool((await site.run("volume.configure", **arguments))["has_created_file"])
+def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str, requested: int | None) -> int:
+    """Return a LUN that no other volume has at any of ``sites``. An existing volume keeps its own if possible."""
+    taken = {entry.settings.lun: f"volume {key}" for key, entry in change.catalog.volumes.items() if key != name}
+    for facts in (site.facts for site in sites):
+        taken |= {lun: f"volume {key} at {facts.name}" for lun, key in facts.volumes_by_lun.items() if key != name}
+    if requested in taken:
+        raise UserError(f"--lun {requested} belongs to {taken[requested]}", fix="omit the option")
+    own = [volume.settings.lun for _, volume in list_replicas(sites)] if requested is None else [requested]
+    avoided = {*taken, *(lun for site in sites for lun in site.facts.avoided_luns)}
+    return next((lun for lun in own if lun not in taken), first_free(avoided, 0, 0))
 
 
-async def _add_pair(context: Context, request: _Request, before: _Facts) -> None:
-    """Configure the volume at both sites and create its pair. On a refusal, undo what this call has configured."""
-    _check_existing(request, before)
-    _check_group(context, request)
-    numbers, created = _choose_numbers(request, before), dict[CommandSite, bool]()
-    physical = next((volume.settings["physical"] for volume in _list_volumes(before).values()), None)
-    try:
-        for site in before:
-            created[site] = await _configure(request, site, request.settings | {"physical": physical}, numbers[site])
-        replica = await wait_until_settled(context, request.name)
-        if replica.role is PairRole.SMPL:
-            await change_pair(context, request.name, await _plan_create(context, request, before))
-    except PeerUnavailable:
-        raise
-    except UserError:
-        control = find_control(context.array, request.name)
-        if control is None or (control.replica.role is PairRole.SMPL and control.replica.has_nothing_prepared):
-            for site, has_created_file in reversed(created.items()):
-                with suppress(UserError):  # the cause of the refusal matters more, and volume remove undoes the rest
-                    await _undo(site, request.name, before[site].volume, erase=has_created_file)
-        raise
-
-
-async def _undo(site: CommandSite, name: str, before: VolumeFacts | None, *, erase: bool) -> None:
-    if before is None:
-        await site.run("volume.drop", name=name, erase=erase)
-    elif not before.has_pair:
-        await site.run("volume.unpair", name=name)
-
-
-def _check_group(context: Context, request: _Request) -> None:
-    group, is_stretched = request.settings["group"], request.settings["mode"] == STRETCHED
-    if any(pair.group == group and pair.is_stretched is not is_stretched for pair in context.reloader.config.pairs):
-        other = REPLICATED if is_stretched else STRETCHED
+def check_names(context: Context, name: str, settings: VolumeSettings) -> None:
+    """Raise UserError unless the volume's name and group are unambiguous, and the group has one mode."""
+    config, group = context.reloader.config, settings.group
+    others = [pair for pair in config.pairs if pair.volume != name]
+    if group and any(pair.name == name for pair in others):
+        raise UserError(f"another volume has a pair named {name}", fix="choose a different name")
+    if group != name and any(pair.group == name for pair in others):
+        raise UserError(f"{name} is the name of a group", fix=f"choose a different name, or use --group {name}")
+    is_volume = any(volume.name == group for volume in config.volumes)
+    if group != name and is_volume and not any(pair.group == group == pair.volume for pair in others):
+        raise UserError(f"--group {group} is the name of a volume outside that group", fix="choose another group")
+    if any(pair.group == group and pair.is_stretched is not (settings.mode is Mode.STRETCHED) for pair in others):
+        other = Mode.REPLICATED if settings.mode is Mode.STRETCHED else Mode.STRETCHED
         raise UserError(f"group {group} consists of {other} volumes", fix=f"use --{other}, or another --group")
 
 
-async def _plan_create(context: Context, request: _Request, before: _Facts) -> PairRequest:
-    """Choose the P-VOL's site: that of the data, of the hosts, of an existing file, of the group, or this one."""
-    name, (peer, here), config = request.name, before, context.array.config
-    volumes = _list_volumes(await _inspect((here, peer), name))
-    with_data = [site for site in volumes if (await site.run("volume.probe", name=name))["has_data"]]
+async def _add_local(context: Context, request: VolumeAddRequest, settings: VolumeSettings) -> VolumeResult:
+    """Add a volume at this site only. Its LUN is free at a connected peer too, so that it can be replicated later."""
+    volume = open_volume(context, request.name)
+    async with context.this_site():
+        (here,), others = await inspect_sites([context], volume.name), []
+        with suppress(UserError):
+            others = await inspect_sites([context.peer], volume.name)
+        _check_existing(here, request, settings, request.file)
+        for site in (here, *others):
+            _check_wwid_unused(site, request)
+        if here.facts.volume is not None:
+            is_hidden = here.facts.volume.pending is not None
+            await context.present(Plan((f"show volume {volume.name} to hosts",) if is_hidden else ()))
+        else:
+            change = CatalogChange(context, None)
+            check_not_in_catalog(change, volume.name)
+            check_names(context, volume.name, settings)
+            settings = replace(
+                settings,
+                lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
+            )
+            store = await context.run(choose_store, _StoreRequest(volume.name, settings, request.file))
+            await context.present(_plan_store(here, store, settings))
+            with context.job.protected():
+                await volume.create(settings, Path(store.path), is_hidden=request.wwid is not None)
+        with context.job.protected():
+            await _import_wwid(context, volume.name, request.wwid)
+            await volume.set_pending(None)
+        return describe_result(volume.name, [here], await inspect_sites([context], volume.name))
+
+
+def check_not_in_catalog(change: CatalogChange, name: str) -> None:
+    if name in change.catalog.volumes:
+        peer = change.context.array.config.peer_site_name
+        raise UserError(
+            f"an earlier command for volume {name} has not completed at both sites",
+            fix=f"choose another name, or wait until {peer} is connected and pairctl health lists no pending change",
+        )
+
+
+async def plan_addition(
+    change: CatalogChange,
+    sites: Sequence[InspectedSite],
+    name: str,
+    settings: VolumeSettings,
+    request: VolumeAddRequest | None = None,
+) -> Addition | None:
+    """Plan to replicate the volume ``name``, or return None if its pair exists. Raises UserError."""
+    context, replicas, known = change.context, list_replicas(sites), change.catalog.volumes.get(name)
+    if any(volume.is_paired for _, volume in replicas):
+        if known is None and sum(volume.has_pair for _, volume in replicas) < 2:
+            raise UserError(f"only one site has pair {name} in its configuration", fix="see pairctl health")
+        return None
+    if known is not None and known.removal is not None:
+        check_not_in_catalog(change, name)
+    check_names(context, name, settings)
+    physical = next((volume.settings.physical for _, volume in replicas), None)
+    settings = replace(
+        settings, lun=_choose_lun(change, sites, name, None if request is None else request.lun), physical=physical
+    )
+    files = (None, None) if request is None else (request.file, request.peer_file)
+    plan, stores, with_data = Plan(), dict[str, _NewStore](), list[InspectedSite]()
+    replaced = _find_replaced(replicas)
+    for site, file in zip(sites, files, strict=True):
+        if (volume := site.facts.volume) is None:
+            store = stores[site.facts.serial] = await site.site.run(choose_store, _StoreRequest(name, settings, file))
+            plan += _plan_store(site, store, settings)
+            with_data += [site] if store.has_data else []
+        else:
+            plan += _plan_adoption(site, volume, name, settings)
+            if site is not replaced and await site.site.run(probe_data, VolumeRequest(name)):
+                with_data.append(site)
+    wwid = None if request is None else request.wwid
+    if wwid is not None and sites[0] not in with_data:  # the source gives the pair its WWID
+        with_data.append(sites[0])
+    source = _choose_source(context, sites, with_data, name, settings)
+    creation = Creation(
+        source.facts.serial,
+        after_epoch=max(site.facts.epoch for site in sites),
+        is_empty=not (replicas or with_data),
+        should_overwrite=replaced is not None,
+    )
+    (here, peer), (own_file, peer_file) = (site.facts.serial for site in sites), files
+    adopted_at = (*(site.facts.serial for site, _ in replicas), *([here] if own_file and here in stores else []))
+    entry = VolumeEntry(settings, creation, adopted_at, {peer: peer_file} if peer_file else {})
+    plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
+    return Addition(entry, plan, Path(stores[here].path) if own_file and here in stores else None, wwid)
+
+
+def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeFacts]]) -> InspectedSite | None:
+    """Return the site of a former S-VOL that may be overwritten, because the other site still has the former P-VOL."""
+    marked = [site for site, volume in replicas if volume.pending is Pending.REPLACE]
+    epochs = {site.facts.epoch for site, _ in replicas}  # a site that was replaced or restored since has another one
+    return marked[0] if len(marked) == len(epochs) == 1 < len(replicas) else None
+
+
+def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings: VolumeSettings) -> Plan:
+    """Plan to make an existing volume a replica. Raises UserError."""
+    where, source = f"volume {name} at {site.facts.name}", site.facts.source
+    if volume.has_pair and not volume.has_managed_pair:
+        raise UserError(f"{where} has a pair in {source}", fix=f"run pairctl create {name}")
+    if volume.pending is Pending.REMOVE:
+        raise UserError(f"the removal of {where} was interrupted", fix=f"first run pairctl volume remove {name} there")
+    if volume.reserved_by:
+        raise UserError(
+            f"{where} is reserved or registered by {', '.join(volume.reserved_by)}", fix="stop the cluster that uses it"
+        )
+    if volume.settings.lun == settings.lun:
+        return Plan()
+    move = f"{where} from LUN {volume.settings.lun} to LUN {settings.lun}"
+    if volume.is_named_by_lun or not volume.is_managed:
+        raise UserError(f"both sites need the same LUN, and {source} names it", fix=f"edit it to move {move}")
+    losses = (Loss(LossKind.HOST_DISK, f"{host} loses {where} until it rescans") for host in volume.used_by)
+    return Plan((f"move {move}",), tuple(losses))
+
+
+def _choose_source(
+    context: Context,
+    sites: Sequence[InspectedSite],
+    with_data: Sequence[InspectedSite],
+    name: str,
+    settings: VolumeSettings,
+) -> InspectedSite:
+    """Choose the P-VOL's site: that of the data, of the hosts, of an existing volume, of the group, or this one."""
+    replicas = list_replicas(site for site in sites if site is not _find_replaced(list_replicas(sites)))
     if len(with_data) > 1:
         fix = f"volume remove {name} at the site whose data you do not need"
-        if sum(each.has_pair for each in _list_volumes(before).values()) > 1:  # that would remove both volumes
+        if any(volume.has_pair for _, volume in replicas):  # that would remove both volumes
             fix = f"create {name} --overwrite at the site whose data you want to keep"
         raise UserError(
-            f"volume {name} has data at both {here.name} and {peer.name}, and pairing would overwrite one of them",
+            f"volume {name} has data at both sites, and pairing would overwrite one of them",
             fix=f"run pairctl {fix}, and then repeat this command",
         )
-    control = find_control(context.array, name)
-    assert control is not None
-    roles = {member.role for member in control.group.replicas.members}
-    group_site = [here if PairRole.P_VOL in roles else peer] if len(roles) == 1 else []
-    used = [site for site, volume in volumes.items() if volume.used_by]
-    existing = [site for site, volume in volumes.items() if volume.pending != Pending.CREATE.value]
-    candidates = with_data or used or existing or [here, peer]
-    source = next((site for site in group_site if site in candidates), candidates[0])
-    if target := next((site for site in used if site is not source), None):
-        raise UserError(
-            f"volume {name} at {target.name} would be overwritten, but {', '.join(volumes[target].used_by)} uses it",
-            fix="log that host out, and repeat this command",
-        )
-    if group_site not in ([], [source]) and request.settings["mode"] != STRETCHED:  # a stretched pair follows its group
-        group = request.settings["group"]
-        raise UserError(
-            f"volume {name} is at {source.name}, but the P-VOLs of group {group} are at {group_site[0].name}",
-            fix=f"choose another --group, or first run pairctl takeover {group} at {source.name}",
-        )
-    return PairRequest(PairVerb.CREATE, config.serial, remote_p_vol=source is peer, no_copy=not (existing or with_data))
-
-
-def _require_replica(context: Context, name: str) -> Replica:
-    if (control := find_control(context.array, name)) is None:
-        raise UserError(f"volume {name} has been removed or unpaired by another command")
-    return control.replica
-
-
-async def wait_until_settled(context: Context, name: str) -> Replica:
-    """Return the replica of the volume ``name`` once it is connected and has no change in doubt. Raises UserError."""
-    deadline, peer = time.monotonic() + PAIR_CHANGE_SECONDS, context.array.config.peer_site_name
-    while not ((replica := _require_replica(context, name)).is_connected and replica.has_nothing_prepared):
-        if not replica.link.is_up:
-            raise PeerUnavailable(
-                f"the link to {peer} was lost during the command", fix="repeat it when the link is up"
+    used = [site for site, volume in replicas if volume.used_by]
+    candidates = with_data or used or [site for site, _ in replicas] or sites
+    group_site = find_group_site(context, sites, name, settings.group)
+    source = next((site for site in candidates if site is group_site), candidates[0])
+    for site, volume in replicas:
+        if site is not source and volume.used_by:
+            raise UserError(
+                f"volume {name} at {site.facts.name} would be overwritten, but {', '.join(volume.used_by)} uses it",
+                fix="log that host out, and repeat this command",
             )
-        if time.monotonic() > deadline:
-            raise UserError(f"the pair of volume {name} does not connect to {peer}", fix="see pairctl health")
-        await asyncio.sleep(POLL_SECONDS)
-    return replica
+    check_group_site(group_site, source, name, settings)
+    return source
 
 
-async def change_pair(context: Context, name: str, request: PairRequest) -> None:
-    """Create or delete the pair of the volume ``name``, unless that is done, and retry transient refusals."""
-    deadline, is_create = time.monotonic() + PAIR_CHANGE_SECONDS, request.verb is PairVerb.CREATE
-    while ((await wait_until_settled(context, name)).role is PairRole.SMPL) is is_create:
-        control = find_control(context.array, name)
-        assert control is not None
-        try:
-            await control.request(request)
-        except PairRefused as refused:
-            # The peer may not have completed the handshake yet.
-            is_transient = refused.refusal.sense_key == SenseKey.NOT_READY or refused.refusal is Refusal.NOT_CONFIGURED
-            if not is_transient or time.monotonic() > deadline:
-                verb, reason = request.verb.describe(context.array.sites), refused.describe(context.array.sites)
-                raise UserError(f"cannot {verb} the pair of volume {name}: {reason}") from None
-            await asyncio.sleep(POLL_SECONDS)
+def find_group_site(context: Context, sites: Sequence[InspectedSite], name: str, group: str) -> InspectedSite | None:
+    """Return the site that has the P-VOLs of the other volumes in ``group``, if there is one."""
+    found = None if context.array.peer is None else context.array.peer.find_group(group)
+    roles = set() if found is None else {each.role for each in found.replicas.members if each.identity.name != name}
+    return sites[PairRole.P_VOL not in roles] if len(roles) == 1 else None
 
 
-def _describe_result(request: _Request, facts: _Facts, before: _Facts) -> JsonObject:
-    volumes = _list_volumes(facts)
-    local = next(iter(volumes.values()))
-    return {
-        "name": request.name,
-        **request.settings,
-        "lun": local.lun,
-        "wwid": local.wwid,
-        "is_changed": any(each.volume is None or each.volume.pending for each in before.values())
-        or any(each.is_paired is not local.is_paired for each in _list_volumes(before).values()),
-        "sites": [
-            {"site": site.name, "lun": volume.lun, "file": volume.location, "urls": volume.urls}
-            for site, volume in volumes.items()
-        ],
-    }
+def check_group_site(site: InspectedSite | None, source: InspectedSite, name: str, settings: VolumeSettings) -> None:
+    """Raise UserError if a new P-VOL at ``source`` cannot join a group whose P-VOLs are at ``site``."""
+    if site is not None and site is not source and settings.mode is not Mode.STRETCHED:  # that kind follows its group
+        raise UserError(
+            f"volume {name} is at {source.facts.name}, but the P-VOLs of group {settings.group} are at"
+            f" {site.facts.name}",
+            fix=f"choose another --group, or first run pairctl takeover {settings.group} at {source.facts.name}",
+        )
 
 
-async def _wait_until_protected(context: Context, name: str) -> JsonObject:
-    """Wait for the initial copy and, for a stretched pair, its arbiter. Return the state, and a warning if it stays."""
+async def replicate(change: CatalogChange, name: str, addition: Addition) -> None:
+    """Commit ``addition``, and wait until hosts see the volume. If a site refuses it, take it back."""
+    entry, volume, is_new = addition.entry, open_volume(change.context, name), name not in change.catalog.volumes
+    with change.context.job.protected():
+        if addition.own_file is not None:  # paths stay out of the catalog, so the reconciler adopts this store
+            await volume.create(entry.settings, addition.own_file, is_hidden=True)
+        await _import_wwid(change.context, name, addition.wwid)
+    is_own_file_new = volume.config is not None and volume.config.pending is Pending.CREATE
+    try:
+        await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name), HOSTS)
+    except Unfinished:
+        raise
+    except UserError:
+        if is_new and (volume.control is None or volume.control.replica.role is PairRole.SMPL):
+            # The cause of the refusal matters more than a failure here, and volume remove undoes the rest.
+            with suppress(UserError), change.context.job.protected():
+                others = (site for site in entry.adopted_at if site != entry.creation.source)
+                hidden_at = next(others) if entry.creation.should_overwrite else ""
+                undoing = Removal(entry.adopted_at, should_erase=True, hidden_at=hidden_at)
+                await change.remove_volume(name, replace(entry, removal=undoing))
+                if addition.own_file is not None:
+                    await volume.remove(should_erase=is_own_file_new)
+        raise
+
+
+async def _resume(change: CatalogChange, name: str) -> None:
+    """Wait for the reconcilers of a volume whose pair exists. This cancels a removal that has not deleted the pair."""
+    if (entry := change.catalog.volumes.get(name)) is not None:
+        await change.commit(lambda catalog: catalog.with_volume(name, replace(entry, removal=None)), name_volume(name))
+
+
+def describe_result(name: str, before: Sequence[InspectedSite], after: Sequence[InspectedSite]) -> VolumeResult:
+    """Return the result of a command from the state of the sites that it has left. Raises UserError."""
+
+    def extract(sites: Sequence[InspectedSite]) -> list[object]:
+        return [(volume.settings, volume.pending, volume.is_paired) for _, volume in list_replicas(sites)]
+
+    if not (replicas := list_replicas(after)):
+        raise UserError(f"volume {name} has been removed by a reload", fix="see pairctl events")
+    sites = (VolumeAtSite(site.facts.name, each.settings.lun, each.location, each.urls) for site, each in replicas)
+    summary = asdict(summarize_volume(name, replicas[0][1]))
+    return VolumeResult(**summary, is_changed=extract(before) != extract(after), sites=tuple(sites))
+
+
+async def wait_until_protected(context: Context, result: VolumeResult) -> VolumeResult:
+    """Wait for the initial copy and, for a stretched pair, its arbiter. Add the state, and a warning if it stays."""
     waiting_since = reported_at = time.monotonic()
     while True:
-        replica, now = _require_replica(context, name), time.monotonic()
+        if (control := open_volume(context, result.name).control) is None:
+            raise UserError(f"volume {result.name} has been removed or unpaired by another command")
+        replica, now = control.replica, time.monotonic()
         warning, patience_seconds = _assess(context, replica)
         if replica.state is PairState.COPY and replica.is_connected:
             waiting_since = now
         if not warning or now - waiting_since >= patience_seconds:
             is_protected = replica.protection is Protection.PROTECTED
-            return {"state": replica.state.name, "is_protected": is_protected, "warning": warning}
+            return replace(result, state=replica.state.name, is_protected=is_protected, warning=warning)
         if now - reported_at >= PROGRESS_SECONDS:
             text, reported_at = f"waiting: {replica.protection.describe(replica.sites.peer)}", now
             if replica.state is not PairState.PAIR:
@@ -327,6 +434,8 @@ def _assess(context: Context, replica: Replica) -> tuple[str, float]:
     config, protection = context.array.config, replica.protection
     if not replica.is_connected:
         return f"not replicated, because {config.peer_site_name} is not connected; see pairctl health", 0.0
+    if replica.state is PairState.SMPL:
+        return "not replicated, because another command has deleted the pair; see pairctl health", 0.0
     if replica.state is PairState.PSUS:
         return f"not replicated, because the pair is split; run pairctl resync {replica.identity.name}", 0.0
     if replica.state is not PairState.PAIR:

@@ -1,137 +1,273 @@
-"""The commands ``volume remove`` and ``volume list``. [IO]
+"""The commands ``volume remove`` and ``volume set``, which delete a volume's pair. [IO]
 
-A removal reverses ``volume add``: it hides the volume from hosts at both sites, deletes the pair, and then removes the
-drop-ins. This array's drop-in goes last, so that a repeated command still finds the pair.
+``volume set`` keeps the volume. For another mode or group, it then replicates the volume again onto the same stores.
 """
 
-import asyncio
-import time
-from collections.abc import Mapping
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 
 from storage_model.errors import UserError, did_you_mean
-from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairVerb
-from storage_model.protocol.management import JsonObject
-from target.configuration.volumes import Pending
-from target.management.context import Arguments, Context, PeerUnavailable
-from target.management.volume.add import PAIR_CHANGE_SECONDS, POLL_SECONDS, change_pair
-from target.management.volume.steps import CommandSite, VolumeFacts, describe_volume, find_pair, find_volume, take_name
+from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.volumes import (
+    VOLUME_REMOVE,
+    VOLUME_SET,
+    RemovedStore,
+    VolumeRemoveRequest,
+    VolumeRemoveResult,
+    VolumeResult,
+    VolumeSetRequest,
+)
+from storage_model.pair.states import PairRole
+from target.configuration.volumes import Pending, check_name
+from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
+from target.management.catalog.shared import HOSTS, name_volume
+from target.management.catalog.volume_drop_in import VolumeDropIn
+from target.management.context import Context, handles, step
+from target.management.volume import add
+from target.management.volume.facts import InspectedSite, VolumeFacts, inspect_sites, list_replicas, open_volume
 
 
-async def list_volumes(context: Context, arguments: Arguments) -> JsonObject:
-    """Return the volumes of this array, in the order of their LUNs."""
-    config, rows = context.reloader.config, []
-    for volume in sorted(config.volumes, key=lambda volume: volume.lun):
-        if volume.lun in context.array.units:  # a reload may be removing it
-            facts = describe_volume(context, volume)
-            keys = ("lun", "wwid", "urls", "pending", "is_offline", "pair_state", "reserved_by")
-            rows.append(
-                {"name": volume.name, **facts.settings, "file": facts.location}
-                | {key: getattr(facts, key) for key in keys}
-            )
-    return {"site": config.site_name, "volumes": rows}
+class _RemovalRequest(Request, frozen=True):
+    name: str
+    erase: bool = False
 
 
-async def remove_volume(context: Context, arguments: Arguments) -> JsonObject:
-    """Remove a volume, at both sites if it has a pair. Return what has become of its data at each site."""
-    name, erase, force = (
-        take_name(arguments),
-        arguments.take("erase", bool, False),
-        arguments.take("force", bool, False),
+@handles(VOLUME_REMOVE)
+async def remove_volume(context: Context, request: VolumeRemoveRequest) -> VolumeRemoveResult:
+    """Remove a volume, at both sites if it is replicated. Return what has become of its data at each site."""
+    volume, name = open_volume(context, request.name), request.name
+    async with changing_catalog(context, needs_peer=False) as change:
+        sites = await inspect_sites(change.sites, name)
+        own, entry = sites[0].facts.volume, change.catalog.volumes.get(name)
+        is_local = own is not None and not own.has_pair
+        replicas = list_replicas(sites[:1]) if is_local else [each for each in list_replicas(sites) if each[1].has_pair]
+        if not (replicas or entry or sites[0].facts.was_removed):
+            guess = did_you_mean(name, sites[0].facts.volumes_by_lun.values())
+            raise UserError(f"there is no volume {name} at {context.site}{guess or '; see pairctl volume list'}")
+        plan, dead_hosts = Plan(), _list_dead_hosts(sites, name, replicas)
+        for site, each in replicas:
+            _check_managed(site, each, name, should_erase=request.erase)
+            plan += await _plan_removal(site, each, name, should_erase=request.erase)
+        plan += Plan(losses=tuple(_drop_registration(name, host) for host in dead_hosts))
+        is_replicated = not is_local and bool(replicas or entry)
+        await context.present(plan + _plan_absent_peer(change, name) if is_replicated else plan)
+        if is_local:
+            with context.job.protected():
+                await _remove_local(change, volume, dead_hosts, should_erase=request.erase)
+        elif is_replicated:
+            kept_at = tuple(site.facts.serial for site, each in replicas if not each.is_managed)
+            await _unpair(change, name, replicas, Removal(kept_at, request.erase, dead_hosts))
+    stores = (
+        RemovedStore(site.facts.name, each.location, request.erase, None if each.is_managed else site.facts.source)
+        for site, each in replicas
     )
-    arguments.reject_unknown_keys()
-    config, here = context.reloader.config, CommandSite(context)
-    # Without the volume, the peer may still have its half of an interrupted command.
-    needs_peer = find_pair(config, name) or (find_volume(config, name) is None and config.remote_copy is not None)
-    async with AsyncExitStack() as locks:
-        if needs_peer:
-            sites = [CommandSite(context, await locks.enter_async_context(context.both_sites())), here]
-        else:
-            await locks.enter_async_context(context.this_site())
-            sites = [here]
-        facts = {site: await site.inspect(name) for site in sites}
-        volumes = {site: each.volume for site, each in facts.items() if each.volume is not None}
-        volumes = {site: volume for site, volume in volumes.items() if site is here or volume.has_pair}
-        if not volumes and not facts[here].was_removed:
-            guess = did_you_mean(name, [volume.name for volume in config.volumes])
-            raise UserError(f"there is no volume {name} at {here.name}{guess or '; see pairctl volume list'}")
-        for site, volume in volumes.items():
-            if volume.has_pair and not needs_peer:
-                raise UserError(f"another command has just paired volume {name}", fix="repeat the command")
-            _check_removable(name, site, volume, facts[site].source, erase=erase)
-            _check_unused(name, site, volume, force=force)
-        await _hide_and_unpair(context, name, volumes)
-        for site, volume in volumes.items():
-            await site.run("volume.drop" if volume.is_managed else "volume.unpair", name=name, erase=erase)
-    return {
-        "name": name,
-        "sites": [
-            {
-                "site": site.name,
-                "file": volume.location,
-                "is_erased": erase,
-                "defined_in": None if volume.is_managed else facts[site].source,
-            }
-            for site, volume in reversed(volumes.items())
-        ],
-    }
+    return VolumeRemoveResult(name, tuple(stores), change.absent_site if is_replicated else None)
 
 
-def _check_removable(name: str, site: CommandSite, volume: VolumeFacts, source: str, *, erase: bool) -> None:
+def _check_managed(site: InspectedSite, volume: VolumeFacts, name: str, *, should_erase: bool = False) -> None:
     """Raise UserError unless a command may remove the volume, or at least the pair that a command has given it."""
-    where = f"volume {name} at {site.name}"
-    if not (volume.is_pair_managed if volume.has_pair else volume.is_managed) or (erase and not volume.is_managed):
-        first = f"run pairctl delete {name}, " if volume.is_paired else ""
+    where, source = f"volume {name} at {site.facts.name}", site.facts.source
+    if not (volume.has_managed_pair if volume.has_pair else volume.is_managed) or (
+        should_erase and not volume.is_managed
+    ):
+        first = "delete its pair with pairctl delete, " if volume.is_paired else ""
         raise UserError(
             f"{where} is defined in {source}", fix=f"{first}delete its sections there, and run pairctl reload"
         )
-    if volume.is_managed and volume.is_named_by_lun:
-        raise UserError(
-            f"{where}: an access rule in {source} lists LUN {volume.lun}", fix="delete it from the rule first"
-        )
     if volume.is_offline and volume.has_pair:
         raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairctl health")
-    if erase and volume.is_offline:  # its file may be unmounted, or have been swapped with that of another volume
-        raise UserError(f"{where} is offline, so {volume.location} may not be its file", fix="omit --erase")
-    if erase and not volume.is_file:
-        raise UserError(f"{where}: --erase deletes only regular files, not {volume.location}", fix="omit the option")
 
 
-def _check_unused(name: str, site: CommandSite, volume: VolumeFacts, *, force: bool) -> None:
-    if volume.reserved_by:
+async def _plan_removal(site: InspectedSite, volume: VolumeFacts, name: str, *, should_erase: bool = False) -> Plan:
+    """Plan to remove the volume from one site. Raises UserError."""
+    where = f"volume {name} at {site.facts.name}"
+    losses = tuple(Loss(LossKind.HOST_DISK, f"{host} loses {where}, which it is using") for host in volume.used_by)
+    if not volume.is_managed:
+        return Plan((f"make {where} a local volume",), losses)
+    if volume.is_named_by_lun:
+        problem = f"{where}: an access rule in {site.facts.source} lists LUN {volume.settings.lun}"
+        raise UserError(problem, fix="delete it from the rule first")
+    await site.site.run(check_removal, _RemovalRequest(name, should_erase))
+    return Plan((f"remove {where}, and {'erase' if should_erase else 'keep'} {volume.location}",), losses)
+
+
+@step("volume.check-removal", is_read_only=True)
+async def check_removal(context: Context, request: _RemovalRequest) -> None:
+    """Raise UserError if the volume has snapshots, or is to be erased but has no file that is known to be its own."""
+    volume = open_volume(context, request.name)
+    volume.check_has_no_snapshots()
+    if not request.erase:
+        return
+    if volume.name not in context.array.volumes:  # its file may be unmounted, or have been swapped with another
+        raise UserError(f"volume {volume.name} is offline, so {volume.path} may not be its file", fix="omit --erase")
+    if context.array.volumes[volume.name].backend.regular_file is None:
+        raise UserError(f"--erase deletes only regular files, and volume {volume.name} has none", fix="omit the option")
+    await context.array.volumes[request.name].check_responds()
+
+
+def _list_dead_hosts(
+    sites: Sequence[InspectedSite], name: str, replicas: Iterable[tuple[InspectedSite, VolumeFacts]]
+) -> tuple[str, ...]:
+    """Return the hosts that are registered with the volume or reserve it. Raises UserError if one is logged in."""
+    hosts = sorted({host for _, volume in replicas for host in volume.reserved_by})
+    if live := [host for host in hosts if any(host in site.facts.logged_in for site in sites)]:
         raise UserError(
-            f"volume {name} is reserved or registered by {', '.join(volume.reserved_by)}",
-            fix="stop the cluster that uses it, or run sg_persist --out --clear --param-rk=KEY DEVICE on that host",
+            f"volume {name} is reserved or registered by {', '.join(live)}",
+            fix="stop the cluster that uses it, or log that host out",
         )
-    if volume.used_by and not force:
-        raise UserError(
-            f"volume {name} is in use at {site.name} by {', '.join(volume.used_by)}",
-            fix=f"stop using it there and run pairctl host remove {volume.used_by[0]} --volume {name}, or log that"
-            " host out, or add --force",
-        )
+    return tuple(hosts)
 
 
-async def _hide_and_unpair(context: Context, name: str, volumes: Mapping[CommandSite, VolumeFacts]) -> None:
-    """Hide the volume from hosts and delete its pair. If that is refused, serve the volume as before."""
+def _drop_registration(name: str, host: str) -> Loss:
+    return Loss(LossKind.HOST_DISK, f"{host}, which is not logged in, loses its registration or reservation on {name}")
+
+
+def _plan_absent_peer(change: CatalogChange, name: str) -> Plan:
+    if (peer := change.absent_site) is None:
+        return Plan()
+    text = f"{peer}, which is not connected and may be serving {name}, takes it from its hosts when it connects"
+    return Plan(
+        (f"remove volume {name} at {peer} when it connects, and keep its file",), (Loss(LossKind.HOST_DISK, text),)
+    )
+
+
+async def _remove_local(
+    change: CatalogChange, volume: VolumeDropIn, dead_hosts: Sequence[str], *, should_erase: bool
+) -> None:
+    before, serial = volume.require().pending, change.context.array.config.serial
+    await volume.set_pending(Pending.REMOVE)
     try:
-        for site in volumes:
-            await site.run("volume.set-pending", name=name, pending=Pending.REMOVE.value)
-        for site in volumes:  # a host may have registered since the first check
-            if hidden := (await site.inspect(name)).volume:
-                _check_unused(name, site, hidden, force=True)
-        if any(volume.is_paired or not volume.is_settled for volume in volumes.values()):
-            await change_pair(context, name, PairRequest(PairVerb.DELETE, context.array.config.serial))
-    except PeerUnavailable:
+        volume.check_unreserved(dead_hosts)  # a host may have registered since the plan
+    except UserError:
+        await volume.set_pending(before)
+        raise
+    if change.catalog.without_local_volume(serial, volume.name) != change.catalog:
+        alone = replace(change, peer=None)  # the change has no effect at the peer
+        await alone.commit(lambda catalog: catalog.without_local_volume(serial, volume.name), HOSTS)
+    await volume.remove(should_erase=should_erase)
+
+
+async def _unpair(
+    change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeFacts]], removal: Removal
+) -> None:
+    """Commit ``removal``, and wait for it. If a site refuses it while the pair exists, serve the volume as before."""
+    context, before = change.context, change.catalog.volumes.get(name)
+    if before is None:  # a replacement site has drop-ins for the pairs that were hand-written at its predecessor
+        before = VolumeEntry(replicas[0][1].settings, Creation(""), tuple(site.facts.serial for site, _ in replicas))
+    if change.peer is None:
+        removal = replace(removal, alone_at=context.array.config.serial)
+    try:
+        await change.remove_volume(name, replace(before, removal=removal))
+    except Unfinished:
         raise
     except UserError:
-        for site, volume in volumes.items():
+        if (control := open_volume(context, name).control) is not None and control.replica.role is not PairRole.SMPL:
             with suppress(UserError):
-                await site.run("volume.set-pending", name=name, pending=volume.pending)
+                await change.commit(lambda catalog: catalog.with_volume(name, before), name_volume(name))
         raise
-    deadline = time.monotonic() + PAIR_CHANGE_SECONDS
-    for site in volumes:  # after a crash, the peer may still be catching up with the delete
-        while (now := (await site.inspect(name)).volume) and (now.is_paired or not now.is_settled):
-            if time.monotonic() > deadline:
-                raise UserError(f"the pair of volume {name} still exists at {site.name}", fix="see pairctl health")
-            await asyncio.sleep(POLL_SECONDS)
+
+
+@handles(VOLUME_SET)
+async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResult:
+    """Start or stop replicating a volume, or change its mode, group or fence level."""
+    name = check_name(request.name, "volume name")
+    async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL) as change:
+        with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
+            await change.wait_for_removal(name)
+        before = await inspect_sites(change.sites, name)
+        replicas = list_replicas(before)
+        if not (replicas if request.mode is not Mode.LOCAL else before[0].facts.volume):
+            raise UserError(f"there is no volume {name} at {context.site}", fix="see pairctl volume list")
+        volume = replicas[0][1]
+        settings = _merge_settings(volume.settings, request)
+        if settings.mode is Mode.LOCAL and volume.has_pair:
+            await _stop_replicating(change, before, name)
+        elif volume.has_pair and settings != volume.settings:
+            await _replicate_again(change, before, name, settings)
+        elif settings.mode is not Mode.LOCAL and (addition := await add.plan_addition(change, before, name, settings)):
+            await context.present(addition.plan)
+            await add.replicate(change, name, addition)
+        else:
+            await context.present(Plan())
+        sites = change.sites[:1] if settings.mode is Mode.LOCAL else change.sites
+        result = add.describe_result(name, before[: len(sites)], await inspect_sites(sites, name))
+    return result if settings.mode is Mode.LOCAL else await add.wait_until_protected(context, result)
+
+
+def _merge_settings(settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
+    mode = request.mode or settings.mode
+    if request.fence is not None and mode is not Mode.REPLICATED:
+        raise UserError("--fence requires --replicated")
+    if mode is Mode.LOCAL:
+        if request.group is not None:
+            raise UserError("--group requires --stretched or --replicated")
+        return replace(settings, mode=mode, group="", fence="never")
+    group = check_name(settings.group or request.name if request.group is None else request.group, "--group")
+    fence = request.fence or settings.fence if mode is Mode.REPLICATED else "never"
+    return replace(settings, mode=mode, group=group, fence=fence)
+
+
+def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
+    """Raise UserError unless the replica at ``site`` keeps all data and the WWID when its pair is deleted."""
+    _check_managed(site, volume, name)
+    if volume.role is PairRole.S_VOL or not volume.is_current:
+        raise UserError(
+            f"volume {name} at {site.facts.name} is not the primary replica with all data",
+            fix=f"run the command at the other site, or first run pairctl takeover {volume.settings.group} here",
+        )
+
+
+async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite], name: str) -> None:
+    replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
+    (here, own), *others = replicas
+    _check_source(here, own, name)
+    dead_hosts = _list_dead_hosts(sites, name, replicas)
+    losses = (
+        Loss(LossKind.REDUNDANCY, f"volume {name} exists only at {here.facts.name}"),
+        *(_drop_registration(name, host) for host in dead_hosts),
+    )
+    plan = Plan((f"make volume {name} a local volume at {here.facts.name}",), losses)
+    for site, volume in others:
+        _check_managed(site, volume, name)
+        plan += await _plan_removal(site, volume, name)
+    await change.context.present(plan + _plan_absent_peer(change, name))
+    kept_at = tuple(site.facts.serial for site, volume in replicas if site is here or not volume.is_managed)
+    await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts))
+
+
+async def _replicate_again(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> None:
+    """Delete the pair, and create it with other ``settings``. The P-VOL serves its hosts throughout."""
+    context, replicas = (
+        change.context,
+        sorted(list_replicas(sites), key=lambda each: each[1].role is not PairRole.P_VOL),
+    )
+    if len(replicas) < 2 or not all(volume.is_paired for _, volume in replicas):
+        raise UserError(f"volume {name} is not paired at both sites", fix="see pairctl health")
+    (source, p_vol), (target, s_vol) = replicas
+    _check_source(source, p_vol, name)
+    _check_managed(target, s_vol, name)
+    add.check_names(context, name, settings)
+    add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
+    dead_hosts = _list_dead_hosts(sites, name, replicas)
+    copy = f"the replica of {name} at {target.facts.name}"
+    losses = (
+        Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
+        *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} for a moment") for host in s_vol.used_by),
+        *(_drop_registration(name, host) for host in dead_hosts),
+    )
+    await context.present(Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses))
+    kept_at = source.facts.serial, target.facts.serial
+    try:
+        await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial))
+    except Unfinished as error:
+        fence = f" --fence {settings.fence}" if settings.mode is Mode.REPLICATED else ""
+        command = f"pairctl volume set {name} --{settings.mode} --group {settings.group}{fence}"
+        raise UserError(error.problem, fix=f"volume {name} is not replicated until you run {command}") from None
+    addition = await add.plan_addition(change, await inspect_sites(change.sites, name), name, settings)
+    assert addition is not None, "the pair has just been deleted"
+    await add.replicate(change, name, addition)

@@ -8,18 +8,19 @@ import asyncio
 import logging
 import os
 import re
-import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from storage_model.errors import UserError
-from storage_model.pair.record import PairRefused, with_rolled_back
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.management.stores import VOLUME_REPLACE, ReplaceRequest, ReplaceResult
+from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
-from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
@@ -28,30 +29,29 @@ from target.configuration.pairs import PairConfig
 from target.configuration.schema import Document
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.management.context import Arguments, Context
-from target.management.volume.steps import is_this_site
+from target.management.catalog.volume_drop_in import probe_file_data
+from target.management.context import Context, Site, handles, require_trusted_link, step
+from target.management.volume.accept import adopt_store, find_path, list_snapshot_losses, renew_wwid
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
-    check_dispensable,
     check_settled,
     find_source_problem,
     hand_over_p_vol,
+    has_own_writes,
     locked_for_store_change,
     start_rebuild,
 )
 from target.replication.data_path.status_report import build_pair_status
+from target.replication.replica.replica import Replica
 from target.replication.resync.data_scan import has_data
-from target.runtime.worker_threads import WorkerThreads
 from target.volumes.block_device import is_block_device, is_missing_device
+from target.volumes.file_opening import probe_file
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
-from target.volumes.volume_identity import generate_volume_id, read_volume_id
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
+from target.volumes.volume_identity import read_volume_id
 
-OLD_DISK_TIMEOUT_SECONDS = 3.0
-NEW_DISK_TIMEOUT_SECONDS = 30.0
 MAX_GENERATED_NAMES = 1000
-
-T = TypeVar("T")
 
 log = logging.getLogger("pairvol.management")
 
@@ -62,199 +62,100 @@ SETTLE_SECONDS = 10.0
 """The time to wait for the start of the copy to show at this site, and for the arbiter after the copy."""
 
 
-def is_generated_name(path: Path, volume: str) -> bool:
-    """Return True if :func:`choose_new_file` could have chosen ``path`` for the volume."""
-    return re.fullmatch(rf"{re.escape(volume)}\.[0-9]+\.img", path.name) is not None
+class _PairRequest(Request, frozen=True):
+    pair: str
 
 
-async def is_store_intact(store: BackingStore) -> bool:
-    """Return True if ``store`` is a file or device that responds, and is still the one at its path."""
-    if not isinstance(store, FileVolume) or is_stalled(store):
-        return False
-    path, volume_id = store.path, store.volume_id
-    with suppress(OSError, UserError):
-        return await _run(lambda: is_block_device(path) or (path.exists() and read_volume_id(path) == volume_id))
-    return False
+class _Order(Request, frozen=True):
+    """The replica of ``pair`` moves to ``file``, or to a new file. ``accepted`` has the confirmed losses."""
+
+    pair: str
+    file: str | None = None
+    accepted: tuple[Loss, ...] = ()
 
 
-async def choose_new_file(state_dir: Path, volume: VolumeConfig, old: Path | None, size_bytes: int) -> Path:
-    """Return an unused path: beside the old file if that is missing, or else in the state directory. Raises UserError.
+@dataclass(frozen=True, slots=True)
+class _Move:
+    """The planned move of the local replica. ``is_done`` is True if an earlier run has given it the store ``path``."""
 
-    An empty file that an interrupted command has left behind is used again.
-
-    The old store's disk may hang, so every system call that could reach it runs on a daemon thread, with a timeout.
-    """
-    directory, needed_bytes = state_dir, size_bytes
-    with suppress(OSError):
-        if old is not None and await _run(partial(_is_missing_file, old)):
-            directory = old.parent
-    is_moving = old is None or old.parent != directory
-    with suppress(OSError):
-        if is_moving and volume.thin and old is not None and await _run(old.is_file):
-            needed_bytes = (await _run(old.stat)).st_blocks * 512
-    if is_moving and (await _run(partial(shutil.disk_usage, state_dir))).free < needed_bytes:
-        raise UserError(
-            f"{state_dir} has no space for volume {volume.name}", fix="run the command at that site with --file"
-        )
-    for number in range(2, MAX_GENERATED_NAMES):
-        path = directory / f"{volume.name}.{number}.img"
-        with suppress(UserError):
-            if path != old and not await _is_in_use(path, volume, size_bytes):
-                return path
-    raise UserError(f"{directory} has no unused name for volume {volume.name}", fix="choose one with --file")
+    volume: VolumeConfig
+    pair: PairConfig
+    path: Path
+    size_bytes: int
+    plan: Plan
+    is_done: bool = False
+    discards_writes: bool = False
+    """True if the source of the resync lacks data of this replica."""
 
 
-def _is_missing_file(path: Path) -> bool:
-    return not os.path.lexists(path) and path.parent.is_dir() and not is_missing_device(path)
-
-
-async def prepare_new_file(path: Path, volume: VolumeConfig, size_bytes: int, *, overwrite: bool) -> None:
-    """Create ``path`` as a sparse file, or check that the existing file or device may be overwritten.
-
-    Raises UserError.
-    """
-    if await _is_in_use(path, volume, size_bytes) and not overwrite:
-        raise UserError(f"--file {path} has data", fix="choose another file, or add --overwrite to discard it")
-    try:
-        await _run(partial(_create_if_empty, path, size_bytes), NEW_DISK_TIMEOUT_SECONDS)
-    except OSError as error:
-        raise UserError(
-            f"{path}: {error.strerror or 'the disk does not respond'}", fix="choose another --file"
-        ) from None
-
-
-async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
-    """Return True if ``path`` has data. Raises UserError if it is locked by an array or has the wrong size."""
-
-    def open_existing() -> FileVolume | None:
-        if is_missing_device(path):
-            raise UserError(f"--file {path}: no such device")
-        if not is_block_device(path):
-            size = path.stat().st_size if path.exists() else 0
-            if not size:
-                return None
-            if size != size_bytes:
-                raise UserError(
-                    f"--file {path} has {size} bytes, but the volume has {size_bytes}", fix="name a new file"
-                )
-        return FileVolume.open(path, size_bytes, volume.block_length, read_only=True)
-
-    try:
-        if (store := await _run(open_existing, NEW_DISK_TIMEOUT_SECONDS)) is None:
-            return False
-        try:
-            return await has_data(store)
-        finally:
-            await store.close()
-    except (OSError, VolumeError) as error:
-        raise UserError(f"--file {path} cannot be read: {error}", fix="choose another file") from None
-
-
-def _create_if_empty(path: Path, size_bytes: int) -> None:
-    if is_block_device(path) or (path.exists() and path.stat().st_size):
-        return
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK, 0o600)
-    try:
-        os.ftruncate(descriptor, size_bytes)
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-    sync_parent_directory(path)
-
-
-async def _run(work: Callable[[], T], seconds: float = OLD_DISK_TIMEOUT_SECONDS) -> T:
-    """Run ``work`` on its own thread. Raises its exception, or TimeoutError (an OSError) after ``seconds``."""
-    thread = WorkerThreads(1, "new-store")
-    try:
-        async with asyncio.timeout(seconds):
-            return await thread.run(work)
-    finally:
-        thread.abandon()
-
-
-@asynccontextmanager
-async def hosts_held(array: Array, volume: VolumeConfig) -> AsyncIterator[None]:
-    """Make the hosts of a served volume retry during the block. Raises UserError if their commands do not end."""
-    if (served := array.volumes.get(volume.name)) is None:
-        yield
-        return
-    served.unit.tasks.close()
-    try:
-        if not (served.is_stalled or await served.try_drain() or served.is_stalled):
-            raise UserError(f"volume {volume.name}: timed out waiting for commands in flight", fix="repeat the command")
-        yield
-    finally:
-        served.unit.tasks.open()
-
-
-async def swap_store(array: Array, control: PairControl, volume: VolumeConfig, *, force: bool) -> None:
-    """Continue the pair of ``control`` on the store of ``volume``, as a rolled-back replica. Raises UserError.
-
-    The caller holds off the hosts and reloads.
-    """
-
-    @asynccontextmanager
-    async def guard() -> AsyncIterator[None]:
-        await hand_over_p_vol(control)
-        async with locked_for_store_change(control, force=force):
-            await _renew_wwid(array, control.replica.identity.name)
-            yield
-
-    assert array.peer is not None
-    await array.volumes.replace_store(volume, guard())
-    array.peer.link.advertise_pairs(())
-    control.group.send_status()
-
-
-async def mark_offline_replica(array: Array, name: str) -> None:
-    """Durably mark the replica of the offline pair ``name`` as rolled back, before it comes online on a new store."""
-    await array.metadata.save_pairs({name: with_rolled_back(array.metadata.load_pair(name), array.config.serial)})
-    await _renew_wwid(array, name)
-
-
-async def _renew_wwid(array: Array, name: str) -> None:
-    """Give the pair's old store a WWID of its own, in case an operator serves it again to recover data."""
-    volume_id = array.metadata.load_known_pairs()[name].parameters.volume
-    await array.metadata.save_wwid(volume_id, generate_volume_id())
-
-
-async def replace_volume(context: Context, arguments: Arguments) -> JsonObject:
-    """Replace the store of the volume ``name`` at ``site``, and wait for the resync unless ``no_wait`` is set."""
-    _, pair = _find_replica(context.reloader.config, arguments.take("name", str, required=True))
-    is_here = is_this_site(context.array.config, arguments.take("site", str, required=True))
-    file, should_wait = arguments.take("file", str, None), not arguments.take("no_wait", bool, False)
-    options = {key: arguments.take(key, bool, False) for key in ("overwrite", "force")}
-    if file is not None and not (is_here and context.is_local):
-        site = context.array.config.site_name if is_here else context.array.config.peer_site_name
-        raise UserError(f"--file works only on the machine of {site}", fix="run the command there, or omit --file")
+@handles(VOLUME_REPLACE)
+async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceResult:
+    """Replace the store of one replica, and wait for the resync unless ``no_wait`` is set."""
+    config = context.array.config
+    (_, pair), is_here = _find_replica(context.reloader.config, request.name), config.is_this_site(request.site)
+    if request.file is not None and not is_here:
+        raise _refuse_file(config.peer_site_name)
     async with context.both_sites() as peer:
-        if is_here:
-            result = await _replace_here(context, pair.name, None if file is None else Path(file), **options)
-        else:
-            result = await peer.call("volume.replace", pair=pair.name, **options)
-    context.progress(f"{result['site']}: the replica of {result['name']} is in {result['file']}")
-    control = await _wait_for_copy(context, pair.name) if should_wait else _require_control(context, pair.name)
-    if should_wait and result["was_armed"]:
+        site: Site = context if is_here else peer
+        plan = await site.run(plan_replacement, _Order(pair.name, request.file))
+        await context.present(plan)
+        result = await site.run(replace_store, _Order(pair.name, request.file, plan.losses))
+    context.progress(f"{result.site}: the replica of {result.name} is in {result.file}")
+    control = _require_control(context, pair.name) if request.no_wait else await _wait_for_copy(context, pair.name)
+    if result.was_armed and not request.no_wait:
         await _arm(control)
-    return result | {"state": control.status().state.name}
+    return replace(result, state=control.status().state.name)
 
 
-async def replace_for_peer(context: Context, arguments: Arguments) -> JsonObject:
-    """Replace the store of this site's replica of ``pair`` with a new file in the default place."""
-    options = {key: arguments.take(key, bool, False) for key in ("overwrite", "force")}
-    return await _replace_here(context, arguments.take("pair", str, required=True), None, **options)
+@step("volume.plan-replacement", is_read_only=True)
+async def plan_replacement(context: Context, request: _Order) -> Plan:
+    """Return the effects of :func:`replace_store`. Raises UserError if it cannot succeed."""
+    require_trusted_link(context.array)  # the plan reveals paths
+    return (await _plan_move(context, request)).plan
 
 
-async def check_source(context: Context, arguments: Arguments) -> JsonObject:
-    """Raise UserError unless this site's replica of ``pair`` can be the source of a rebuild of the other."""
-    control = _require_control(context, arguments.take("pair", str, required=True))
-    if context.array.volumes.require(control.replica.identity.volume_name).unit.is_restoring:
+@step("volume.replace")
+async def replace_store(context: Context, request: _Order) -> ReplaceResult:
+    """Change the store of the local replica, unless an earlier run has, and start the resync."""
+    move, config = await _plan_move(context, request), context.reloader.config
+    for loss in set(move.plan.losses) - set(request.accepted):
+        if loss.kind is not LossKind.REDUNDANCY:  # a resync may have ended since the plan
+            raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairctl health")
+    volume, path, control = move.volume, move.path, _find_control(context, request.pair)
+    if move.is_done:
+        assert control is not None and volume.file is not None
+        if find_path(config, _find_replica(config, volume.name)[0]) != path:
+            await context.apply(_make_drop_in(context, volume.name, volume.file))
+        if control.replica.is_rolled_back:
+            await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
+        return ReplaceResult(volume.name, context.site, str(path), None, False, False, "")
+    was_armed, old = control is not None and control.replica.is_armed, volume.remote_url or find_path(config, volume)
+    try:
+        await access_store(path, partial(_create_if_empty, path, move.size_bytes), CHANGE_TIMEOUT_SECONDS)
+    except OSError as error:
+        raise UserError(f"{path}: {error.strerror}", fix="choose another --file") from None
+    await _switch(context, move)
+    return ReplaceResult(volume.name, context.site, str(path), str(old), True, was_armed, "")
+
+
+@step("volume.check-source", is_read_only=True)
+async def check_source(context: Context, request: _PairRequest) -> str:
+    """Return a defect that an operator can accept in this replica as the source of a rebuild, as a predicate, or "".
+
+    Raises UserError if the replica cannot be the source.
+    """
+    replica = _require_control(context, request.pair).replica
+    if context.array.volumes.require(replica.identity.volume_name).unit.is_restoring:
         raise UserError(
             "the only other replica is being restored; nothing was changed", fix="see pairctl snapshot list"
         )
-    if problem := find_source_problem(control.replica, accepts_stale=arguments.take("force", bool, False)):
+    if problem := find_source_problem(replica, accepts_stale=True):
         raise UserError(f"the only other replica {problem}; nothing was changed", fix="see pairctl health")
-    return {}
+    return find_source_problem(replica, accepts_stale=False)
+
+
+def _refuse_file(site: str) -> UserError:
+    return UserError(f"--file works only on the machine of {site}", fix="run the command there, or omit --file")
 
 
 def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairConfig]:
@@ -279,85 +180,188 @@ def _require_control(context: Context, pair: str) -> PairControl:
     return control
 
 
-async def _replace_here(context: Context, name: str, path: Path | None, *, overwrite: bool, force: bool) -> JsonObject:
-    """Change the store of the local replica of pair ``name``, unless an earlier run has, and start the resync."""
-    configured, array = context.reloader.config, context.array
-    pair = next((each for each in configured.pairs if each.name == name), None)
-    if pair is None:
+# Planning
+
+
+async def _plan_move(context: Context, order: _Order) -> _Move:
+    config, array, site, name = context.reloader.config, context.array, context.site, order.pair
+    if order.file is not None and not context.is_local:
+        raise _refuse_file(site)
+    if (pair := next((each for each in config.pairs if each.name == name), None)) is None:
         raise UserError(f"pair {name} is not configured", fix="see pairctl volume list")
-    volume = next(each for each in (*array.config.volumes, *configured.volumes) if each.name == pair.volume)
-    control, old_path = _find_control(context, name), _path_of(configured, volume)
-    offline = array.units[volume.lun].offline
+    volume = next(each for each in (*array.config.volumes, *config.volumes) if each.name == pair.volume)
+    control, offline = _find_control(context, name), array.units[volume.lun].offline
     status = control.status() if control is not None else None if offline is None else offline.status
     if status is None or status.state is PairState.SMPL:
         raise UserError(
             f"pair {name} has not been created, so there is no second copy", fix=f"run pairctl create {name}"
         )
-    is_done = control is not None and await _is_replaced(context, control, old_path, path, overwrite=overwrite)
-    result = {"name": volume.name, "site": configured.site_name, "is_changed": not is_done}
-    result["was_armed"] = control is not None and control.replica.is_armed and not is_done
-    if is_done:
-        assert control is not None and volume.file is not None
-        if _path_of(configured, _find_replica(configured, volume.name)[0]) != old_path:
-            await context.apply(_make_drop_in(context, volume.name, volume.file))
-        if control.replica.is_rolled_back:
-            await start_rebuild(control, asyncio.sleep, force=force)
-        return result | {"file": str(old_path), "old": None}
-    await _check_peer_is_current(context, name, force=force)
+    old, path = find_path(config, volume), None if order.file is None else Path(order.file)
     size_bytes = array.volumes[volume.name].size_bytes if control else max(status.size_bytes, volume.size_bytes or 0)
-    path = path or await choose_new_file(_absolute_base(configured), volume, old_path, size_bytes)
-    await prepare_new_file(path, volume, size_bytes, overwrite=overwrite)
-    await _switch(context, volume, pair, path, force=force)
-    return result | {"file": str(path), "old": volume.remote_url or str(old_path)}
+    is_intact = control is not None and await _is_store_intact(array.volumes[volume.name].store)
+    is_done = control is not None and is_intact and await _is_replaced(control.replica, old, path)
+    if is_done and control is not None and old is not None and not control.replica.is_rolled_back:
+        return _Move(volume, pair, old, size_bytes, Plan(), is_done=True)
+    losses = await _list_lost_writes(context, name, must_settle=not is_done)
+    discards_writes, space = bool(losses), list[SpaceNeed]()
+    if is_done:
+        assert control is not None and old is not None
+        path, has_own_data = old, await has_data(control.replica.volume)
+    else:
+        path = path or await _choose_new_file(base_directory(config).absolute(), volume, old, size_bytes)
+        has_own_data = await _is_in_use(path, volume, size_bytes)
+        space.append(SpaceNeed(site, str(path), await _estimate_space(path, volume, old, size_bytes)))
+        losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
+    if has_own_data:
+        losses.append(Loss(LossKind.DATA, f"the data in {path} is overwritten"))
+    if is_intact and status.state is PairState.PAIR:
+        losses.append(Loss(LossKind.REDUNDANCY, f"volume {volume.name} has only one replica until the copy has ended"))
+    action = f"copy volume {volume.name} from {config.peer_site_name} to {path} at {site}"
+    return _Move(volume, pair, path, size_bytes, Plan((action,), tuple(losses), tuple(space)), is_done, discards_writes)
 
 
-async def _check_peer_is_current(context: Context, name: str, *, force: bool) -> None:
-    """Raise UserError unless the peer has all data. Waits briefly for the automatic resync that follows a restart."""
+async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -> list[Loss]:
+    """Return the losses if the peer's replica becomes the only one. Raises UserError if it cannot.
+
+    Waits briefly for the automatic resync that follows a restart.
+    """
     array, loop = context.array, asyncio.get_running_loop()
-    deadline = loop.time() + CATCH_UP_SECONDS
+    deadline, peer = loop.time() + CATCH_UP_SECONDS, array.config.peer_site_name
     while True:
         control = _find_control(context, name)
+        replica = None if control is None else control.replica
+        is_final = replica is None or replica.state is PairState.PSUS or loop.time() > deadline
         try:
-            if not force:
-                replica = None if control is None else control.replica
-                record = array.metadata.load_pair(name) if replica is None else replica.record
-                check_dispensable(record, array.config.serial, replica)
-            await context.query_peer("volume.check_source", pair=name, force=force)
-            if control is not None:
-                check_settled(control.replica)
-            return
+            defect = await context.peer.run(check_source, _PairRequest(name))
+            if replica is not None and must_settle:
+                check_settled(replica)
         except UserError:
-            if control is None or control.replica.state is PairState.PSUS or loop.time() > deadline:
+            if is_final:
                 raise
+        else:
+            record, texts = array.metadata.load_pair(name) if replica is None else replica.record, []
+            if has_own_writes(record, array.config.serial, replica):
+                texts.append(f"pair {name} loses its only current replica, which has writes that {peer} lacks")
+            if defect:
+                texts.append(f"pair {name} keeps only the replica at {peer}, which {defect}")
+            if is_final or not texts:
+                return [Loss(LossKind.DATA, text) for text in texts]
         await asyncio.sleep(POLL_SECONDS)
 
 
-def _path_of(config: ArrayConfig, volume: VolumeConfig) -> Path | None:
-    return None if volume.file is None else Path(os.path.abspath(base_directory(config) / volume.file))
+async def _is_store_intact(store: BackingStore) -> bool:
+    """Return True if ``store`` responds, and is still the one at its path."""
+    if is_stalled(store) or not isinstance(store, FileVolume):
+        return not is_stalled(store)
+    path, volume_id = store.path, store.volume_id
+    with suppress(OSError, UserError):
+        return await access_store(path, lambda: is_block_device(path) or read_volume_id(path) == volume_id)
+    return False
 
 
-def _absolute_base(config: ArrayConfig) -> Path:
-    return Path(os.path.abspath(base_directory(config)))
-
-
-async def _is_replaced(
-    context: Context, control: PairControl, current: Path | None, wanted: Path | None, *, overwrite: bool
-) -> bool:
-    """Return True if the replica already has the store that the command would give it. Raises UserError."""
-    replica, name = control.replica, control.replica.identity.volume_name
+async def _is_replaced(replica: Replica, current: Path | None, wanted: Path | None) -> bool:
+    """Return True if the replica's intact store ``current`` is the one that the command would give it."""
     if current is None or wanted not in (None, current):
         return False
-    has_failed = replica.has_lost_writes or replica.identity.serial in replica.record.disk_failed
-    if (has_failed and not replica.is_rolled_back) or not await is_store_intact(context.array.volumes[name].store):
+    if replica.is_rolled_back:
+        return wanted is not None or not await has_data(replica.volume)
+    if replica.has_lost_writes or replica.identity.serial in replica.record.disk_failed:
         return False
-    if not replica.is_rolled_back:
-        is_mirroring = replica.state in (PairState.COPY, PairState.PAIR)
-        return wanted is not None or (is_mirroring and is_generated_name(current, name))
-    if not await has_data(replica.volume):
-        return True
-    if wanted is not None and not overwrite:
-        raise UserError(f"--file {wanted} has data", fix="choose another file, or add --overwrite to discard it")
-    return wanted is not None
+    is_generated = re.fullmatch(rf"{re.escape(replica.identity.volume_name)}\.[0-9]+\.img", current.name) is not None
+    return wanted is not None or (is_generated and replica.state in (PairState.COPY, PairState.PAIR))
+
+
+async def _choose_new_file(state_dir: Path, volume: VolumeConfig, old: Path | None, size_bytes: int) -> Path:
+    """Return an unused path: beside the old file if that is missing, or else in the state directory. Raises UserError.
+
+    An empty file that an interrupted command has left behind is used again.
+    """
+    directory = state_dir
+    with suppress(OSError, StoreUnresponsive):
+        if old is not None and await access_store(old, partial(_is_missing_file, old)):
+            directory = old.parent
+    for number in range(2, MAX_GENERATED_NAMES):
+        path = directory / f"{volume.name}.{number}.img"
+        with suppress(UserError):
+            if path != old and not await _is_in_use(path, volume, size_bytes):
+                return path
+    raise UserError(f"{directory} has no unused name for volume {volume.name}", fix="choose one with --file")
+
+
+def _is_missing_file(path: Path) -> bool:
+    return not os.path.lexists(path) and path.parent.is_dir() and not is_missing_device(path)
+
+
+async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
+    """Return True if ``path`` has data. Raises UserError if it cannot become the volume's store."""
+    probe = partial(probe_file, path, size_bytes, volume.block_length, thin=volume.thin)
+    try:
+        await access_store(path, partial(probe, read_only=False, is_served=False))
+        return await probe_file_data(path, volume.block_length)
+    except (OSError, VolumeError) as error:
+        raise UserError(f"--file {path} cannot be read: {error}", fix="choose another file") from None
+
+
+async def _estimate_space(path: Path, volume: VolumeConfig, old: Path | None, size_bytes: int) -> int:
+    """Return the bytes that the copy allocates for ``path``, or 0 for a thin volume whose old file cannot tell."""
+    if await access_store(path, partial(is_block_device, path)):
+        return 0
+    needed_bytes = 0 if volume.thin else size_bytes
+    with suppress(OSError, StoreUnresponsive):
+        if old is not None and volume.thin:
+            needed_bytes = min(size_bytes, (await access_store(old, old.stat)).st_blocks * 512)
+    with suppress(OSError):
+        needed_bytes -= (await access_store(path, path.stat)).st_blocks * 512
+    return max(0, needed_bytes)
+
+
+# Execution
+
+
+def _create_if_empty(path: Path, size_bytes: int) -> None:
+    if is_block_device(path) or (path.exists() and path.stat().st_size):
+        return
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK, 0o600)
+    try:
+        os.ftruncate(descriptor, size_bytes)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+    sync_parent_directory(path)
+
+
+@asynccontextmanager
+async def _hosts_held(array: Array, volume: VolumeConfig) -> AsyncIterator[None]:
+    """Make the hosts of a served volume retry during the block. Raises UserError if their commands do not end."""
+    if (served := array.volumes.get(volume.name)) is None:
+        yield
+        return
+    served.unit.tasks.close()
+    try:
+        if not (served.is_stalled or await served.try_drain() or served.is_stalled):
+            raise UserError(f"volume {volume.name}: timed out waiting for commands in flight", fix="repeat the command")
+        yield
+    finally:
+        served.unit.tasks.open()
+
+
+async def _swap_store(array: Array, control: PairControl, volume: VolumeConfig, *, force: bool) -> None:
+    """Continue the pair of ``control`` on the store of ``volume``, as a rolled-back replica. Raises UserError.
+
+    The caller holds off the hosts and reloads.
+    """
+
+    @asynccontextmanager
+    async def guard() -> AsyncIterator[None]:
+        await hand_over_p_vol(control)
+        async with locked_for_store_change(control, force=force):
+            await renew_wwid(array, control.replica.identity.name)
+            yield
+
+    assert array.peer is not None
+    await array.volumes.replace_store(volume, guard())
+    array.peer.link.advertise_pairs(())
+    control.group.send_status()
 
 
 def _make_drop_in(context: Context, name: str, file: str) -> dict[str, Document | None]:
@@ -368,10 +372,11 @@ def _make_drop_in(context: Context, name: str, file: str) -> dict[str, Document 
     return {f"volume-{name}": document | {"volumes": [kept | {"file": file}]}}
 
 
-async def _switch(context: Context, volume: VolumeConfig, pair: PairConfig, path: Path, *, force: bool) -> None:
-    """Move the replica to ``path``, persist that, and start the resync. Hosts at this site retry meanwhile."""
+async def _switch(context: Context, move: _Move) -> None:
+    """Move the replica to its new store, persist that, and start the resync. Hosts at this site retry meanwhile."""
+    volume, pair, path, force = move.volume, move.pair, move.path, move.discards_writes
     array, control = context.array, _find_control(context, pair.name)
-    base = _absolute_base(array.config)
+    base = base_directory(array.config).absolute()
     file = str(path.relative_to(base) if path.is_relative_to(base) else path)
 
     async def before_reload(config: ArrayConfig) -> None:
@@ -381,11 +386,13 @@ async def _switch(context: Context, volume: VolumeConfig, pair: PairConfig, path
         if _find_control(context, pair.name) is not control:
             raise UserError(f"a reload has changed pair {pair.name}", fix="repeat the command")
         if control is None:
-            await mark_offline_replica(array, pair.name)
+            probe = partial(probe_file, path, move.size_bytes, new.block_length, thin=new.thin)
+            volume_id, _ = await access_store(path, partial(probe, read_only=True, is_served=False))
+            await adopt_store(array, new, volume_id)
         else:
-            await swap_store(array, control, new, force=force)
+            await _swap_store(array, control, new, force=force)
 
-    async with hosts_held(array, volume):
+    async with _hosts_held(array, volume):
         await context.reloader.apply(_make_drop_in(context, volume.name, file), before_reload)
         log.warning("volume %s: backing store %s -> %s", volume.name, volume.remote_url or volume.file, file)
         if (successor := _find_control(context, pair.name)) is None:

@@ -16,6 +16,7 @@ from aiohttp import web
 from storage_model.errors import UserError
 from storage_model.options.address import Address, split_address
 from storage_model.options.secret import Secret
+from storage_model.process.tcp import listen_http
 from target.array.array import Array
 from target.management.web.metrics import render_metrics
 from target.management.web.status import build_status
@@ -61,6 +62,7 @@ class WebServer:
         self._peer_url = peer_url.rstrip("/")
         self._client: aiohttp.ClientSession | None = None
         self._runner: web.AppRunner | None = None
+        self._listener: asyncio.Server | None = None
 
     async def start(self, address: Address) -> str:
         """Start listening and return the URL of the web UI. Raises UserError."""
@@ -75,12 +77,13 @@ class WebServer:
         )
         self._runner = web.AppRunner(app, access_log=None, handle_signals=False)
         await self._runner.setup()
+        assert self._runner.server is not None
         try:
-            await web.TCPSite(self._runner, address.host, address.port).start()
+            self._listener = await listen_http(self._runner.server, *address)
         except OSError as error:
             await self.stop()
             raise UserError(f"web UI at {address} (http.listen, --http): cannot listen: {error.strerror}") from None
-        host, port = self._runner.addresses[0][:2]
+        host, port = self._listener.sockets[0].getsockname()[:2]
         self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
         return f"http://{Address(host, port)}/"
 
@@ -89,6 +92,8 @@ class WebServer:
         return self._array.secrets.web_token
 
     async def stop(self) -> None:
+        if self._listener is not None:
+            self._listener.close()
         if self._runner is not None:
             await self._runner.cleanup()
         if self._client is not None:

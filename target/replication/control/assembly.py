@@ -83,6 +83,9 @@ class PairAssembly:
             on_changed=on_changed,
             on_access_changed=lambda: announce_changes(server, unit),
             on_wwid_changed=lambda: self._announce_wwid(unit, replica),
+            on_data_lost=lambda reason, is_suspected: self.snapshots.on_data_lost(
+                identity.volume_name, reason, is_suspected=is_suspected
+            ),
             on_resized=unit.on_capacity_changed,
             run_in_thread=self.run_in_thread,
         )

@@ -1,8 +1,12 @@
-"""The wait of an array with a new state directory for the first contact with its peer. [C]
+"""The wait of a starting array for the first contact with its peer. [C]
 
-Such an array cannot tell a first installation from a rebuilt site, whose hosts log in again and would take its empty
-volumes for the replicas. The peer knows. Until it answers, volumes that are configured for a pair are therefore held:
-briefly, so that a first installation works without its peer, or indefinitely if the witness knows a predecessor.
+An array with a new state directory cannot tell a first installation from a rebuilt site, whose hosts log in again and
+would take its empty volumes for the replicas. The peer knows. Until it answers, volumes that are configured for a pair
+are therefore held: briefly, so that a first installation works without its peer, or indefinitely if the witness knows a
+predecessor.
+
+Nor can an array tell that its state directory is a restored backup, or that it was replaced. Its replicas are held
+until the peer and the witness have been queried once, and indefinitely if the peer reports that they are outdated.
 """
 
 import logging
@@ -20,7 +24,7 @@ log = logging.getLogger("pairvol.array")
 
 
 class Hold(Enum):
-    """The reason why volumes without a pair record do not serve hosts yet."""
+    """The reason why paired volumes do not serve hosts yet."""
 
     NONE = auto()
     STARTING = auto()
@@ -28,10 +32,23 @@ class Hold(Enum):
     """The witness shows that an array with the same serial number, but another identity, had the same peer."""
     REQUIRED = auto()
     """The configuration requires the peer's answer."""
+    RESTARTING = auto()
+    OUTDATED = auto()
+    """The peer has seen a later state of this array, but the link is down."""
+
+    @property
+    def is_brief(self) -> bool:
+        """True if the hold ends within ``FIRST_CONTACT_SECONDS``, so that host commands wait instead of failing."""
+        return self in (Hold.STARTING, Hold.RESTARTING)
+
+    @property
+    def is_for_replicas(self) -> bool:
+        """True if the hold applies to the replicas of existing pairs, and False if to volumes without a pair record."""
+        return self in (Hold.RESTARTING, Hold.OUTDATED)
 
 
 class FirstContact:
-    """The hold on volumes without a pair record. ``serials`` is (this array, peer), and ``identity`` this array's.
+    """The hold on the paired volumes of a starting array. ``identity`` is this array's.
 
     ``on_change`` is called after :attr:`hold` has changed.
     """
@@ -49,17 +66,22 @@ class FirstContact:
         self._key = f"pairvol/serial/{sites.serial}/{sites.peer_serial}"
         self._identity = identity
         self._sleep = sleep
-        self._has_contact = False
+        self._has_contact = self._has_contact_since_start = False
         self._consulting: Task[None] | None = None
         self._tasks = BackgroundTasks("first contact")
         self.hold = Hold.NONE
         self.started = Event()
-        """Set when the hold STARTING has ended."""
+        """Set when a brief hold has ended."""
         self._on_change = on_change
 
     @property
     def problem(self) -> str:
         """A message for the operator while the hold lasts indefinitely; otherwise empty."""
+        if self.hold is Hold.OUTDATED:
+            return (
+                f"{self._sites.peer} has seen a later state of this array; the replicas here reject host I/O until the"
+                " link is up"
+            )
         if self.hold not in (Hold.PREDECESSOR, Hold.REQUIRED):
             return ""
         evidence = ", but the witness knows an earlier array with this serial number"
@@ -69,11 +91,18 @@ class FirstContact:
         )
 
     def start(self, *, knows_peer: bool, uses_witness: bool, must_wait: bool = False) -> None:
-        """Start the hold unless the arrays have connected before. With ``must_wait``, only the peer can end it."""
+        """Start the hold. ``knows_peer`` is True if the arrays have ever connected.
+
+        With ``must_wait``, only the peer can end the hold of a new array, and any other array waits for
+        :meth:`on_checked`.
+        """
         self._has_contact = knows_peer
         if not knows_peer:
             self._set(Hold.STARTING)
             self._tasks.add(create_task(self._expire(Hold.REQUIRED if must_wait else Hold.NONE)))
+        elif must_wait:
+            self._set(Hold.RESTARTING)
+            self._tasks.add(create_task(self._expire(Hold.NONE)))
         if uses_witness:
             self.use_witness()
 
@@ -91,9 +120,20 @@ class FirstContact:
             self.use_witness()
 
     def on_contact(self) -> None:
-        """End the hold. The caller has applied the peer's list of pairs."""
-        self._has_contact = True
+        """End the hold. The caller has applied the peer's list of pairs, and has recorded any rollback."""
+        self._has_contact = self._has_contact_since_start = True
         self._set(Hold.NONE)
+
+    def on_checked(self) -> None:
+        """End the hold of a restarted array, because neither the peer nor the witness has objected."""
+        if self.hold is Hold.RESTARTING:
+            self._set(Hold.NONE)
+
+    def on_outdated(self) -> None:
+        """Hold the replicas until the first contact, if that is still to come. The evidence may be unauthenticated."""
+        if self._has_contact and not self._has_contact_since_start and self.hold is not Hold.OUTDATED:
+            self._set(Hold.OUTDATED)
+            log.error("%s", self.problem)
 
     async def stop(self) -> None:
         """Cancel the background tasks."""
@@ -101,7 +141,7 @@ class FirstContact:
 
     async def _expire(self, hold: Hold) -> None:
         await self._sleep(FIRST_CONTACT_SECONDS)
-        if self.hold is Hold.STARTING:
+        if self.hold.is_brief:
             self._set(hold)
 
     async def _consult_witness(self) -> None:
@@ -123,5 +163,5 @@ class FirstContact:
         if hold is not self.hold:
             self.hold = hold
             self._on_change()
-        if hold is not Hold.STARTING:
+        if not hold.is_brief:
             self.started.set()

@@ -194,7 +194,7 @@ class Handshake:
         rolled_back = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_ROLLED_BACK in health_flags else set()
         if PeerStatusFlag.RECEIVER_ROLLED_BACK in health_flags:
             # A rolled-back replica cannot know whether the last copy finished, so take that from the peer too.
-            await replica.save_rolled_back({replica.identity.serial}, equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
+            await replica.save_state_rollback(equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
         await replica.save_rolled_back(rolled_back)
 
     @property

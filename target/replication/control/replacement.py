@@ -201,7 +201,7 @@ class Replacement:
             }
 
         replicas.wake_waiters()
-        async with replicas.lock_and_quiesce(replicas):
+        async with replicas.lock(replicas):  # writes are not drained, because one may hang on a dead disk
             for replica in replicas.values():
                 if replica.role is not PairRole.SMPL:
                     await replica.dirty.reset(marked=True)

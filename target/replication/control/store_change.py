@@ -42,21 +42,15 @@ def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
         return "has a resync from this site in doubt"
     is_modified = replica.role is PairRole.S_VOL and record.is_s_vol_writable and replica.has_unmirrored_writes
     if is_modified and not accepts_stale:
-        return "was modified after the split (--force copies it anyway)"
+        return "was modified after the split"
     known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not replica.is_connected else record
     return "is stale" if known.may_lack_data(serial) and not accepts_stale else ""
 
 
-def check_dispensable(record: PairRecord, serial: str, replica: Replica | None) -> None:
-    """Raise UserError if the local replica has acknowledged writes that the peer lacks. It is None while offline."""
-    has_own_writes = serial in record.ahead or (replica is not None and replica.has_unmirrored_writes)
-    if has_own_writes and not (
-        is_copy_target(record, record.committed.role_at(serial)) or serial in record.rolled_back
-    ):
-        raise UserError(
-            "this is the only current replica: it has writes that the other lacks; nothing was changed",
-            fix="resync the pair first (see pairctl health), or add --force to lose those writes",
-        )
+def has_own_writes(record: PairRecord, serial: str, replica: Replica | None) -> bool:
+    """Return True if the local replica has acknowledged writes that the peer lacks. It is None while offline."""
+    is_ahead = serial in record.ahead or (replica is not None and replica.has_unmirrored_writes)
+    return is_ahead and not (is_copy_target(record, record.committed.role_at(serial)) or serial in record.rolled_back)
 
 
 async def hand_over_p_vol(control: PairControl) -> None:
@@ -90,8 +84,11 @@ async def locked_for_store_change(control: PairControl, *, force: bool) -> Async
         check_settled(replica)
         if replica.is_failover_ready and replica.role is PairRole.P_VOL:
             raise UserError(f"pair {name}: the P-VOL has returned to this site", fix="repeat the command")
-        if not force:
-            check_dispensable(replica.record, replica.identity.serial, replica)
+        if not force and has_own_writes(replica.record, replica.identity.serial, replica):
+            raise UserError(
+                f"pair {name}: this replica now has writes that the other lacks; nothing was changed",
+                fix="see pairctl health",
+            )
         for each in control.group.replicas.values():
             each.peer.start_grace_period()  # writes that the fence level blocks are retried
         await replica.save_rolled_back({replica.identity.serial})

@@ -24,9 +24,9 @@ from target.replication.data_path.host_access import check_read, check_write
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.s_vol import SecondaryVolume
 from target.replication.data_path.write_batch import KeptData
-from target.replication.link.inflight_limit import InflightLimit
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
+from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.task import OUTCOME_UNKNOWN
 
 _BUSY_OUTCOME = ForwardedOutcome(ScsiStatus.BUSY)
@@ -205,6 +205,7 @@ class CommandForwarder:
         """Return True if the peer admitted the commands of ``frame`` recently, and under the current state.
 
         While standalone, this array may have changed the owner or preempted a host that the peer still admits (I6).
+        After a restore, the peer admits the hosts of the earlier data until it has the new WWID.
         """
         replica = self._replica
         return (
@@ -214,6 +215,7 @@ class CommandForwarder:
             and replica.peer.heartbeat is not None
             and replica.peer.heartbeat.is_fresh(frame.heartbeat_ack)
             and not replica.is_fenced
+            and not replica.record.has_unshared_wwid
         )
 
     async def handle_writes(self, frame: Frame) -> None:

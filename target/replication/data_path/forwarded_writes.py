@@ -22,9 +22,9 @@ from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Fra
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, InTransition, MediumFailure, NotStarted, SpaceExhausted
-from target.replication.link.inflight_limit import InflightLimit
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
+from target.runtime.inflight_limit import InflightLimit
 
 _OUTGOING_LIMITS = 128, 8 << 20
 """Commands or batches, and data bytes, in flight per pair, so that one slow disk does not block other pairs."""

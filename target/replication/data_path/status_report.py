@@ -31,6 +31,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
     identity, committed, owner = replica.identity, replica.record.committed, replica.quorum_owner
     flags = StatusFlag.CONFIGURED
     broken = replica.state in (PairState.PSUS, PairState.PSUE) and not committed.superseded
+    has_stale_survivor = committed.is_survivor_stale and committed.empty_at == identity.serial
     for flag, holds in (
         (StatusFlag.QUORUM, identity.is_quorum),
         (StatusFlag.LINK_UP, replica.is_connected),
@@ -49,7 +50,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
             replica.state is PairState.PSUE and identity.peer_serial in replica.record.disk_failed,
         ),
         (StatusFlag.STALE, broken and replica.record.is_known_stale(identity.serial)),
-        (StatusFlag.PEER_STALE, broken and replica.record.is_stale(identity.peer_serial)),
+        (StatusFlag.PEER_STALE, broken and (replica.record.is_stale(identity.peer_serial) or has_stale_survivor)),
     ):
         if holds:
             flags |= flag

@@ -13,6 +13,7 @@ from math import inf
 from typing import Protocol, cast
 
 from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
+from storage_model.process.tcp import get_remote_host
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, Frame, FrameType
 from storage_model.site_names import SiteNames
@@ -182,8 +183,7 @@ class LinkConnection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        address = transport.get_extra_info("peername")
-        self._owner.admit(self, str(address[0]) if address else "")
+        self._owner.admit(self, get_remote_host(transport))
         if self._tls is not None:
             # Start TLS only now, so that the connection limit and handshake timeout also cover the TLS handshake.
             self._tls_task = asyncio.create_task(self._start_tls(transport, self._tls))

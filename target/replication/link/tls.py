@@ -22,12 +22,16 @@ from pathlib import Path
 from typing import Any
 
 ARRAY_URI_PREFIX = "urn:pairvol:array:"
+_URI_TAG = 0x86
+"""The DER tag of a URI in a subjectAltName (RFC 5280 §4.2.1.6)."""
 _HANDSHAKE_RECORD = b"\x16"
 """The first byte that a TLS client sends (RFC 8446 §5.1)."""
 
 LIFETIME = datetime.timedelta(days=3650)
 _NOT_BEFORE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 """Far in the past, so that a peer whose clock is behind accepts a new certificate."""
+_RELEASE_DATE = datetime.datetime(2026, 11, 1, tzinfo=datetime.UTC)
+"""A clock that shows an earlier date is wrong. A lifetime counted from that date could have ended already."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +75,12 @@ def certificate_mismatch(peer: ssl.SSLObject, serial: str) -> str | None:
     return f"the certificate at the other end is for {found}, not for {ARRAY_URI_PREFIX}{serial}"
 
 
+def names_array(certificate: bytes, serial: str) -> bool:
+    """Return True if the DER ``certificate`` has the URI of the array ``serial``. The certificate is not verified."""
+    uri = (ARRAY_URI_PREFIX + serial).encode()
+    return bytes((_URI_TAG, len(uri))) + uri in certificate
+
+
 def read_certificates(file: str) -> tuple[bytes, ...]:
     """Return the certificates of a PEM file in DER format. Raises OSError or ValueError."""
     found = re.findall(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END CERTIFICATE-----", Path(file).read_bytes())
@@ -101,7 +111,7 @@ class SiteCertificate:
     private_key: str = field(repr=False)
 
 
-def generate_certificate(serial: str, lifetime: datetime.timedelta = LIFETIME) -> SiteCertificate:
+def generate_certificate(serial: str) -> SiteCertificate:
     """Generate a P-256 key, and a self-signed certificate that identifies the array with this serial number."""
     from cryptography import x509  # imported lazily: the import is slow
     from cryptography.hazmat.primitives import hashes
@@ -118,7 +128,7 @@ def generate_certificate(serial: str, lifetime: datetime.timedelta = LIFETIME) -
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(_NOT_BEFORE)
-        .not_valid_after(datetime.datetime.now(datetime.UTC) + lifetime)
+        .not_valid_after(max(datetime.datetime.now(datetime.UTC), _RELEASE_DATE) + LIFETIME)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), critical=False)

@@ -43,13 +43,13 @@ from target.replication.link.connection import (
     LinkConnection,
     describe_network_error,
 )
-from target.replication.link.inflight_limit import InflightLimit
 from target.replication.link.interface import LinkDown
 from target.replication.link.probe import LinkProbe
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.tls import LinkTls
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
+from target.runtime.inflight_limit import InflightLimit
 
 log = logging.getLogger("pairvol.link")
 

@@ -18,6 +18,7 @@ from storage_model.pair.record import (
     MIRRORED_STATES,
     Owner,
     PairRecord,
+    PendingRestore,
     fence_record,
     next_unused_epoch,
     transition_in_epoch,
@@ -53,6 +54,10 @@ async def _run_inline(work: Callable[[], Any]) -> Any:
     return work()
 
 
+async def _ignore_data_loss(reason: str, is_suspected: bool) -> None:
+    return
+
+
 @dataclass(slots=True)
 class ReplicaHooks:
     """Callbacks from a replica to the array and the logical unit that contain it. The defaults do nothing."""
@@ -70,6 +75,8 @@ class ReplicaHooks:
     """Called after the record or the connection has changed, either of which may change the reported ALUA states."""
     on_wwid_changed: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.wwid` has changed."""
+    on_data_lost: Callable[[str, bool], Awaitable[None]] = _ignore_data_loss
+    """Awaited before the replica is marked as empty or rolled back, with the reason and whether it is a suspicion."""
     on_resized: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.size_bytes` has changed."""
     run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _run_inline
@@ -268,7 +275,7 @@ class Replica:
     @property
     def wwid(self) -> str:
         """The WWID that hosts see for this replica."""
-        return self.record.committed.wwid_at(self.identity.serial, self.identity.volume_id)
+        return self.record.basis.wwid_at(self.identity.serial, self.identity.volume_id)
 
     @property
     def has_lost_wwid(self) -> bool:
@@ -523,6 +530,16 @@ class Replica:
             )
         )
 
+    async def save_state_rollback(self, *, equal: bool | None = None) -> None:
+        """Durably record that this array's state was found to be older than before, so that its store may be too."""
+        if not self.is_rolled_back:
+            await self.hooks.on_data_lost("the array was rolled back to a backup from a time when it was running", True)
+        await self.save_rolled_back({self.identity.serial}, equal=equal)
+
+    async def save_pending_restore(self, pending: PendingRestore) -> None:
+        """Durably set ``PairRecord.pending_restore`` of a suspended P-VOL. The caller holds ``change_lock``."""
+        await self._save(lambda record: replace(record, pending_restore=pending))
+
     async def save_mismatches(self, compute: Callable[[PairRecord], Extents], *, must_be_durable: bool = True) -> None:
         """Replace the stored list of regions that differ with the result of ``compute`` for the current record."""
         await self._save(lambda record: replace(record, mismatches=compute(record)), must_be_durable=must_be_durable)
@@ -531,6 +548,7 @@ class Replica:
         """Stop serving the volume if its record is blank, because ``evidence`` shows that the pair was created."""
         if self.record.is_blank and not self.is_rolled_back:
             log.error("pair %s: %s", self.identity.name, describe_lost_record(evidence, self.identity.peer_name))
+            await self.hooks.on_data_lost("it was taken before this site had the data of the pair", False)
             lost = (self.identity.serial,)
             await self._save(
                 lambda record: replace(record, rolled_back=lost) if record.is_blank else record, must_be_durable=False

@@ -38,6 +38,12 @@ class UnreadableBlocks:
         self._run: set[int] = set()
         self.extents: Extents = ()
         """The first ``MAX_EXTENTS`` ranges of skipped blocks."""
+        self.repair_epoch: int | None = None
+        """The epoch, if any, of a resync whose target has every acknowledged write, and so can repair the source."""
+
+    def set_repair_epoch(self, epoch: int | None) -> None:
+        """Allow repairs of the source from the target during ``epoch``, or none if it is None."""
+        self.repair_epoch = epoch
 
     def clear(self) -> None:
         """Empty the list, because a new copy begins."""

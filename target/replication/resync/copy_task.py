@@ -14,7 +14,8 @@ After a crash, most out-of-sync regions are equal, so they are compared by check
 digest for each region, and then for each block of the regions that differ. Only the differing blocks are copied. Each
 stage holds the range lock from its first read until it has counted the regions as in sync (I8).
 
-Blocks that the source cannot read are skipped (``unreadable``). Further passes retry them until none is left.
+A block that the source cannot read is rewritten from the target if that is known to have every acknowledged write.
+Otherwise it is skipped (``unreadable``), and further passes retry it.
 """
 
 import logging
@@ -45,7 +46,8 @@ from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyWindow
-from target.replication.replica.unreadable import SourceUnreadable, complete_regions
+from target.replication.replica.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
+from target.snapshots.snapshot_volume import has_snapshots
 
 log = logging.getLogger("pairvol.pair")
 
@@ -498,8 +500,31 @@ class CopyTask:
             if data is None:
                 data = await self._replica.volume.read(start, length)
         except MediumFailure as error:
-            raise error if self._replica.has_lost_writes else SourceUnreadable(error) from None
+            if self._replica.has_lost_writes:
+                raise
+            if length > SKIP_BYTES or not self._can_repair:
+                raise SourceUnreadable(error) from None
+            await self._repair(start, length)
+            return
         await self._replica.rewrite_if_lost(start, data)
         sent_bytes = await send_sparse(self._replica, start, data)
         self.progress.sent_bytes += sent_bytes
         self.progress.hole_regions += (length - sent_bytes) // REGION_BYTES
+
+    @property
+    def _can_repair(self) -> bool:
+        """True if the target can repair the source. With snapshots there, the failed copy would invalidate them."""
+        replica = self._replica
+        is_target_current = replica.copy.unreadable.repair_epoch == replica.record.committed.epoch
+        return is_target_current and not has_snapshots(replica.volume)
+
+    async def _repair(self, start: int, length: int) -> None:
+        """Overwrite a locked block of the P-VOL with the S-VOL's data. Raises SourceUnreadable or VolumeError."""
+        replica = self._replica
+        await self._primary.fetch_bytes(start, length)
+        log.warning(
+            "pair %s: local disk cannot read the block at byte %d; it was rewritten from %s",
+            replica.identity.name,
+            start,
+            replica.sites.peer,
+        )

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.pair.record import PairEpoch
+from storage_model.pair.record import MIRRORED_STATES, PairEpoch
 from storage_model.pair.states import PairRole, PairState, Side
 from storage_model.protocol.link_frames import Answer, state_frame
 from storage_model.volume import VolumeError
@@ -82,6 +82,8 @@ class Resync:
             if not keeps_unflushed:
                 replica.dirty.invalidate_unflushed()
             await self._merge(value, peer_bitmap, size_bytes)
+            is_target_current = keeps_unflushed and _is_s_vol_current(replica)
+            replica.copy.unreadable.set_repair_epoch(value.epoch if is_target_current else None)
         elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
             await replica.volume.flush()  # clean regions must be equal on disk, not only in the page cache
             await replica.dirty.reset(marked=False)
@@ -165,6 +167,13 @@ class Resync:
             return  # the link-loss handler suspends the pair
         if reply.flags != Answer.DONE:
             await replica.suspend(f"{replica.sites.peer} rejected the change to {state.name} ({reply.answer_name})")
+
+
+def _is_s_vol_current(p_vol: Replica) -> bool:
+    """Return True if a fault has suspended the pair in PAIR, and neither replica has accepted a write since."""
+    record = p_vol.record
+    was_mirroring = record.committed.state in MIRRORED_STATES and not record.mismatches
+    return was_mirroring and not record.ahead and record.can_hand_over(p_vol.identity.serial)
 
 
 def _decompress_bitmap(compressed: bytes, size_bytes: int) -> DirtyBitmap:

@@ -29,6 +29,7 @@ from storage_model.errors import UserError
 from storage_model.formats import decode_json, encode_json
 from storage_model.options.address import Address, split_address
 from storage_model.process.standard_streams import print_checked
+from storage_model.process.tcp import listen_http
 
 MAX_KEYS = 100_000
 MAX_ENTRY_BYTES = 1024
@@ -41,7 +42,6 @@ A nested transaction may use only the part of this limit that its parent has not
 
 Document: TypeAlias = dict[str, Any]
 
-MAX_CONNECTIONS = 64
 MAX_HEADER_BYTES = 64 << 10
 MAX_BODY_BYTES = 1536 << 10
 """The default limit of etcd."""
@@ -286,7 +286,7 @@ class EmbeddedWitness:
         """Load the keys and listen. Raises UserError."""
         self._file = await asyncio.to_thread(_KeyFile, self._directory)
         try:
-            self._server = await asyncio.start_server(self._accept, *self.address, limit=MAX_HEADER_BYTES)
+            self._server = await listen_http(self._new_protocol, *self.address)
         except OSError as error:
             await asyncio.to_thread(self._file.close)
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
@@ -304,8 +304,11 @@ class EmbeddedWitness:
         await asyncio.gather(*self._connections)
         await asyncio.to_thread(self._file.close)
 
+    def _new_protocol(self) -> asyncio.Protocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(MAX_HEADER_BYTES), self._accept)
+
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._server is None or len(self._connections) >= MAX_CONNECTIONS:
+        if self._server is None:
             writer.transport.abort()
             return
         task = asyncio.create_task(self._serve(reader, writer))

@@ -399,9 +399,7 @@ class WitnessRegisters:
     async def _poll(self, *, advance: bool) -> None:
         try:
             found = await self._store.read(self._generation_key)
-            if self.retirements is not None and found == _retirement(by=self._peer_identity):
-                self._trust, self._is_healthy = WitnessTrust.UNKNOWN, False
-                await self.retirements.on_retired()
+            if await self._detect_retirement(found):
                 return
             self._update_trust(found)
             await self._publish_retirements(is_full=advance)
@@ -420,6 +418,19 @@ class WitnessRegisters:
                 log.info("witness: reachable again")
             self._failed_polls = 0  # the poll after a failure has tested a write
         self._is_healthy = self._is_valid
+
+    async def exchange_retirements(self) -> None:
+        """Do only the part of a poll that concerns retired arrays. Raises StoreUnreachable or VolumeError."""
+        if not await self._detect_retirement(await self._store.read(self._generation_key)):
+            await self._publish_retirements(is_full=True)
+
+    async def _detect_retirement(self, found: str | None) -> bool:
+        """Stop serving hosts, and return True, if the value of this array's generation key shows its retirement."""
+        if self.retirements is None or found != _retirement(by=self._peer_identity):
+            return False
+        self._trust, self._is_healthy = WitnessTrust.UNKNOWN, False
+        await self.retirements.on_retired()
+        return True
 
     async def _publish_retirements(self, *, is_full: bool) -> None:
         """Overwrite the generation of the last retired peer or, with ``is_full``, those of all retired peers.

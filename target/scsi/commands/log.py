@@ -1,7 +1,8 @@
 """LOG SENSE and LOG SELECT (SPC-4 6.7, 6.8). [C]
 
-The log pages report uncorrected errors of the backing store and the absence of informational exceptions. Temperature,
-self-tests, background scans and media wear belong to the underlying disks and are not reported.
+The log pages report uncorrected errors of the backing store and the absence of informational exceptions. The
+self-test log is empty, and exists because ``smartctl --all`` fails without one. Temperature, background scans and media
+wear belong to the underlying disks and are not reported.
 """
 
 from storage_model.standards import scsi_log as log_pages
@@ -15,6 +16,8 @@ _PCR = 0x02
 _TEMPERATURE_UNKNOWN = 0xFF
 _NO_EXCEPTION = bytes((0x00, 0x00, _TEMPERATURE_UNKNOWN, _TEMPERATURE_UNKNOWN))
 """ASC and ASCQ 0, unknown temperature, and an unknown temperature limit in the vendor byte (SPC-4 7.3.9)."""
+_SELF_TEST_CODES = range(1, 21)
+_UNUSED_SELF_TEST = bytes(16)
 
 
 async def log_sense(context: CommandContext) -> TaskOutcome:
@@ -53,6 +56,10 @@ def _build_parameters(lu: LogicalUnit, page: LogPage, page_control: PageControl)
     """Return the (parameter code, encoded parameter) pairs of a page, sorted by code. The list is never empty."""
     if page is LogPage.INFORMATIONAL_EXCEPTIONS:
         return [(0, log_pages.log_parameter(0, log_pages.BINARY_LIST, _NO_EXCEPTION))]
+    if page is LogPage.SELF_TEST_RESULTS:  # the default self-test, the only supported one, is not logged
+        return [
+            (code, log_pages.log_parameter(code, log_pages.BINARY_LIST, _UNUSED_SELF_TEST)) for code in _SELF_TEST_CODES
+        ]
     count = 0 if page_control is PageControl.DEFAULT_CUMULATIVE else lu.error_counters.uncorrected[page]
     code = log_pages.TOTAL_UNCORRECTED_ERRORS
     return [(code, log_pages.log_parameter(code, log_pages.BOUNDED_COUNTER, count.to_bytes(8, "big")))]

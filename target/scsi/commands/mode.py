@@ -9,6 +9,7 @@ from storage_model.standards.scsi_mode import (
     MODE_PAGES,
     NO_PAGE,
     SUBPAGE_FORMAT,
+    ModePage,
     ModePageLayout,
 )
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -21,8 +22,8 @@ _DPOFUA = 0x10
 _DBD = 0x08
 _LLBAA = 0x10
 
-_CHANGEABLE, _DEFAULT, _SAVED = 1, 2, 3
-"""Values of the PAGE CONTROL field. 0 selects the current values."""
+_CURRENT, _CHANGEABLE, _DEFAULT, _SAVED = range(4)
+"""Values of the PAGE CONTROL field."""
 
 
 async def mode_sense(context: CommandContext) -> TaskOutcome:
@@ -33,6 +34,8 @@ async def mode_sense(context: CommandContext) -> TaskOutcome:
     if page_control == _SAVED:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.SAVING_PARAMETERS_NOT_SUPPORTED)
     layouts = _select_layouts(page_code, subpage)
+    if not lu.has_write_cache and page_control == _CURRENT and any(each.page == ModePage.CACHING for each in layouts):
+        lu.write_through_nexuses |= {context.task.nexus}
     long_lba = not six and bool(cdb[1] & _LLBAA)
     descriptor = b"" if cdb[1] & _DBD else _block_descriptor(lu, long_lba)
     body = descriptor + b"".join(_get_page(lu, layout, page_control) for layout in layouts)

@@ -8,6 +8,7 @@ from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
 from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationChange
+from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_cdb import PersistentReserveIn, PersistentReserveOut
 from storage_model.standards.scsi_persistent_reservation import (
@@ -56,9 +57,15 @@ def _build_report(context: CommandContext, action: PersistentReserveIn) -> bytes
             kind = state.reservation_type
             return encode_reservation(state.generation, None if kind is None else (state.holder_key, kind))
         case PersistentReserveIn.READ_FULL_STATUS:
-            return encode_full_status(state.generation, _build_full_status(state, context.server.port_groups.numbers))
+            return encode_full_status(state.generation, _build_full_status(state, _list_target_ports(context)))
         case PersistentReserveIn.REPORT_CAPABILITIES:
             return _build_capabilities(context)
+
+
+def _list_target_ports(context: CommandContext) -> tuple[int, ...]:
+    """Return the ports of the SCSI target device that have the LU. With one target name, it includes the peer."""
+    at_peer = set(context.server.peer_portals.values()) if context.lu.pair is not None else ()
+    return *context.server.port_groups.numbers, *(SECOND_ARRAY_PORT_OFFSET + tag for tag in sorted(at_peer))
 
 
 def _build_capabilities(context: CommandContext) -> bytes:
@@ -139,7 +146,7 @@ def _parse_request(context: CommandContext) -> PrOutRequest:
         PersistentReserveOut(cdb[1] & 0x1F),
         cdb[2],
         bytes(context.parameter_list(length)),
-        tuple(context.server.port_groups.numbers),
+        _list_target_ports(context),
     )
 
 

@@ -2,9 +2,15 @@
 
 A fully provisioned LU (LBPME 0) rejects UNMAP and the UNMAP bit of WRITE SAME, and reports every block as mapped (SBC-3
 4.7.2).
+
+These commands carry no data, so neither the SAN nor the replication link limits how much of a volume hosts change at
+once: fstrim sends 32 commands of 512 MiB. With a snapshot, all of that is copied first, and a pair would take the wait
+for a stalled disk. The commands therefore run in pieces, and wait in the LU's queue instead of the disk's.
 """
 
-from collections.abc import Iterable, Iterator
+from asyncio import Event
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, nullcontext
 from struct import Struct
 
 from storage_model.errors import CheckCondition
@@ -27,31 +33,56 @@ _UNMAP_DESCRIPTOR = Struct(">QI4x")  # SBC-3 5.28.2: LBA, number of blocks
 _MAXIMUM_STATUS_DESCRIPTORS = 1024
 
 
+def _is_slow(volume: Volume, *, is_first_piece: bool) -> bool:
+    return isinstance(volume, SlowUnmapVolume) and volume.is_unmap_slow(is_first_piece=is_first_piece)
+
+
+@asynccontextmanager
+async def _slow_piece(lu: LogicalUnit, task: ScsiTask, count: int) -> AsyncIterator[None]:
+    """Wait until the LU admits a piece of ``count`` blocks, or until ``task`` is aborted. Raises CheckCondition.
+
+    The caller must hold no range lock, because an admitted piece may be waiting for it. Pieces are admitted in order
+    of arrival, so a command cannot fall behind its own retry on another path.
+    """
+    limit, epoch, wakeup = lu.slow_pieces, lu.pair_epoch, Event()
+    task.on_abort = wakeup.set
+    try:
+        held = await limit.acquire_until(count * lu.block_length, wakeup)
+    finally:
+        task.on_abort = None
+    try:
+        if lu.pair_epoch != epoch and not (lu.pair is not None and lu.pair.is_write_still_valid(epoch)):
+            raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+        yield
+    finally:
+        if held is not None:
+            limit.release(held)
+
+
 async def _unmap_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int) -> None:
+    """Unmap short pieces of a range while the volume unmaps slowly, and then the rest."""
+    first, end, step = lba, lba + count, UNMAP_PIECE_BYTES // lu.block_length
+    while first < end and not task.is_aborted and _is_slow(lu.volume, is_first_piece=first == lba):
+        boundary = end if end - first <= step else first - first % step + step
+        async with _slow_piece(lu, task, boundary - first):
+            await _unmap_piece(lu, task, first, boundary)
+        first = boundary
+    if first < end:
+        await _unmap_piece(lu, task, first, end)
+    if lu.is_write_through and not task.is_aborted:
+        await lu.volume.flush()
+
+
+async def _unmap_piece(lu: LogicalUnit, task: ScsiTask, first: int, end: int) -> None:
     """Unmap blocks under a shared range lock, so that COMPARE AND WRITE excludes the unmap like a write."""
     ranges, epoch = lu.range_lock, lu.pair_epoch
-    held = await ranges.acquire_shared(lba, lba + count)
+    held = await ranges.acquire_shared(first, end)
     try:
         check_same_epoch(lu, epoch)
-        for piece in _split_unmap(lu.volume, lba * lu.block_length, (lba + count) * lu.block_length):
-            if task.is_aborted:  # a later write may have been acknowledged, and an abort or a reset may be waiting
-                return
-            await lu.volume.unmap(piece.start, len(piece))
-        if lu.is_write_through:
-            await lu.volume.flush()
+        if not task.is_aborted:  # a later write may have been acknowledged, and an abort or a reset may be waiting
+            await lu.volume.unmap(first * lu.block_length, (end - first) * lu.block_length)
     finally:
         ranges.release(held)
-
-
-def _split_unmap(volume: Volume, start: int, end: int) -> Iterator[range]:
-    """Yield short pieces of a byte range while the volume unmaps slowly, and then the rest."""
-    offset = start
-    if end - start > UNMAP_PIECE_BYTES and isinstance(volume, SlowUnmapVolume):
-        while end - offset > UNMAP_PIECE_BYTES and volume.is_unmap_slow(is_first_piece=offset == start):
-            boundary = offset - offset % UNMAP_PIECE_BYTES + UNMAP_PIECE_BYTES
-            yield range(offset, boundary)
-            offset = boundary
-    yield range(offset, end)
 
 
 async def _anchor_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int) -> None:
@@ -144,7 +175,8 @@ async def _fill(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, pattern: 
         if task.is_aborted:
             return
         blocks = min(step, lba + count - first)
-        await write_blocks(lu, task, first, chunk[: blocks * lu.block_length], fua=False)
+        async with _slow_piece(lu, task, blocks) if _is_slow(lu.volume, is_first_piece=True) else nullcontext():
+            await write_blocks(lu, task, first, chunk[: blocks * lu.block_length], fua=False)
 
 
 async def get_lba_status(context: CommandContext) -> TaskOutcome:

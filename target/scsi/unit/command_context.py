@@ -127,6 +127,10 @@ class CommandServer(Protocol):
     def port_groups(self) -> TargetPortGroups: ...
 
     @property
+    def peer_portals(self) -> Mapping[str, int]:
+        """The group tags of the peer's portals, by address, if it has the same target name."""
+
+    @property
     def peer_port_groups(self) -> TargetPortGroups:
         """The target port groups of the peer array."""
         ...

@@ -18,7 +18,8 @@ from storage_model.standards.scsi_pages import Designator, DesignatorType, unit_
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import BatchVolume, Buffer, DirectVolume, VectoredVolume, Volume
+from storage_model.volume import UNMAP_PIECE_BYTES, BatchVolume, Buffer, DirectVolume, VectoredVolume, Volume
+from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.background_operation import (
     BackgroundOperation,
     NullOperationStore,
@@ -45,6 +46,8 @@ MAXIMUM_UNMAP_BYTES = 512 << 20
 MAXIMUM_UNMAP_DESCRIPTORS = 256
 MAXIMUM_WRITE_SAME_BYTES = 128 << 20
 """Maximum size of one WRITE SAME, chosen so that a non-zero pattern is written in well under a second."""
+MAX_SLOW_PIECES = 128
+"""Maximum number of ``LogicalUnit.slow_pieces``. Even the shortest piece copies a whole region."""
 
 
 class UnitCoordinator(Protocol):
@@ -246,6 +249,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
 
+IMPORTED_WWID_PREFIX = "naa."
+"""The start of a serial number whose remainder is the NAA designator of a disk from another target, in hexadecimal."""
+
+
 @dataclass(frozen=True, slots=True)
 class UnitIdentity:
     """The INQUIRY identity of a logical unit. Both replicas of a pair share it, so that a host sees one volume.
@@ -262,6 +269,8 @@ class UnitIdentity:
     designators: tuple[Designator, ...] = ()
 
     def unit_designators(self) -> tuple[Designator, ...]:
+        if not self.designators and self.serial.startswith(IMPORTED_WWID_PREFIX):
+            return (Designator(DesignatorType.NAA, bytes.fromhex(self.serial.removeprefix(IMPORTED_WWID_PREFIX))),)
         return self.designators or unit_designators(f"VIRTUAL DISK {self.serial}")
 
     @property
@@ -287,6 +296,12 @@ class LogicalUnit:
 
     ``identity`` and ``pair`` may be replaced while the LU is in service, when a pair is created or deleted. ``volume``
     may be replaced by a filter over the same blocks.
+    """
+
+    write_through_nexuses: frozenset[ITNexus] = frozenset()
+    """The nexuses that have read WCE = 0. The LU writes through until they have logged out, whatever WCE is.
+
+    Such a host sends no flushes, and a dm-multipath map never starts to, even after a rescan and a reload.
     """
 
     def __init__(
@@ -371,6 +386,11 @@ class LogicalUnit:
         self.direct_volume = volume if isinstance(volume, DirectVolume) else None
         self.vectored_volume = volume if isinstance(volume, VectoredVolume) else None
         self.batch_volume = volume if isinstance(volume, BatchVolume) else None
+        self.slow_pieces = InflightLimit(MAX_SLOW_PIECES, UNMAP_PIECE_BYTES)
+        """The pieces of UNMAP and WRITE SAME in flight that may copy data to a snapshot.
+
+        Each volume gets its own limit, because a piece may hang on the one that it replaces.
+        """
 
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool
@@ -411,7 +431,8 @@ class LogicalUnit:
     def apply_mode_pages(self) -> None:
         """Cache the mode page settings in plain attributes for the data path."""
         caching, control = self.mode_pages[ModePage.CACHING], self.mode_pages[ModePage.CONTROL]
-        self.is_write_through = not caching[CACHING_WCE[0]] & CACHING_WCE[1]
+        self.has_write_cache = bool(caching[CACHING_WCE[0]] & CACHING_WCE[1])
+        self.is_write_through = not self.has_write_cache or bool(self.write_through_nexuses)
         self.uses_descriptor_sense = bool(control[CONTROL_D_SENSE[0]] & CONTROL_D_SENSE[1])
         self.is_software_write_protected = bool(control[CONTROL_SWP[0]] & CONTROL_SWP[1])
         self.is_write_protected = self._is_read_only or self.is_software_write_protected

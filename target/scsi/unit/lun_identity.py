@@ -40,9 +40,11 @@ class LunIdentities:
 
     def list_users(self, unit: LogicalUnit) -> list[ITNexus]:
         """Return the logged-in nexuses of hosts that have used or identified the LU under its current WWID."""
-        wwid = _get_wwid(unit)
-        users = (nexus for nexus, units in self._active.items() if units.get(unit.lun) == wwid)
-        return [nexus for nexus in users if not is_shim_name(nexus.initiator_name)]
+        return _find_users(self._active, unit)
+
+    def list_lost_users(self, unit: LogicalUnit) -> list[ITNexus]:
+        """Like :meth:`list_users`, but return the nexuses that were lost without a logout, and may reconnect."""
+        return _find_users(self._lost, unit)
 
     def on_nexus_established(self, nexus: ITNexus) -> None:
         self._active[nexus] = self._lost.pop(nexus, {})
@@ -114,6 +116,12 @@ class LunIdentities:
             return True
         unit.stale_nexuses[nexus] = None
         return False
+
+
+def _find_users(known: Mapping[ITNexus, Mapping[int, str]], unit: LogicalUnit) -> list[ITNexus]:
+    wwid = _get_wwid(unit)
+    users = (nexus for nexus, units in known.items() if units.get(unit.lun) == wwid)
+    return [nexus for nexus in users if not is_shim_name(nexus.initiator_name)]
 
 
 def _get_wwid(unit: LogicalUnit) -> str:

@@ -7,6 +7,7 @@ from tests.conformance.scsi.log_pages import (
     EXCEPTIONS,
     READ,
     READ_ERRORS,
+    SELF_TESTS,
     VERIFY,
     VERIFY_ERRORS,
     WRITE,
@@ -21,7 +22,7 @@ async def test_supported_pages_are_sorted_and_readable(bench):
     """SPC-4 7.3.17."""
     code, subpage, body = await page_of(bench, 0x00)
     assert (code, subpage) == (0x00, 0x00)
-    assert body == bytes((0x00, WRITE_ERRORS, READ_ERRORS, VERIFY_ERRORS, EXCEPTIONS))
+    assert body == bytes((0x00, WRITE_ERRORS, READ_ERRORS, VERIFY_ERRORS, SELF_TESTS, EXCEPTIONS))
     for page in body:
         assert (await page_of(bench, page))[0] == page
 
@@ -30,7 +31,7 @@ async def test_subpage_ffh_lists_pages_and_subpages(bench):
     """SPC-4 7.3.18: pairs of page code and subpage code."""
     data = await bench.good(log_sense(0x00, subpage=0xFF))
     assert data[0] == 0x40 and data[1] == 0xFF  # SPF
-    assert data[4:] == b"\x00\x00\x00\xff\x02\x00\x03\x00\x05\x00\x2f\x00"
+    assert data[4:] == b"\x00\x00\x00\xff\x02\x00\x03\x00\x05\x00\x10\x00\x2f\x00"
 
 
 async def test_pages_disable_saving(bench):
@@ -58,6 +59,11 @@ async def test_default_values_are_zero(bench):
     await bench.refused(READ)
     assert await uncorrected(bench, READ_ERRORS, control=3) == 0
     assert await uncorrected(bench, READ_ERRORS, control=1) == 1
+
+
+async def test_self_test_log_has_twenty_unused_entries(bench):
+    _, _, body = await page_of(bench, SELF_TESTS)
+    assert decode_log_parameters(body) == [(code, bytes(16)) for code in range(1, 21)]
 
 
 async def test_informational_exceptions_page_reports_no_exception(bench):

@@ -75,6 +75,24 @@ async def test_write_cache_off_makes_writes_durable(bench):
     assert [(call.length_bytes, call.fua) for call in bench.volume.calls_of("write")] == [(512, False), (512, True)]
 
 
+async def test_writes_stay_durable_until_the_host_that_saw_the_write_cache_off_logs_out(bench):
+    async def is_write_durable():
+        await bench.good("2a 00 00000000 00 0001", b"x" * 512)
+        return bench.volume.calls_of("write")[-1].fua
+
+    on = (await bench.good(SENSE_6_CACHING))[4:]
+    await bench.good(*select(on[:2] + bytes([on[2] & ~0x04]) + on[3:]))
+    await bench.refused("00", nexus=bench.nexus_b)  # MODE PARAMETERS CHANGED
+    await bench.good(SENSE_6_CACHING, nexus=bench.nexus_b)
+    await bench.good(*select(on))
+    assert (await bench.good(SENSE_6_CACHING))[4:] == on and await is_write_durable()
+    await bench.server.nexus_lost(bench.nexus_b)
+    assert await is_write_durable()
+    bench.server.nexus_established(bench.nexus_b)
+    await bench.server.nexus_lost(bench.nexus_b, logged_out=True)
+    assert not await is_write_durable()
+
+
 async def test_change_to_unchangeable_field_rejects_the_whole_list(bench):
     page = bytearray((await bench.good(SENSE_6_CONTROL))[4:])
     page[2] ^= 0x04

@@ -14,7 +14,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import ROOT, free_port
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairOut
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from tests.support.array_process import running_array
 from tests.support.pair_of_arrays import pair_of_arrays
@@ -326,3 +326,31 @@ async def test_denied_login_reports_the_initiator_name_that_needs_a_rule(tmp_pat
         for url in ((), ("-a", array.urls[0].removesuffix("/0"))):
             status, _, error = await pairctl(array.address[1], "array", *url)
             assert status == 2 and f"the array needs an access rule for {PAIRCTL_INITIATOR_NAME}" in error
+
+
+@pytest.mark.slow
+async def test_losses_of_resync_and_delete_are_planned_and_need_force(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        await a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
+        host = await b.connect("iqn.2026-11.org.example:backup")
+        await host.execute(0, bytes.fromhex("120183004000"), data_in_length=64)
+        assert (await b.write(0, 0, b"b" * 512)).status == 0
+        for verb, kind, loss in (
+            ("resync", "data", "the writes to data0 that only array 30096 has are discarded"),
+            ("delete", "host_disk", "host iqn.2026-11.org.example:backup loses data0"),
+        ):
+            status, _, error = await pairctl(a.port, verb, "data0")
+            assert status == 228 and loss in error and error.endswith("repeat it with --force\n")
+            status, output, _ = await pairctl(
+                b.port if verb == "delete" else a.port, verb, "data0", "--force", "--dry-run", "--json"
+            )
+            assert status == 0 and any(
+                each["kind"] == kind and loss in each["text"] for each in json.loads(output)["losses"]
+            )
+        assert (await pairctl(b.port, "takeover", "data0", "--dry-run")).output.startswith("would move the P-VOL")
+        assert (await pairctl(a.port, "split", "data0", "--dry-run")).status == 228
+        assert (await a.status(0)).state is PairState.PSUS
+        assert (await pairctl(a.port, "resync", "data0", "--force")).status == 0
+        host.close()

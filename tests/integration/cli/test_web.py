@@ -23,6 +23,7 @@ from target.management.web.status import build_status
 from target.testing import ArrayPair, Site
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import ArrayProcess, running_array
+from tests.support.idle_clients import idle_http_clients
 from tests.support.management import manage
 
 WEB = ROOT / "target" / "management" / "web"
@@ -59,6 +60,15 @@ async def test_status_and_metrics_are_served_read_only(tmp_path: Path, require_t
         async with aiohttp.ClientSession() as client, client.post(url) as response:
             assert response.status == 405, "the web UI is read-only"
         await session.logout()
+
+
+@pytest.mark.slow
+async def test_idle_http_clients_are_evicted(tmp_path: Path) -> None:
+    control = f"127.0.0.1:{free_port()}"
+    async with array_with_web_ui(tmp_path, "--allow-faults", "--fault-control", control) as (_, web_ui):
+        for url in (web_ui, f"http://{control}/"):
+            async with idle_http_clients(url):
+                assert (await get(url))[0] == 200
 
 
 def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool: Callable[[str], str]) -> None:

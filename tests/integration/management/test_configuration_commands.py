@@ -112,3 +112,18 @@ def test_array_does_not_start_on_a_directory_that_was_never_set_up(
     assert main(["--state-dir", str(tmp_path / "typo"), "--portal", "127.0.0.1:0", "--check"]) == 2
     assert "pairvol init or pairvol join" in capsys.readouterr().err
     assert not (tmp_path / "typo").exists()
+
+
+@pytest.mark.slow
+async def test_reload_that_takes_a_volume_from_a_host_needs_force(array: Array, tmp_path: Path) -> None:
+    state, host = tmp_path / "state", "iqn.2026-11.org.example:host"
+    session = await array.connect(host)
+    await session.execute(0, bytes.fromhex("120183004000"), data_in_length=64)
+    (tmp_path / "site.toml").write_text(CONFIG.partition("[[volumes]]")[0] + SECOND_VOLUME)
+    planned = await local_pairctl(state, "reload", "--dry-run")
+    assert planned.status == 0 and "would apply: volume db: removed\n" in planned.output
+    assert f"LOSS: host {host} loses volume db at berlin\n" in planned.output
+    with pytest.raises(UserError, match=f"host {host} loses volume db"):
+        await manage(state, "reload")
+    assert "volume db: removed" in (await manage(state, "reload", force=True))["changes"]
+    session.close()

@@ -88,9 +88,9 @@ async def test_life_cycle_of_a_host(sites: Sites) -> None:
 
     await sense_codes(sessions[1], 1)
     assert (await sessions[1].execute(1, RESERVE)).status == 0
-    with pytest.raises(UserError, match="reservation or registration on volume log"):
+    with pytest.raises(UserError, match="loses volume log, on which it keeps a reservation or registration"):
         await manage(b.state, "host remove", name=NODE, volumes=["log"])
-    with pytest.raises(UserError, match="is logged in at array 30095"):
+    with pytest.raises(UserError, match="is logged in at array 30095, loses volume db"):
         await manage(a.state, "host remove", name=NODE, volumes=["db"])
     await manage(a.state, "host remove", name=NODE, volumes=["log"], force=True)
     assert [await report_luns(session) for session in sessions] == [[0], [0]]
@@ -99,7 +99,8 @@ async def test_life_cycle_of_a_host(sites: Sites) -> None:
     assert (await manage(b.state, "host remove", name=NODE))["sites"] == []
     for array, session in zip((a, b), sessions, strict=True):
         session.close()
-        assert not list((array.state / "secrets").iterdir())
+        assert [file.name for file in (array.state / "secrets").iterdir()] == ["catalog.json"]
+        assert host["chap"]["secret"] not in (array.state / "secrets/catalog.json").read_text()
         with pytest.raises(LoginRefused, match="authorization failure"):  # the last rule is gone, but it stays closed
             await array.connect(OTHER)
 
@@ -111,38 +112,52 @@ async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_n
         ({"name": "node1"}, "not an iSCSI name"),
         ({"name": NODE, "volumes": ["logs"]}, "did you mean log?"),
         ({"name": NODE, "groups": ["shoop"]}, "did you mean shop?"),
-        ({"name": NODE, "near": "rome"}, "use array 30095 or array 30096"),
+        ({"name": NODE, "near": "rome"}, "use 30095 or 30096"),
         ({"name": OTHER, "groups": ["shop"]}, "without the new CHAP account"),
-        ({"name": OTHER, "volumes": ["db"], "chap": False}, "include --volume log"),
+        ({"name": OTHER, "volumes": ["db"], "chap": False}, "loses volume log"),
     ]
     for arguments, message in refusals:
         with pytest.raises(UserError, match=re.escape(message)):
             await manage(a.state, "host add", **arguments)
-    valid = b.config.read_text()
-    b.config.write_text("[[broken")
-    with pytest.raises(UserError, match=r"at array 30096: .*not TOML"):
-        await manage(a.state, "host add", name=NODE)
     assert [site["has_rules"] for site in (await manage(a.state, "host list"))["sites"]] == [False, False]
-    b.config.write_text(valid.replace('"127.0.0.1:1"', '"192.0.2.1:1"'))  # b does not connect, so the link stays up
-    await manage(b.state, "reload")
-    with pytest.raises(UserError, match="has no TLS"):
-        await manage(b.state, "host add", name=NODE)
-    b.config.write_text(valid)
 
     assert (await manage(a.state, "host add", name=NODE))["kept_hosts"] == [OTHER]
     assert await list_hosts(a, "volumes") == 2 * [{NODE: [], OTHER: ["db", "log"]}]
     assert await report_luns(session) == [0, 1]
     session.close()
+
+
+@pytest.mark.slow
+async def test_hosts_change_at_each_site_alone_and_are_merged_when_it_returns(sites: Sites) -> None:
+    a, b, spare = sites.a, sites.b, "iqn.1993-08.org.debian:spare"
+    for name in (NODE, OTHER):
+        await manage(a.state, "host add", name=name, volumes=["db"])
     await b.kill()
-    with pytest.raises(UserError, match=r"not connected|link to .* was lost"):
-        await manage(a.state, "host add", name=NODE, volumes=["db"])
-    assert await list_hosts(a, "volumes") == [{NODE: [], OTHER: ["db", "log"]}]
+    with pytest.raises(UserError, match="may be using array 30096, which is not connected"):
+        await manage(a.state, "host remove", name=NODE)
+    await manage(a.state, "host remove", name=NODE, force=True)
+    added = await manage(a.state, "host add", name=spare, volumes=["db"])
+    assert added["absent_site"] == "array 30096"
+    (await log_in(a, added)).close()
+    await a.kill()
+    await b.start()
+    for name in (NODE, OTHER):
+        await manage(b.state, "host add", name=name, volumes=["log"])
+    await a.start()
+
+    async def is_merged() -> bool:
+        return await list_hosts(a, "volumes") == 2 * [{OTHER: ["db", "log"], spare: ["db"]}]
+
+    await wait_until(is_merged, within=30, what="the same hosts at both sites")
+    (await log_in(b, added)).close()
 
 
 @pytest.mark.slow
 async def test_printed_account_works_at_every_printed_portal(sites: Sites, require_tool: Any) -> None:
     added = await local_pairctl(sites.a.state, "host", "add", NODE, "--volume", "db", "log", "--mutual")
     assert added.status == 0 and MULTIPATH_CONF in added.output
+    wwids = [volume["wwid"] for volume in (await manage(sites.a.state, "volume list"))["volumes"]]
+    assert set(wwids) <= set(re.findall(r"^multipath -a (\S+)$", added.output, re.MULTILINE))
     settings = dict(re.findall(r"-n node.session.auth.(\S+) -v (\S+)", added.output))
     paths = re.findall(r"-T (\S+) -p (\S+),1 -o new", added.output)
     assert len(paths) == 2

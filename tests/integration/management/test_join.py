@@ -2,9 +2,11 @@
 
 import asyncio
 import stat
+import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +14,7 @@ from initiator_shim.initiator.session_errors import LoginRefused
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
-from target.management.setup import commands
+from target.management.setup import commands, exchange
 from target.management.setup.exchange import MAX_CLIENTS, PREAMBLE, send_request
 from target.management.setup.site_directory import SiteDirectory
 from target.management.setup.token import JoinToken
@@ -76,6 +78,17 @@ async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp
 
 
 @pytest.mark.slow
+async def test_join_with_a_wrong_clock_is_refused(sites: ManagedSites, monkeypatch: pytest.MonkeyPatch) -> None:
+    token = sites.berlin.init()
+    await sites.berlin.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(exchange, "time", SimpleNamespace(time=lambda: time.time() - 72.5 * 3600))
+        with pytest.raises(UserError, match="the clock of the joining machine is 72 h behind that of berlin"):
+            await sites.paris.join(token)
+    assert (await sites.paris.join(token))["status"] == "joined"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["berlin paris", "paris berlin"])
 async def test_join_before_the_first_start_is_completed_by_the_array(sites: ManagedSites, order: str) -> None:
     token = (await sites.berlin.pairvol("init", f"--witness={WITNESS}", "--json")).json()["token"]
@@ -109,10 +122,10 @@ async def test_join_that_crashes_at_any_write_is_completed_by_repeating_it(
 ) -> None:
     token, replace_file, allowed = sites.berlin.init(WITNESS), SiteDirectory._replace_file, 0
     await sites.berlin.start()
-    broken = sites.berlin.state / "config.d/broken.toml"
-    broken.write_text("[")
+    broken = sites.berlin.state / "config.d/.link.toml.new"
+    broken.mkdir()
     assert "berlin cannot accept the join yet" in (await sites.paris.join(token))["reason"]
-    broken.unlink()
+    broken.rmdir()
 
     def crash(*arguments) -> None:
         nonlocal allowed

@@ -95,7 +95,7 @@ async def link_settings(array: ArrayUnderTest) -> JsonObject:
 
 
 async def set_witness(array: ArrayUnderTest, *urls: str, **settings: str) -> JsonObject:
-    return await manage(array.state, "witness set", settings={"endpoints": urls, **settings})
+    return await manage(array.state, "witness set", endpoints=urls, **settings)
 
 
 @pytest.mark.slow
@@ -215,7 +215,7 @@ async def test_repeating_a_command_after_a_crash_completes_it(
             by_command: dict[str, JsonObject] = {
                 "link rekey": {},
                 "link move": {"name": SERIALS["b"], "address": f"127.0.0.1:{free_port()}"},
-                "witness set": {"settings": {"endpoints": [witnesses[(number + 1) % 2].direct_url]}},
+                "witness set": {"endpoints": [witnesses[(number + 1) % 2].direct_url]},
             }
             arguments = by_command[command]
             target, attempt = count_reloads() + step, asyncio.create_task(manage(site.state, command, **arguments))

@@ -8,10 +8,13 @@ from unittest.mock import Mock
 import pytest
 
 from storage_model.errors import UserError
+from storage_model.management.command import Request
 from storage_model.protocol.link_frames import Frame
-from target.management.context import LOCK, STEP, UNLOCK, Command
+from target.management import jobs
+from target.management.context import LOCK, STEP, UNLOCK, Step
+from target.management.jobs import Job
 from target.management.service import ManagementService
-from target.management.table import PEER_STEPS
+from target.management.table import COMMANDS, PEER_STEPS
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection, reject_call
 from target.replication.link.transport import LinkTransport
 
@@ -30,6 +33,7 @@ async def bench() -> AsyncIterator[Bench]:
 
     array = Mock()
     array.config.serial, array.config.remote_copy.peer_serial = "30095", "30096"
+    array.config.state_dir = None
     service = ManagementService(array, Mock())
     service._is_started.set()
     peer = RpcConnection(lambda frame: call_soon(array.peer.rpc.receive, frame), reject_call)
@@ -53,7 +57,7 @@ async def test_error_of_a_step_arrives_with_its_site_problem_and_fix(
 ) -> None:
     bench.array.config.site_name = "paris"
     handler = Mock(side_effect=UserError("db is busy; very busy", fix="wait"))
-    monkeypatch.setitem(PEER_STEPS, "read", Command(handler, is_read_only=True))
+    monkeypatch.setitem(PEER_STEPS, "read", Step("read", Request, int, handler, is_read_only=True))
     with pytest.raises(UserError) as raised:
         await bench.peer.call(STEP, {"step": "read", "arguments": {}})
     assert (raised.value.problem, raised.value.fix) == ("at paris: db is busy; very busy", "wait")
@@ -61,9 +65,10 @@ async def test_error_of_a_step_arrives_with_its_site_problem_and_fix(
 
 async def test_untrusted_link_carries_only_read_only_steps(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     bench.array.peer.link.is_trusted = False
-    monkeypatch.setitem(PEER_STEPS, "read", Command(lambda *_: asyncio.sleep(0, {"read": 1}), is_read_only=True))
-    await bench.peer.call(LOCK, {"lock": "1"})
-    assert await bench.peer.call(STEP, {"step": "read", "arguments": {}}) == {"read": 1}
+    monkeypatch.setitem(PEER_STEPS, "read", Step("read", Request, int, lambda *_: asyncio.sleep(0, 1), True))
+    with pytest.raises(UserError, match="is not authenticated"):
+        await bench.peer.call(LOCK, {"lock": "1"})
+    assert await bench.peer.call(STEP, {"step": "read", "arguments": {}}) == {"value": 1}
     for name in (name for name, step in PEER_STEPS.items() if not step.is_read_only):
         with pytest.raises(UserError, match="is not authenticated"):
             await bench.peer.call(STEP, {"step": name, "arguments": {}, "lock": "1"})
@@ -87,3 +92,42 @@ async def test_lock_is_released_however_many_commands_wait_for_it(bench: Bench) 
         errors = [each for each in await asyncio.gather(*waiting, return_exceptions=True) if each]
         assert errors and all("try again later" in str(error) for error in errors)
         await run_command("last")
+
+
+async def test_lock_of_the_peer_is_a_job_that_can_be_cancelled(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "LOCK_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setitem(PEER_STEPS, "write", Step("write", Request, int, lambda *_: asyncio.sleep(0, 1), False))
+    bench.array.config.site_name = "paris"
+    context = bench.service.new_context("root")
+    await bench.peer.call(LOCK, {"lock": "1", "command": "volume add db", "origin": "ann at berlin"})
+    with pytest.raises(UserError, match=r"^volume add db by ann at berlin is still running"):
+        async with context.this_site():
+            pass
+    with pytest.raises(UserError, match=r"^at paris: volume add db by ann at berlin is still running"):
+        await bench.peer.call(LOCK, {"lock": "2"})
+    (job,) = (await COMMANDS["job list"].execute(context, {}))["jobs"]
+    assert (job["command"], job["has_lock"]) == ("volume add db", True)
+    assert (await COMMANDS["job cancel"].execute(context, {"id": job["id"]}))["has_ended"]
+    async with context.this_site():
+        with pytest.raises(UserError, match="was cancelled at paris"):
+            await bench.peer.call(STEP, {"step": "write", "arguments": {}, "lock": "1"})
+
+
+async def test_cancellation_waits_until_the_job_has_left_the_lock(bench: Bench) -> None:
+    context, is_changing, may_finish, done = bench.service.new_context("root"), asyncio.Event(), asyncio.Event(), []
+
+    async def run(job: Job) -> None:
+        with context.jobs.listing(job):
+            async with context.this_site():
+                is_changing.set()
+                await may_finish.wait()
+                done.append("change")
+            await asyncio.Event().wait()
+
+    async with asyncio.timeout(30):
+        task = asyncio.create_task(run(context.job))
+        await is_changing.wait()
+        context.job.cancel("ann")
+        may_finish.set()
+        await asyncio.wait([task])
+    assert task.cancelled() and done == ["change"] and not context.jobs.running

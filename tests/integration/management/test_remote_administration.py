@@ -8,7 +8,7 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
-from initiator_shim.pairctl.connection import _AnonymousSession
+from initiator_shim.pairctl.connection import AnonymousSession
 from scripts.harness.arrays import Array
 from scripts.harness.managed_sites import ManagedSites, run_module
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
@@ -58,13 +58,13 @@ async def test_admin_socket_replaces_a_missing_role_only_if_it_belongs_to_the_sa
         await asyncio.gather(array.start(), other.start())
         with pytest.raises(PairRefused, match="lacks admin = true"):
             await set_faults(IscsiSession)
-        await set_faults(_AnonymousSession)
+        await set_faults(AnonymousSession)
         async with await asyncio.start_server(relay, "127.0.0.1", 0) as proxy:  # it could change any reply
             with pytest.raises(PairRefused, match="lacks admin = true"):
-                await set_faults(_AnonymousSession, proxy.sockets[0].getsockname())
+                await set_faults(AnonymousSession, proxy.sockets[0].getsockname())
             await has_relayed.wait()
         (tmp_path / "b/admin.sock").replace(tmp_path / "a/admin.sock")
         with pytest.raises(PairRefused, match="lacks admin = true"):
-            await set_faults(_AnonymousSession)
+            await set_faults(AnonymousSession)
     finally:
         await asyncio.gather(array.stop(), other.stop())

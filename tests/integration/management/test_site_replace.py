@@ -7,8 +7,9 @@ import asyncio
 import os
 import random
 import shutil
+import sqlite3
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -28,8 +29,11 @@ from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_persistent_reservation import decode_full_status
+from target.configuration.witness import parse_witness
 from target.management.setup import commands
 from target.management.setup.token import JoinToken
+from target.replication.witness.etcd import Etcd
+from tests.support.grants import can_read, list_grants
 from tests.support.management import manage
 from tests.support.pair_of_arrays import pair_of_arrays, write_cdb
 from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
@@ -107,7 +111,7 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
     session = await log_in(survivor, survivor)
     await reserve(session)
     before, old_config = await identify(old, survivor), await old.manage("config show")
-    for name, message in ((lost, "is connected"), (kept, "is this site"), ("rome", f"the other site is {lost}")):
+    for name, message in ((lost, "is connected"), (kept, "is this site"), ("rome", f"are {kept} and {lost}")):
         with pytest.raises(UserError, match=message):
             await survivor.manage("site replace", name=name)
     await old.kill()
@@ -164,17 +168,63 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
 
 
 async def test_token_ends_if_the_lost_site_has_returned(sites: ManagedSites) -> None:
-    old = sites.paris
+    berlin, old = sites.berlin, sites.paris
     await old.stop()
-    token = await issue_token(sites.berlin, "paris")
+    token = await issue_token(berlin, "paris")
+    assert [grant["detail"] for grant in await list_grants(berlin, "token")] == ["replaces paris"]
     await old.start()
-    await until_protected(sites.berlin, old)
-    new = sites.new_machine("paris")
-    with pytest.raises(UserError, match="paris is connected"):
-        await new.join(token)
+    await until_protected(berlin, old)
+    assert not await list_grants(berlin, "token")
     await old.stop()
-    with pytest.raises(UserError, match="has expired"):
-        await new.join(token)
+    with pytest.raises(UserError, match="the token is void, because paris has returned"):
+        await sites.new_machine("paris").join(token)
+
+
+async def test_site_is_replaced_while_a_volume_of_the_survivor_is_dead(sites: ManagedSites) -> None:
+    berlin = sites.berlin
+    await berlin.manage("volume add", name="archive", size="1MiB", mode="replicated")
+    await sites.paris.stop()
+    earlier = await issue_token(berlin, "paris")
+    await berlin.stop()
+    (berlin.state / "archive.img").unlink()
+    await berlin.start()
+    new = sites.new_machine("paris")
+    with pytest.raises(UserError, match="the replica of archive at berlin is offline"):
+        await new.join(earlier)
+    with pytest.raises(UserError, match=r"could no longer supply the data of archive.*--force"):
+        await berlin.manage("site replace", name="paris")
+    await new.join((await berlin.manage("site replace", name="paris", force=True))["token"])
+    await new.start()
+    await until_protected(berlin, new)
+
+
+@pytest.mark.parametrize("informant", ["survivor", "witness"])
+async def test_replaced_machine_does_not_serve_its_p_vol(tmp_path: Path, informant: str) -> None:
+    async with ManagedSites(tmp_path, has_witness=informant == "witness") as sites:
+        berlin, old = sites.berlin, sites.paris
+        await old.manage("volume add", name="db", size="1MiB", mode="replicated")
+        secret = (old.state / "secrets/admin.chap").read_bytes()
+        await old.stop()
+        await berlin.pairctl("takeover", "db", "--force", "--yes-i-know", "db")
+        new = sites.new_machine("paris")
+        await new.join(await issue_token(berlin, "paris"))
+        assert secret != (berlin.state / "secrets/admin.chap").read_bytes()
+        if informant == "witness":
+            await wait_until(partial(has_retirement, sites), within=TIMEOUT_SECONDS)
+            await berlin.stop()
+        await old.start()
+        assert not await can_read(old)
+        assert "berlin has replaced this array" in str(await old.manage("health"))
+
+
+async def has_retirement(sites: ManagedSites) -> bool:
+    with closing(sqlite3.connect(sites.berlin.state / "metadata.sqlite")) as metadata:
+        (identity,) = metadata.execute("SELECT identity FROM retired_peer").fetchone()
+    client = Etcd(parse_witness("test", {"endpoints": [sites.witness.direct_url]}).endpoints)
+    try:
+        return await client.read(f"pairvol/mark/{identity}") is not None
+    finally:
+        await client.close()
 
 
 async def test_join_in_the_old_directory_says_that_nothing_was_replaced(sites: ManagedSites) -> None:

@@ -80,7 +80,11 @@ async def start_paused_restore(site: ManagedSite, snapshot: str) -> asyncio.Task
 
 
 async def restore(site: ManagedSite, snapshot: str) -> object:
-    return await site.manage("snapshot restore", name="shop", snapshot=snapshot)
+    return await site.manage("snapshot restore", name="shop", snapshot=snapshot, force=True)
+
+
+async def list_wwids(site: ManagedSite) -> list[str]:
+    return [each["wwid"] for each in (await site.manage("volume list"))["volumes"]]
 
 
 async def kill(site: ManagedSite, command: asyncio.Task[object]) -> None:
@@ -103,12 +107,15 @@ async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(
     created = await berlin.pairctl("snapshot", "create", "shop", "one", "--site", "paris")
     assert created.output == "snapshot one of shop created at paris: db, logs\n"
     await fill(berlin, b"b")
-    wwids = [each["wwid"] for each in (await berlin.manage("volume list"))["volumes"]]
+    wwids = await list_wwids(berlin)
 
     await berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
     host = await berlin.connect(HOST)
     refused = await paris.pairctl("snapshot", "restore", "shop", "one")
     assert (refused.status, refused.error.count("\n")) == (2, 1)
+    assert "all writes to db, logs since snapshot one of shop are lost" in refused.error
+    assert f"these hosts lose db, logs until they rescan: {HOST} at berlin" in refused.error
+    refused = await paris.pairctl("snapshot", "restore", "shop", "one", "--keep-wwid", "--force")
     assert f"hosts are logged in: {HOST} at berlin; log them out" in refused.error
     assert (await paris.status(0)).role is PairRole.S_VOL
     await host.logout()
@@ -131,7 +138,7 @@ async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(
     assert {contents(site, name) for site in (berlin, paris) for name in ("db", "logs")} == {b"aaa"}
     assert "snapshot resync-image of shop: created" in berlin.log
     assert (await paris.pairctl("verify", "shop", "--wait")).status == 0
-    assert [each["wwid"] for each in (await berlin.manage("volume list"))["volumes"]] == wwids
+    assert await list_wwids(berlin) == await list_wwids(paris) and len({*wwids, *await list_wwids(paris)}) == 4
     assert "snapshot restore shop (snapshot one) by" in (await berlin.pairctl("events", "shop")).output
 
     await paris.stop()
@@ -146,7 +153,9 @@ async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never
     await paris.manage("snapshot create", name="shop", snapshot="one")
     await fill(berlin, b"b")
     await berlin.manage("snapshot create", name="shop", snapshot="two")
-    result = json.loads((await paris.pairctl("snapshot", "restore", "shop", "one", "--json")).output)
+    wwids, options = await list_wwids(berlin), ("--force", "--keep-wwid", "--json")
+    result = json.loads((await paris.pairctl("snapshot", "restore", "shop", "one", *options)).output)
+    assert list(result["wwids"].values()) == await list_wwids(berlin) == wwids
     assert (result["pairs"], result["notes"]) == ({"db": "PAIR", "logs": "PAIR"}, [])
     assert result["restored_bytes"] == 2 * len(OFFSETS) * 65536
     assert {contents(site, name) for site in (berlin, paris) for name in ("db", "logs")} == {b"aaa"}
@@ -160,11 +169,11 @@ async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never
     assert await try_write(berlin) == NOT_READY
     with pytest.raises(UserError, match=r"invalid: .*damaged.*half-restored volumes, run pairctl snapshot delete shop"):
         await restore(berlin, "two")
-    await berlin.manage("snapshot delete", name="shop", snapshot="two")
-    assert await try_write(berlin) == (2, 0x0403)
-    assert (await berlin.pairctl("resync", "shop", "--good", "p")).status != 0
-    assert (await berlin.pairctl("resync", "shop", "--good", "s", "--wait")).status == 0
-    assert (contents(berlin, "db"), (await berlin.status(0)).state) == (b"aaa", PairState.PAIR)
+    with pytest.raises(UserError, match="the data of db, logs is replaced with that of paris"):
+        await berlin.manage("snapshot delete", name="shop", snapshot="two")
+    await berlin.manage("snapshot delete", name="shop", snapshot="two", force=True)
+    assert (await berlin.pairctl("wait", "shop", "pair")).status == 0
+    assert (contents(berlin, "db"), await list_wwids(berlin)) == (b"aaa", wwids)
 
 
 async def test_armed_quorum_disk_is_armed_again_after_a_restore(sites: ManagedSites) -> None:
@@ -174,7 +183,7 @@ async def test_armed_quorum_disk_is_armed_again_after_a_restore(sites: ManagedSi
         await berlin.pairctl("split", "shop")
     await berlin.manage("snapshot create", name="shop", snapshot="one")
     epoch = (await berlin.status(0)).epoch
-    result = await berlin.manage("snapshot restore", name="shop", snapshot="one")
+    result = await berlin.manage("snapshot restore", name="shop", snapshot="one", force=True)
     assert (result["pairs"], result["notes"], (await berlin.status(0)).epoch) == ({"shop": "PSUS"}, [], epoch + 2)
 
 
@@ -201,6 +210,7 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
         ("restore", {"snapshot": "other"}, "shop has no snapshot other at berlin; see .* list shop, and check --site"),
         ("restore", {"name": "db"}, "covers all of shop; give shop instead of db"),
         ("restore", {"site": "paris"}, "run the command there"),
+        ("restore", {"abort": True}, "is not being restored"),
         ("delete", {"name": "db"}, "covers all of shop"),
         ("delete", {"site": "paris"}, "at paris: shop has no snapshot one"),
     ):
@@ -224,6 +234,8 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
     await host.logout()
 
     await paris.kill()
-    await berlin.manage("snapshot delete", name="shop", snapshot="one")
+    with pytest.raises(UserError, match=r"snapshot one of shop at berlin is lost; .*--force"):
+        await berlin.manage("snapshot delete", name="shop", snapshot="one")
+    await berlin.manage("snapshot delete", name="shop", snapshot="one", force=True)
     result = await berlin.manage("snapshot list")
     assert result["snapshots"] == [] and "the snapshots of paris are not listed" in result["notes"][0]

@@ -1,10 +1,12 @@
 """The restore of an operator's snapshot in each state of a pair, on arrays that run in the test's process."""
 
 import asyncio
+import os
+import shutil
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -19,14 +21,13 @@ from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.management.context import Arguments
 from target.management.volume.replace import check_source
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory
 from target.testing import IscsiArray, start_array
 from target.testing.sites import ArrayPair, Site, StretchedPair
-from tests.support.snapshot_array import FILE, OLD, OTHER, make_config, running, snapshot_and_overwrite
+from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, make_config, running, snapshot_and_overwrite
 
 LBAS = (0, 4096)
 REGION_BYTES = 65536
@@ -170,11 +171,10 @@ def test_forced_takeover_during_a_crashed_restore_needs_an_operator(
 
 
 def test_host_that_logs_in_late_cancels_the_restore_and_the_pair_resyncs(array_pair: ArrayPair, tmp_path: Path) -> None:
-    a, refusals = array_pair.a, iter((None, UserError("hosts are logged in; log them out")))
+    a = array_pair.a
 
     async def check_hosts() -> None:
-        if refusal := next(refusals):
-            raise refusal
+        raise UserError("hosts are logged in; log them out")
 
     take_snapshot(a, lun=1)
     running = a.thread.call(lambda: a.array.restores.start(find_snapshot(a.array, "data", "one"), check_hosts))
@@ -283,7 +283,7 @@ def test_replica_that_is_being_restored_is_no_source_for_a_new_store(array_pair:
     start(a)
     assert pause.reached.wait(30)
     with pytest.raises(UserError, match="the only other replica is being restored"):
-        a.thread.run(check_source(Mock(array=a.array), Arguments("step", {"pair": "data", "force": True})))
+        a.thread.run(check_source.execute(Mock(array=a.array), {"pair": "data"}))
 
 
 def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause: Pause) -> None:
@@ -292,7 +292,7 @@ def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause
     start(a)
     assert pause.reached.wait(30)
     findings = a.thread.call(a.array.health).findings
-    assert [fix.command for each in findings for fix in each.fixes] == ["pairctl snapshot list"]
+    assert [fix.command for each in findings for fix in each.fixes] == ["pairctl snapshot restore data one"]
 
 
 def test_refused_restore_resyncs_only_the_pairs_that_it_has_split(array_pair: ArrayPair) -> None:
@@ -301,7 +301,7 @@ def test_refused_restore_resyncs_only_the_pairs_that_it_has_split(array_pair: Ar
     pairs._is_whole_group = False  # these two pairs are in no group
     assert [a.status(lun).state for lun in (0, 1)] == [PairState.PSUS, PairState.PAIR]
     a.thread.run(pairs.suspend(asyncio.sleep))
-    a.thread.run(pairs.resync(asyncio.sleep))
+    a.thread.run(pairs.resync(pairs.to_resync, asyncio.sleep))
     array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
     assert a.status(0).state is PairState.PSUS
 
@@ -342,3 +342,134 @@ async def test_encrypted_volume_is_restored_with_its_holes(tmp_path: Path) -> No
         await volume.write(REGION_BYTES, OLD)
         await array.restores.start(array.snapshots.list_records(number=number)).wait()
         assert await volume.read(0, 2 * REGION_BYTES) == OLD.ljust(2 * REGION_BYTES, b"\0")
+
+
+def get_wwid(array: IscsiArray, lun: int = 0) -> str:
+    return array.array.units[lun].identity.linux_wwid
+
+
+def test_host_at_the_unreachable_peer_never_continues_on_restored_data(
+    stretched_pair: StretchedPair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b, old = stretched_pair.a, stretched_pair.b, get_wwid(stretched_pair.a)
+    take_snapshot(a)
+    host, write = b.device(host="unseen"), "2a000000000000000100"
+    assert host.send(write, write=b"b" * 512).is_good
+    request(a, PairVerb.SPLIT)
+    stretched_pair.link.cut()
+    with monkeypatch.context() as patch:
+        patch.setattr(RestoredPairs, "resync", AsyncMock())
+        restore(a)
+        a.restart()
+        assert get_wwid(a) != old == get_wwid(b)
+        stretched_pair.link.restore()
+        stretched_pair.wait_until(lambda: all(each.pairs[0].replica.is_connected for each in (a, b)), what="the link")
+        assert not any(host.send(write, write=b"x" * 512).is_good for _ in range(4))
+    a.thread.call(a.array.restores.resume)
+    stretched_pair.wait_until_mirrored(60)
+    assert get_wwid(a) == get_wwid(b) != old
+    assert [host.send(write, write=b"x" * 512).sense for _ in range(4)][-1] == "5/25/00"
+    assert read_file(tmp_path, "a") == read_file(tmp_path, "b") == b"aa"
+
+
+def test_deleted_pair_that_is_created_again_has_the_wwid_of_the_restored_data(array_pair: ArrayPair) -> None:
+    a, b = array_pair.a, array_pair.b
+    request(b, PairVerb.SPLIT)
+    request(b, PairVerb.SWAP_RESYNC)  # so that the other array, as the leader in SMPL, must learn the WWID
+    array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the swap")
+    request(b, PairVerb.DELETE)
+    old = get_wwid(b, 1)
+    take_snapshot(b, lun=1)
+    restore(b)
+    new, replica = get_wwid(b, 1), a.pairs[1].replica
+    array_pair.wait_until(lambda: replica.volume_ids[b.pairs[1].serial] == b.pairs[1].replica.wwid, what="the peer")
+    array_pair.wait_until(lambda: replica.record.committed == b.pairs[1].replica.record.committed, what="the epoch")
+    request(b, PairVerb.CREATE)
+    assert old != new == get_wwid(a, 1) == get_wwid(b, 1)
+
+
+def test_restore_that_is_stuck_on_a_full_disk_is_aborted_in_favour_of_the_peer(
+    stretched_pair: StretchedPair, pause: Pause, tmp_path: Path
+) -> None:
+    a, b, old = stretched_pair.a, stretched_pair.b, get_wwid(stretched_pair.a)
+    take_snapshot(a)
+    pause.is_held, pause.error = False, SpaceExhausted("disk full")
+    with pytest.raises(UserError, match="the volumes stay not ready"):
+        restore(a)
+    a.thread.run(a.array.restores.abort(1))
+    assert b.status().role is PairRole.P_VOL
+    stretched_pair.wait_until_mirrored(60)
+    assert (tmp_path / "state-a/data.img").read_bytes() == (tmp_path / "state-b/data.img").read_bytes()
+    assert (read(a), get_wwid(a), get_wwid(b)) == (b"bb", old, old)
+    pause.error = None
+    restore(a)
+    assert read_file(tmp_path, "a") == b"aa"
+
+
+def test_running_restore_stops_for_an_abort(array_pair: ArrayPair, pause: Pause, tmp_path: Path) -> None:
+    a = array_pair.a
+    take_snapshot(a, lun=1)
+    running = start(a)
+    assert pause.reached.wait(30)
+
+    async def abort() -> None:
+        asyncio.get_running_loop().call_soon(setattr, pause, "is_held", False)
+        await a.array.restores.abort(running.records[0].number)
+
+    a.thread.run(abort())
+    with pytest.raises(UserError, match="an operator has aborted it"):
+        a.thread.run(running.wait())
+    array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
+    assert (read_file(tmp_path, "a"), a.status(1).role) == (b"bb", PairRole.P_VOL)
+
+
+@pytest.mark.parametrize("is_backup", [False, True], ids=["crash", "backup"])
+async def test_unfinished_restore_continues_after_a_crash_but_not_from_a_backup_of_the_state(
+    tmp_path: Path, pause: Pause, is_backup: bool
+) -> None:
+    pause.is_held, pause.error = False, SpaceExhausted("disk full")
+    async with running(tmp_path) as array:
+        old, records = array.units[0].identity, array.snapshots.list_records(number=await snapshot_and_overwrite(array))
+        with pytest.raises(UserError, match="disk full"):
+            await array.restores.start(records).wait()
+        shutil.copytree(tmp_path / "state", tmp_path / "backup", ignore=shutil.ignore_patterns("*.sock"))
+    pause.error = None
+    async with running(tmp_path) as array:
+        await wait_until(lambda: not array.restores.running, what="the restore")
+        assert await array.units[0].volume.read(0, REGION_BYTES) == OLD.ljust(REGION_BYTES, b"\0")
+        new = array.units[0].identity
+        await array.units[0].volume.write(0, NEW)
+    async with running(tmp_path, state="backup" if is_backup else "state") as array:
+        await wait_until(lambda: not array.restores.running, what="the restore")
+        assert not array.units[0].is_restoring and await array.units[0].volume.read(0, len(NEW)) == NEW
+        assert array.units[0].identity == new != old
+
+
+async def test_snapshot_is_invalid_after_a_backup_has_replaced_a_file_that_a_crash_left_truncated(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "v.img"
+    async with running(tmp_path, FILE + OTHER) as array:
+        backup = path.read_bytes()
+        await snapshot_and_overwrite(array)
+        await array.crash()
+    os.truncate(path, len(backup) // 2)
+    async with running(tmp_path, FILE + OTHER) as array:
+        assert "v" not in array.volumes
+    path.write_bytes(backup)
+    async with running(tmp_path, FILE + OTHER) as array:
+        assert [each.state for each in array.snapshots.list_records()] == [SnapshotState.INVALID]
+
+
+@pytest.mark.parametrize("was_stopped", [False, True], ids=["running", "stopped"])
+def test_rollback_invalidates_the_snapshots_unless_the_backup_was_of_a_stopped_array(
+    array_pair: ArrayPair, was_stopped: bool
+) -> None:
+    b = array_pair.b
+    b.thread.run(create_snapshot(b.array, "data", "one"))
+    if was_stopped:
+        b.thread.run(b._stop())
+    b.restart()
+    b.thread.run(b.pairs[1].replica.save_state_rollback())
+    (record,) = (each for each in b.array.snapshots.list_records() if each.name == "one")
+    assert record.state is (SnapshotState.VALID if was_stopped else SnapshotState.INVALID)

@@ -75,7 +75,7 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
 
     with pytest.raises(UserError, match=r"volume db is reserved or registered by iqn\."):
         await remove(b, "db", force=True)
-    with pytest.raises(UserError, match=r"volume log is in use at .* by iqn\."):
+    with pytest.raises(UserError, match=r"iqn\..* loses volume log at .*, which it is using"):
         await remove(a, "log")
     kept = [Path(site["file"]) for site in (await remove(a, "log", force=True))["sites"]]
     assert [file.read_bytes()[:BLOCK] for file in kept] == [DATA, DATA]
@@ -133,11 +133,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
         path.name for array in (a, b) for path in array.state.glob("**/*") if path.suffix in (".img", ".toml")
     )
 
-    rule = {"initiator": "iqn.2026-11.org.example:host", "volumes": ["both", "db"]}
-    DropInStore(a.state).write({"host-one": {"access": [rule, {"initiator": "*", "admin": True}]}})
-    await manage(a.state, "reload")
     await remove(a, "both", force=True)
-    assert DropInStore(a.state).read_all()["host-one"]["access"][0]["volumes"] == ["db"]
     assert "both" in await list_volumes(b)
 
     started = time.monotonic()
@@ -150,7 +146,8 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     await manage(a.state, "reload")
     assert "pairctl volume add has not finished" in (await local_pairctl(a.state, "health")).output
     assert (await a.read(0, 0)).status != 0 and (await b.write(0, 0, DATA)).status == 0
-    assert (await add(b, "db", **SHOP))["is_changed"] and (await a.read(0, 0)).data_in == DATA
+    await add(b, "db", **SHOP)
+    assert (await a.read(0, 0)).data_in == DATA
 
     assert (await add(b, "plain", mode="replicated", fence="data"))["warning"] == ""
     assert (await b.write((await list_volumes(b))["plain"]["lun"], 0, DATA)).status == 0

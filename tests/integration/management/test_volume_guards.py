@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -18,13 +19,13 @@ from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document
 from target.configuration.drop_ins import merge_drop_ins
 from target.configuration.schema import Document
-from target.management.context import Arguments
 from target.management.service import ManagementService
 from target.management.table import COMMANDS
 from target.state.drop_in_store import DropInStore
 from target.volumes.file_volume import FileVolume
 
 MIB = 1 << 20
+HOST = "iqn.2026-11.org.example:node1"
 CONFIG = '[array]\nportals = ["127.0.0.1:0"]\nstate_dir = "{state}"\n[[volumes]]\nname = "old"\nsize = "1MiB"\n'
 
 
@@ -34,23 +35,29 @@ class Site:
     def __init__(self, state: Path) -> None:
         self.state, self.text, self._running = state, CONFIG.format(state=state), AsyncExitStack()
 
-    def _read_config(self, drop_ins: Mapping[str, Document]) -> ArrayConfig:
-        document = merge_drop_ins(tomllib.loads(self.text), drop_ins, str(self.state))
+    def _read_file(self) -> Document:
+        return tomllib.loads(self.text)
+
+    def _build_config(self, file: Document, drop_ins: Mapping[str, Document]) -> ArrayConfig:
+        document = merge_drop_ins(file, drop_ins, str(self.state))
         return assign_default_files(parse_document(document, "site.toml"))
 
     async def restart(self) -> None:
         await self.stop()
-        self.array = Array.open(self._read_config(DropInStore(self.state).read_all()))
-        reloader = Reloader(self.array, self._read_config)
-        self.context = ManagementService(self.array, reloader).new_context("a test", is_local=True)
+        self.array = Array.open(self._build_config(self._read_file(), DropInStore(self.state).read_all()))
+        reloader = Reloader(self.array, self._build_config, self._read_file)
+        service = ManagementService(self.array, reloader)
+        self.context = service.new_context("a test", is_local=True)
         await self.array.start()
         self._running.push_async_callback(self.array.stop)
+        service.start()
+        self._running.push_async_callback(service.stop)
 
     async def stop(self) -> None:
         await self._running.aclose()
 
     async def run(self, command: str, /, **arguments: Any) -> JsonObject:
-        return await COMMANDS[command].handler(self.context, Arguments(command, arguments))
+        return await COMMANDS[command].execute(self.context, arguments)
 
 
 @pytest.fixture
@@ -92,10 +99,12 @@ async def test_reservation_that_arrives_during_the_removal_prevents_it(
 async def test_volume_that_is_also_hand_written_is_not_erased(site: Site) -> None:
     original = site.text
     site.text += '[[volumes]]\nname = "db"\nsize = "1MiB"\nfile = "db.img"\n'
+    await site.run("reload")
     with pytest.raises(UserError, match=r"also in site\.toml"):
         await site.run("volume remove", name="db", erase=True)
     assert (site.state / "db.img").stat().st_size == MIB
     site.text = original
+    await site.run("reload")
     await site.run("volume remove", name="db", erase=True)
     assert not (site.state / "db.img").exists()
 
@@ -111,27 +120,51 @@ async def test_file_of_an_offline_volume_is_not_erased(site: Site) -> None:
 
 
 async def test_volume_that_grew_in_a_failed_reload_keeps_its_size(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def fail(size_bytes: int) -> None:
-        raise UserError("no space")
-
-    await site.run("volume add", name="log", size="1M")
-    drop_ins = DropInStore(site.state)
-    original, edited = drop_ins.read_all()["volume-log"], drop_ins.read_all()["volume-log"]
-    edited["volumes"][0]["size"] = "2MiB"
-    drop_ins.write({"volume-log": edited})  # an edit that the next reload applies after the growth of db
-    monkeypatch.setattr(site.array.volumes["log"].store, "grow", fail)
+    monkeypatch.setattr(site.array.volumes, "record_files", AsyncMock(side_effect=UserError("no space")))
     with pytest.raises(UserError, match="no space"):
         await site.run("volume grow", name="db", size="2M")
-    drop_ins.write({"volume-log": original})
-    await site.run("reload")
     await site.restart()
     assert isinstance(db := site.array.volumes["db"].store, FileVolume) and db.size_bytes == 2 * MIB
+
+
+async def test_command_does_not_apply_an_unfinished_edit(site: Site) -> None:
+    site.text += '[[volumes]]\nname = "edited"\nsize = "1MiB"\nlun = 9\nldev = 9\n'
+    await site.run("volume add", name="log", size="1M")
+    await site.run("host add", name=HOST, volumes=["log"])
+    assert set(site.array.volumes) == {"old", "db", "log"}
+    assert (await site.run("reload"))["changes"] == ["volume edited: added"]
+
+
+async def test_dead_host_loses_its_registration_only_with_force_and_a_later_volume_has_no_hosts(site: Site) -> None:
+    await site.run("host add", name=HOST, volumes=["old", "db"])
+    site.array.units[1].reservation.holder = ITNexus(HOST, bytes(6))
+    with pytest.raises(UserError, match=f"{HOST}, which is not logged in, loses its registration"):
+        await site.run("volume remove", name="db")
+    await site.run("volume remove", name="db", force=True)
+    await site.run("volume add", name="db", size="1M")
+    assert site.array.config.access[0].volumes == ("old",)
+
+
+async def test_host_keeps_its_existing_account_until_the_secret_is_rotated(site: Site) -> None:
+    account = {"user": "existing", "secret": "existing-secret1"}
+    assert (await site.run("host add", name=HOST, chap_account=account))["chap"] == account
+    await site.restart()
+    assert (await site.run("host add", name=HOST, volumes=["db"]))["chap"] == account
+    with pytest.raises(UserError, match="cannot also be a mutual CHAP secret"):
+        await site.run("host add", name=HOST, mutual_account=account)
+    rotated = (await site.run("host add", name=HOST, new_secret=True))["chap"]
+    (rule,) = site.array.portal.access.rules
+    assert rule.chap is not None and (rule.chap.user, rule.chap.secret.value) == (
+        "existing",
+        rotated["secret"].encode(),
+    )
+    assert rotated != account
 
 
 async def test_volume_is_removed_only_after_its_snapshots_are_deleted(site: Site) -> None:
     await site.run("snapshot create", name="db", snapshot="monday")
     with pytest.raises(
-        UserError, match=r"volume db has snapshots at .*: pairctl snapshot delete db monday --site \w+$"
+        UserError, match=r"volume db has snapshots at .*: pairctl snapshot delete db monday --force --site \w+$"
     ):
         await site.run("volume remove", name="db", erase=True)
     await site.array.snapshots.invalidate("db", "a test")

@@ -54,9 +54,10 @@ async def test_pair_mirrors_over_a_secured_link(tmp_path: Path) -> None:
 
 async def test_certificate_mismatch_is_reported_by_both_arrays(tmp_path: Path) -> None:
     authority, port = Authority(tmp_path), free_port()
-    a = secured("a", tmp_path, port, authority.issue("a", "30097").toml())
+    a = secured("a", tmp_path, port, authority.issue("a", "30094").toml())
+    a.config.write_text(a.config.read_text().replace(f'serial = "{SERIALS["a"]}"', 'serial = "30094"'))
     b = secured("b", tmp_path, port, authority.issue("b", SERIALS["b"]).toml())
-    reason = "the certificate at the other end is for urn:pairvol:array:30097, not for urn:pairvol:array:30095"
+    reason = "the certificate at the other end is for urn:pairvol:array:30094, not for urn:pairvol:array:30095"
     try:
         await b.start()
         await a.start()

@@ -104,13 +104,14 @@ async def test_edited_configuration_takes_the_volume_offline(tmp_path: Path) -> 
         await arrays.linked()
 
 
-async def test_replaced_volume_file_is_marked_rolled_back(arrays: PairOfArrays) -> None:
+async def test_blank_replacement_file_is_marked_rolled_back(arrays: PairOfArrays) -> None:
     await arrays.create()
     await arrays.b.stop()
     volume = arrays.b.state / "data.vol"
-    data = volume.read_bytes()
     volume.unlink()
-    volume.write_bytes(data)  # a new file, without the identity attribute
+    volume.touch()
+    os.truncate(volume, 4 << 20)
+    os.utime(volume, (0, 0))  # or the test's speed could give it the recorded mtime
     await arrays.b.start()
     await arrays.linked()
     assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags

@@ -83,8 +83,10 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
         await manage(a.state, "snapshot create", name="db", snapshot="before")
         before = await equal_tables(arrays), await read_wwid(a)
         async with writing((a, 0), (a, 1), *[(b, 1)] * is_stretched):
+            with pytest.raises(UserError, match=r"nothing was changed.*snapshots at .*: before; .*only one replica"):
+                await replace(b, a)
             for site in (a, b):
-                assert (await replace(b, site))["state"] == "PAIR"
+                assert (await replace(b, site, force=True))["state"] == "PAIR"
                 await arrays.mirroring(1)
         assert (await equal_tables(arrays), await read_wwid(a)) == before and await read_wwid(b) == before[1]
         new = [(array.state / "data.2.img").read_bytes() for array in (a, b)]
@@ -118,13 +120,13 @@ async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_p
         for at, site, options, message in (
             (b, a, {}, "only current replica"),
             (a, b, {"file": str(file)}, "works only on the machine of array 30096"),
-            (b, b, {"file": str(file)}, "add --overwrite"),
-            (b, b, {"file": str(a.state / "data.vol"), "overwrite": True}, "in use"),
+            (b, b, {"file": str(file)}, f"the data in {file} is overwritten"),
+            (b, b, {"file": str(a.state / "data.vol"), "force": True}, "in use"),
         ):
             with pytest.raises(UserError, match=message):
                 await replace(at, site, **options)
         assert (await b.status(0)).state is PairState.PSUS and not list(tmp_path.rglob("data.2.img"))
-        arguments = "volume", "replace", "data", "--site", SERIALS["b"], "--file", str(file), "--overwrite"
+        arguments = "volume", "replace", "data", "--site", SERIALS["b"], "--file", str(file), "--force"
         assert "data.vol is no longer used, and was not erased" in (await local_pairctl(b.state, *arguments)).output
         await b.stop()
         await b.start()
@@ -170,7 +172,7 @@ async def test_stalled_disk_is_replaced_while_its_io_hangs(
         with frozen(require_tool("fsfreeze"), disk):
             stuck = asyncio.create_task(write(a, 0, 64, PAGE))
             await (stuck if is_stretched else asyncio.wait([stuck], timeout=0.5))
-            assert (await replace(b, a if hung == "a" else b))["state"] == "PAIR"
+            assert (await replace(b, a if hung == "a" else b, force=not is_stretched))["state"] == "PAIR"
             await write(a, 0, 8, RECORD)
         await stuck
         await write(a, 0, 9, RECORD)
@@ -186,13 +188,13 @@ async def test_repeated_command_completes_after_a_kill(arrays: PairOfArrays, tmp
     await write(a, 0, 7, RECORD)
     for turn in range(int(os.environ.get("PAIRVOL_KILLS", "2"))):
         site, victim, file = (a, b)[turn % 2], random.choice((a, b)), str(tmp_path / f"{turn}.img")
-        command = asyncio.create_task(replace(site, site, file=file))
+        command = asyncio.create_task(replace(site, site, file=file, force=True))
         await asyncio.sleep(random.uniform(0, 0.1))
         await victim.kill()
         await victim.start()
         await arrays.linked()
         with suppress(PairvolError):
             await command
-        assert (await replace(site, site, file=file))["state"] == "PAIR"
+        assert (await replace(site, site, file=file, force=True))["state"] == "PAIR"
         await arrays.mirroring()
         assert RECORD in Path(file).read_bytes()

@@ -98,7 +98,7 @@ async def test_only_the_named_host_sees_the_export(site: Site) -> None:
     export = site.disk(BACKUP, 255)
     await site.snapshot("unexport")
     assert read(export).sense == NO_SUCH_LUN
-    await site.snapshot("delete")
+    await site.snapshot("delete", force=True)
 
 
 async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport(site: Site) -> None:

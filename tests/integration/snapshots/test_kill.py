@@ -43,7 +43,7 @@ async def execute(session: IscsiSession, lun: int, cdb: bytes, data: bytes = b""
         outcome = await session.execute(lun, cdb, data, length)
         if outcome.status == ScsiStatus.GOOD:
             return outcome
-        assert outcome.sense[2] & 0xF in (2, 6), outcome  # NOT READY while a restore resumes, or a unit attention
+        assert outcome.sense[2] & 0xF in (2, 6), outcome  # NOT READY just after a restore, or a unit attention
         return None
 
     outcome = await wait_until(attempt, what="a good status")
@@ -72,6 +72,7 @@ class Campaign:
 
     async def write(self, writer: int) -> None:
         session, history = await self.array.connect(f"{HOST}{writer}"), self.history[writer]
+        await execute(session, 0, READ_WWID, length=255)  # a restore may have changed it
         try:
             while self.is_writing:
                 index, stamp = (
@@ -130,7 +131,7 @@ class Campaign:
             self.is_writing = False
             await asyncio.gather(*self.writers)
         self.pending = verb, name, (since := list(self.acknowledged))
-        await self.manage(verb, name)
+        await self.manage(verb, name, force=True)
         if verb == "create":
             await self.learn_snapshot(name, since)
         elif verb == "delete":
@@ -157,10 +158,14 @@ class Campaign:
             assert result is None or isinstance(result, SessionError | OSError), result
         self.is_writing = False
 
+    async def has_no_restore(self) -> bool:
+        return all(each["state"] != "restoring" for each in (await manage(self.state, "snapshot list"))["snapshots"])
+
     async def check(self) -> None:
         """Compare the volume and every snapshot with the model, and settle the operation that the kill interrupted."""
         verb, name, since = self.pending or ("none", "", [])
         self.counts[f"kill during {verb}"] += 1
+        await wait_until(self.has_no_restore, what="the end of the restore")
         image = await self.read(HOST, 0)
         assert self.is_possible(image, self.acknowledged) or (verb == "restore" and image == self.snapshots[name])
         listed = (await manage(self.state, "snapshot list"))["snapshots"]

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import shutil
 import stat
 import threading
 from pathlib import Path
@@ -108,15 +107,6 @@ async def test_file_modified_while_the_array_was_stopped_loses_its_snapshots(tmp
         assert list_states(array) == [MODIFIED] and not (tmp_path / "v.img.snapshots").exists()
 
 
-async def test_replaced_file_loses_its_snapshots(tmp_path: Path, number: int) -> None:
-    shutil.copyfile(tmp_path / "v.img", tmp_path / "copy")
-    (tmp_path / "copy").rename(tmp_path / "v.img")
-    (tmp_path / "v.img.identity").unlink(missing_ok=True)
-    async with running(tmp_path) as array:
-        assert list_states(array) == ["invalid the side file of snapshot s is missing"]
-        assert not (tmp_path / "v.img.snapshots").exists()
-
-
 async def test_renamed_volume_keeps_its_snapshots(tmp_path: Path, number: int) -> None:
     async with running(tmp_path, FILE.replace('"v"', '"w"')) as array:
         assert [(each.volume, each.scope) for each in array.snapshots.list_records()] == [("w", "w")]
@@ -186,15 +176,11 @@ async def test_array_without_the_state_directory_does_not_write_to_the_file(tmp_
         assert await read_snapshot(array, number) == OLD
 
 
-async def test_array_with_another_state_directory_deletes_the_side_files(tmp_path: Path) -> None:
-    """After a crash, the first array has no mtime to compare."""
+async def test_array_with_another_state_directory_does_not_write_to_the_file(tmp_path: Path, number: int) -> None:
+    with pytest.raises(UserError, match=r"has snapshots of another state directory, .* rm -r .*v\.img\.snapshots$"):
+        await Array.open(make_config(tmp_path, state="another")).start()
     async with running(tmp_path) as array:
-        await snapshot_and_overwrite(array)
-        await array.crash()
-    async with running(tmp_path, state="another"):
-        pass
-    async with running(tmp_path) as array:
-        assert list_states(array) == ["invalid the side file of snapshot s is missing"]
+        assert await read_snapshot(array, number) == OLD
 
 
 async def test_side_files_of_a_volume_share_their_threads(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ import json
 import sqlite3
 import sys
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from target.replication.witness import embedded, member
 from target.replication.witness.embedded import EmbeddedWitness
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.registers import Endpoint, StoreUnreachable
+from tests.support.idle_clients import idle_http_clients
 
 DEADLINE = 30.0
 RANGE = b"POST /v3/kv/range HTTP/1.0\r\n"
@@ -87,13 +88,10 @@ async def test_key_count_and_entry_size_are_limited(store: Etcd, monkeypatch: py
     assert await store.read("second") is None
 
 
-async def test_connections_are_limited(witness: EmbeddedWitness, store: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(embedded, "CONNECTION_TIMEOUT_SECONDS", DEADLINE)
-    with ExitStack() as idle:
-        for _ in range(embedded.MAX_CONNECTIONS):
-            idle.enter_context(closing((await asyncio.open_connection(*witness.address))[1]))
-        with pytest.raises(StoreUnreachable):
-            await store.read("mark")
+async def test_idle_clients_are_evicted(witness: EmbeddedWitness, store: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(embedded, "CONNECTION_TIMEOUT_SECONDS", 2 * DEADLINE)
+    async with idle_http_clients(witness.url):
+        assert await store.read("mark") is None
 
 
 async def test_incomplete_request_times_out(witness: EmbeddedWitness, monkeypatch: pytest.MonkeyPatch) -> None:

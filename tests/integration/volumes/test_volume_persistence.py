@@ -9,6 +9,7 @@ import pytest
 
 from scripts.harness.processes import ROOT
 from tests.support.array_process import running_array
+from tests.support.management import local_pairctl
 from tests.support.pair_of_arrays import write_cdb
 
 ANY = ("--portal", "127.0.0.1:0")
@@ -150,3 +151,13 @@ async def test_a_state_directory_in_use_is_refused_until_its_array_ends(tmp_path
         )
         await array.process.kill()
     assert await read(tmp_path, *arguments) == b"\0"
+
+
+@pytest.mark.slow
+async def test_advice_for_a_stopped_array_names_its_configuration_file(tmp_path: Path) -> None:
+    config, state = tmp_path / "array.toml", tmp_path / "state"
+    config.write_text('[array]\nstate_dir = "state"\n')
+    for options in (f"--config {config} ", ""):
+        async with running_array(tmp_path, *ANY, *(options or "--volume 1MiB").split(), "--state-dir", str(state)):
+            pass
+        assert f"start pairvol-array {options}--state-dir {state}" in (await local_pairctl(state, "health")).error

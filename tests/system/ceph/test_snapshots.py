@@ -113,9 +113,9 @@ async def test_paired_image_restores_its_resync_image_and_a_snapshot(gateways: G
         assert await content() == X + X
         assert b.session is not None
         await b.session.logout()
-        await succeed(b.state, "snapshot", "restore", "data", "one")
+        await succeed(b.state, "snapshot", "restore", "data", "one", "--force")
         assert await content() == X
-        await succeed(b.state, "snapshot", "delete", "data", "one")
+        await succeed(b.state, "snapshot", "delete", "data", "one", "--force")
 
         async def has_no_snapshots() -> bool:
             return not await list_rbd_snapshots(gateways)

@@ -112,7 +112,8 @@ class Installation:
             await self.until_health(1)
         elif heading == "Replace a failed disk":
             disk = self.cleanup.enter_context(failing_disk(self.directory, 96 << 20))
-            await self.run("paris", f"pairctl volume replace db --site paris --file {disk.directory}/db.img", [])
+            command = f"pairctl volume replace db --site paris --file {disk.directory}/db.img --force"
+            await self.run("paris", command, [])
             await self.until_healthy()
             disk.fail()
             await self.until_health(1)

@@ -27,7 +27,7 @@ def test_files_are_relative_to_the_configuration() -> None:
 
 
 def test_link_has_no_tls_by_default() -> None:
-    assert load_link_tls(parse()) is None
+    assert load_link_tls(parse(), "30095") is None
 
 
 @pytest.mark.parametrize(
@@ -64,10 +64,17 @@ def secured(directory: Path, **more: object) -> RemoteCopyConfig:
 def test_files_that_others_can_read_are_refused(tmp_path: Path) -> None:
     certificate, private_key, ca = Authority(tmp_path).issue("a", "30095").paths()
     files = {"certificate_file": certificate, "private_key_file": private_key, "ca_file": ca}
-    assert load_link_tls(secured(tmp_path, **files)) is not None
+    assert load_link_tls(secured(tmp_path, **files), "30095") is not None
     Path(private_key).chmod(0o644)
     with pytest.raises(UserError, match=r"remote_copy.private_key_file: .* is accessible to other users"):
-        load_link_tls(secured(tmp_path, **files))
+        load_link_tls(secured(tmp_path, **files), "30095")
+
+
+@pytest.mark.parametrize(("serial", "owner"), [("30096", "the peer"), ("300951", "another subject")])
+def test_certificate_of_another_array_is_refused(tmp_path: Path, serial: str, owner: str) -> None:
+    files = dict(zip(TLS_FILES, Authority(tmp_path).issue("a", serial).paths(), strict=True))
+    with pytest.raises(UserError, match=f"is the certificate of {owner}; .* URI:urn:pairvol:array:30095$"):
+        load_link_tls(secured(tmp_path, **files), "30095")
 
 
 def test_missing_or_invalid_tls_file_gives_a_one_line_error(tmp_path: Path) -> None:
@@ -87,7 +94,7 @@ def test_missing_or_invalid_tls_file_gives_a_one_line_error(tmp_path: Path) -> N
     ]
     for key, value, expected in wrong:
         with pytest.raises(UserError) as error:
-            load_link_tls(secured(tmp_path, **{**files, key: value}))
+            load_link_tls(secured(tmp_path, **{**files, key: value}), "30095")
         assert expected in str(error.value) and "\n" not in str(error.value), (key, error.value)
 
 

@@ -14,12 +14,11 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.waiting import wait_until
+from storage_model.management.events import MAX_TEXT_LENGTH, Event
 from target.events import history
 from target.events.history import (
     MAX_EVENTS,
-    MAX_TEXT_LENGTH,
     RECENT_EVENTS,
-    Event,
     EventHistory,
     EventLog,
     select_events,

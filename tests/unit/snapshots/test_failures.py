@@ -103,7 +103,7 @@ async def test_damage_is_not_merged_into_an_older_snapshot(bench: Bench) -> None
     assert bench.states == ["invalid"] and not bench.store.files
 
 
-@pytest.mark.parametrize("damage", ["bitmap", "truncated", "missing", "swapped", "unreadable"])
+@pytest.mark.parametrize("damage", ["bitmap", "truncated", "missing", "swapped"])
 async def test_unusable_side_file_invalidates_the_older_snapshots_at_startup(bench: Bench, damage: str) -> None:
     await bench.create("3")
     files = bench.store.files
@@ -113,14 +113,19 @@ async def test_unusable_side_file_invalidates_the_older_snapshots_at_startup(ben
         files[2]._size_bytes -= 512
     elif damage == "missing":
         del files[2]
-    elif damage == "swapped":
-        files[2] = files[1]
     else:
-        files[2].fail("read", MediumFailure("bad disk"))
+        files[2] = files[1]
     await bench.start()
     await bench.check_volume_works()
     assert bench.states == ["invalid", "invalid", "valid"] and "side file of snapshot 2 is" in bench.problem
     assert list(files) == [3] and await bench.read(3, REGION_BYTES) == block(0)
+
+
+async def test_unreadable_side_file_fails_the_start_and_deletes_nothing(bench: Bench) -> None:
+    bench.store.files[2].fail("read", MediumFailure("bad disk"))
+    with pytest.raises(MediumFailure, match="bad disk"):
+        await bench.start()
+    assert bench.states == ["valid", "valid"] and list(bench.store.files) == [1, 2]
 
 
 @pytest.mark.parametrize("is_readable", [True, False])
@@ -134,11 +139,10 @@ async def test_catalog_that_lacks_a_newer_snapshot_invalidates_the_others(bench:
 
 async def test_delete_that_lacks_space_keeps_the_older_snapshot_and_can_be_repeated(bench: Bench) -> None:
     await bench.check_volume_works()
-    bench.store.is_full = True
+    bench.store.files[1].fail("write", SpaceExhausted("the disk is full"), times=1)
     with pytest.raises(SpaceExhausted):
         await bench.snapshots.delete(2)
     assert await bench.read(1, REGION_BYTES) == block(0)
-    bench.store.is_full = False
     await bench.snapshots.delete(2)
     assert list(bench.store.files) == [1] and await bench.read(1, REGION_BYTES) == block(0)
 

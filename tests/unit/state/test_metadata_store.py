@@ -10,7 +10,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import Owner, PairEpoch, PairRecord
+from storage_model.pair.record import Owner, PairEpoch, PairRecord, PendingRestore
 from storage_model.pair.states import FenceLevel, PairState, Side
 from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationType
 from storage_model.reservations.replicated import (
@@ -184,6 +184,7 @@ def test_a_record_is_written_with_all_of_its_fields() -> None:
     known = replace(known, is_clean=True, needs_rewrite=True)
     known = replace(known, is_peer_ahead_assumed=True, mismatches=((0, 512),))
     known = replace(known, image=3, image_problem="no space", is_restoring=True)
+    known = replace(known, pending_restore=PendingRestore("restored", should_arm=True))
     stored_keys = [field.name for field in fields(PairRecord)]
     assert list(json.loads(known.encode())) == stored_keys
     assert PairRecord.decode(known.encode()) == known

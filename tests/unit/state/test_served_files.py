@@ -29,27 +29,27 @@ async def test_missing_file_is_an_error_even_if_the_state_directory_moved(store:
     moved = ServedFiles(store, tmp_path / "after")
     for spelled in ("disk/v.img", "./disk/v.img", f"{tmp_path}/after/disk/v.img"):
         with pytest.raises(UserError, match=r"after/\S*v\.img is missing: is its file system mounted\?"):
-            moved.check(volume(spelled), [])
-    moved.check(volume("new.img"), [])
+            moved.check_file(volume(spelled), [])
+    moved.check_file(volume("new.img"), [])
     (tmp_path / "after" / "disk").mkdir(parents=True)
     (tmp_path / "after" / "disk" / "v.img").touch()
-    moved.check(volume("disk/v.img"), [])
+    moved.check_file(volume("disk/v.img"), [])
 
 
 async def test_removed_file_is_recreated_only_if_its_volume_was_removed(store: MetadataStore, tmp_path: Path) -> None:
     files = ServedFiles(store, tmp_path)
     await files.record([volume("v.img")], STORES)
     with pytest.raises(UserError, match=r"v\.img is missing.* touch "):
-        files.check(volume("./v.img"), [])
+        files.check_file(volume("./v.img"), [])
     await files.record([], {})
-    files.check(volume("v.img"), [])
+    files.check_file(volume("v.img"), [])
 
 
 async def test_missing_device_is_left_for_open_to_report(store: MetadataStore, tmp_path: Path) -> None:
     """The error would suggest creating a file, which in /dev would be in memory."""
     files = ServedFiles(store, tmp_path)
     await files.record([volume("/dev/no-such-device")], STORES)
-    files.check(volume("/dev/no-such-device"), [])
+    files.check_file(volume("/dev/no-such-device"), [])
 
 
 async def test_file_may_grow_unless_volumes_appear_to_be_reordered(store: MetadataStore, tmp_path: Path) -> None:
@@ -57,9 +57,9 @@ async def test_file_may_grow_unless_volumes_appear_to_be_reordered(store: Metada
         (tmp_path / name).write_bytes(bytes(size))
     files, larger = ServedFiles(store, tmp_path), volume("a.img", 2 * MIB)
     for fitting in (2 * MIB, None):
-        files.check(larger, [larger, volume("b.img", fitting)])
+        files.check_file(larger, [larger, volume("b.img", fitting)])
     with pytest.raises(
         UserError,
         match=r"a\.img: it has 1048576 bytes.* The file \S*/b\.img has the volume's size\. If volumes were reordered",
     ):
-        files.check(larger, [larger, volume("b.img", MIB)])
+        files.check_file(larger, [larger, volume("b.img", MIB)])

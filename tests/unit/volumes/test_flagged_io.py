@@ -100,7 +100,7 @@ async def volume(system: System, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
     monkeypatch.setattr(SharedFlushes, "admit_fua_write", lambda flushes: False)  # so that they use RWF_DSYNC
     volume = FileVolume.open(tmp_path / "v.img", 1 << 20, create=True)
-    system.syncs = 0
+    system.syncs = system.blocking_reads_on_loop = 0  # the array opens a file in a thread
     yield volume
     volume.clear_lost_writes()
     await volume.close()

@@ -103,7 +103,7 @@ async def test_one_file_is_not_served_twice(tmp_path):
     identity = await identity_of(tmp_path / "a.img")
     (tmp_path / "link.img").symlink_to("a.img")
     with pytest.raises(UserError, match="are the same disk"):
-        kept.check_unique_volume_ids((tmp_path / name, identity) for name in ("a.img", "link.img"))
+        await kept.check_unique_volume_ids((tmp_path / name, identity) for name in ("a.img", "link.img"))
 
 
 async def test_copy_with_the_same_id_is_rejected_beside_its_original(tmp_path, id_location):
@@ -114,6 +114,6 @@ async def test_copy_with_the_same_id_is_rejected_beside_its_original(tmp_path, i
     else:
         shutil.copyfile(tmp_path / "a.img.identity", tmp_path / "copy.img.identity")
     files = [(path, await identity_of(path)) for path in (tmp_path / "a.img", tmp_path / "copy.img")]
-    kept.check_unique_volume_ids(files[:1])
+    await kept.check_unique_volume_ids(files[:1])
     with pytest.raises(UserError, match=f"if {tmp_path}/copy.img is the copy: (rm|setfattr -x)"):
-        kept.check_unique_volume_ids(files)
+        await kept.check_unique_volume_ids(files)

@@ -4,6 +4,7 @@ login plain
 disk=$(disk_of plain "$LUN")
 
 expect 'SMART Health Status: OK' smartctl --info --health "$disk"
+expect 'No Self-tests have been logged' smartctl --all "$disk"
 expect 'SMART' smartctl --smart=on "$disk"
 echo "$disk -a -d scsi" >/tmp/smartd.conf
 expect 'Monitoring 0 ATA/SATA, 1 SCSI/SAS' smartd --configfile=/tmp/smartd.conf --quit=onecheck --debug

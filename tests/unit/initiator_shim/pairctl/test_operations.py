@@ -8,11 +8,11 @@ import pytest
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.pair_client import PairRefused
 from initiator_shim.pairctl.display import PairUnit, select_by_name
-from initiator_shim.pairctl.operations import change_pairs
+from initiator_shim.pairctl.operations import change_pairs, take_over
 from storage_model.errors import UserError
-from storage_model.pair.states import PairState, Refusal
-from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_status import StatusFlag
+from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PairControlOut, PairOption, PairOut
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
@@ -27,10 +27,13 @@ class FakeArray:
 
     refusals: dict[int, Refusal] = field(default_factory=dict)
     commands: list[tuple[int, bool]] = field(default_factory=list)
+    statuses: dict[int, PairStatus] = field(default_factory=dict)
 
     async def execute(
         self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 8.0
     ) -> ScsiOutcome:
+        if cdb[0] == PAIR_CONTROL_IN:
+            return ScsiOutcome(ScsiStatus.GOOD, data_in=self.statuses[lun].encode())
         self.commands.append((lun, PairOption.GROUP in PairControlOut.decode(cdb).options))
         refusal = self.refusals.get(lun)
         if refusal is None:
@@ -104,6 +107,17 @@ async def test_group_resync_from_a_failed_disk_names_the_valid_source(other_flag
     resync = PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL)
     await change_pairs(FakeArray({0: Refusal.STALE}), units, resync, "resync", 5.0, lines.append)
     assert lines[0].endswith(f"only the S-VOL at array 30096 is a valid source; run {command}")
+
+
+@pytest.mark.parametrize(("refusals", "exit_status"), [({}, 2), ({1: Refusal.STALE}, 225)])
+async def test_pair_that_a_group_takeover_has_left_is_taken_over_alone(
+    refusals: dict[int, Refusal], exit_status: int
+) -> None:
+    s_vol = replace(unit(0, connected=False).status, role=PairRole.S_VOL, is_stretched=True)
+    units = [PairUnit(lun, replace(s_vol, pair_name=name)) for lun, name in enumerate(("db", "joining"))]
+    array = FakeArray(refusals, statuses={0: replace(s_vol, role=PairRole.P_VOL, epoch=9), 1: s_vol})
+    assert await take_over(array, units, 5.0, lambda line: None, force=True) == {"db": 2, "joining": exit_status}
+    assert array.commands == [(0, True), (1, False)]
 
 
 def test_read_only_rule_is_explained_in_words() -> None:

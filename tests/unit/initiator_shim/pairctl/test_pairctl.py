@@ -11,6 +11,7 @@ import pytest
 from initiator_shim.pairctl.__main__ import main
 from initiator_shim.pairctl.arguments import argument_parser, parse_arguments
 from initiator_shim.pairctl.commands.pairs import build_pair_command
+from initiator_shim.pairctl.commands.table import COMMANDS
 from initiator_shim.pairctl.commands.takeover import _parse_owner
 from initiator_shim.pairctl.display import (
     PairUnit,
@@ -45,7 +46,8 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
+from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState, mark_shared_names
+from target.management.table import COMMANDS as ARRAY_COMMANDS
 from tests.support.health import LINKED, P_VOL, health_text, suggested_commands
 
 OWNER = ITNexus("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"))
@@ -228,6 +230,15 @@ def test_name_selects_a_pair_or_a_group() -> None:
     assert select_by_name(units, "g") == units
     with pytest.raises(UserError, match="p0, p1"):
         select_by_name(units, "other")
+
+
+def test_group_that_is_named_after_its_pair_is_selected_whole_and_advice_selects_the_pair() -> None:
+    statuses = [replace(P_VOL, pair_name=name, group_name="db") for name in ("db", "log")]
+    assert mark_shared_names(statuses[:1])[0].selector == "db"
+    units = [PairUnit(lun, status) for lun, status in enumerate(mark_shared_names(statuses))]
+    assert select_by_name(units, "db") == units
+    assert refusal_hint("split", Refusal.ALREADY_SUSPENDED, units[0].status).endswith("pairctl resync -d db")
+    assert refusal_hint("split", Refusal.ALREADY_SUSPENDED, units[0].status, "db").endswith("pairctl resync db")
 
 
 def test_state_names_are_parsed_and_unknown_ones_rejected() -> None:
@@ -553,7 +564,7 @@ def test_every_flag_has_help(capsys: pytest.CaptureFixture[str]) -> None:
         (["resync", "p", "-swapp"], "--peer must name the S-VOL's array"),
         (["split", "p", "--force"], "split: --force requires -S"),
         (["pairsplit", "-g", "g", "-rw", "--force"], "split: --force requires -S"),
-        (["resync", "p", "--force"], "resync: --force requires --good"),
+        (["resync", "p", "-swaps", "--force"], "resync: with a swap, --force requires --good"),
         (
             ["takeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x10000"],
             "or IQN,i,0xISID,t,",
@@ -638,3 +649,9 @@ def test_closed_connection_error_names_the_array(capsys: pytest.CaptureFixture[s
         hang_up.join()
     error = capsys.readouterr().err
     assert error.startswith(f"pairctl: {address}: the ") and error.count(address) == error.count("\n") == 1
+
+
+def test_every_command_that_changes_something_has_a_dry_run() -> None:
+    read_only = {"array", "curchk", "display", "evtwait", "status", "volchk", "wait", "watch"}
+    lacking = {command.name for command in COMMANDS if command.dry_run is None}
+    assert lacking - set(ARRAY_COMMANDS) == read_only

@@ -21,7 +21,7 @@ from target.replication.link.tls import SiteCertificate
         ({"link": {}}, {}),
         ({"witness-2": {"witness": {}}}, {}),
         ({"site": {"array": {"site": "rome"}}}, {}),
-        ({"host-a": {"http": {"listen": "192.0.2.2:80"}}}, {}),
+        ({"hosts": {"http": {"listen": "192.0.2.2:80"}}}, {}),
         ({}, {"link.key": ""}),
     ],
 )

@@ -60,7 +60,13 @@ class Watched(Stretched):
         watchdog = site.state_dir.watchdog = StateWatchdog()
         probe = partial(watchdog.run, lambda: asyncio.create_task(site.state_dir.probe()))
         self.fencing[site] = fencing = SelfFencing(
-            watchdog, probe, self.links[site], {"": site.control}, SiteNames(), sleep
+            watchdog,
+            probe,
+            self.links[site],
+            {"": site.control},
+            SiteNames(),
+            sleep,
+            self.witness.client_for(site.array).read,
         )
         site.array.can_save = lambda: fencing.is_state_directory_usable
         self.tasks += map(asyncio.create_task, (fencing.detect_faults(), fencing.recover()))
@@ -149,7 +155,7 @@ async def test_array_with_slow_save_leaves_the_tiebreak_to_its_peer(pair: Watche
     assert pair.b.replica.role is PairRole.P_VOL and not await held
 
 
-async def test_link_stays_up_while_slow_saves_complete(pair: Watched) -> None:
+async def test_link_stays_up_while_slow_saves_complete_and_no_pair_is_protected(pair: Watched) -> None:
     for region in range(3):
         break_state_directory(pair.a, "stalls")
         writing = asyncio.create_task(write(pair.a, 512 * region, "slow"))

@@ -1,11 +1,14 @@
 """Self-signed link certificates: each array trusts exactly the certificates in its ``ca_file``."""
 
+import datetime
 import ssl
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from target.replication.link import tls
 from target.replication.link.tls import LinkTls, SiteCertificate, certificate_mismatch, generate_certificate
 
 
@@ -37,3 +40,14 @@ def test_certificate_that_is_not_pinned_is_rejected(tmp_path: Path) -> None:
     listener, old, new = generate_certificate("b"), generate_certificate("a"), generate_certificate("a")
     with pytest.raises(ssl.SSLCertVerificationError):
         shake_hands(load(tmp_path, old, listener), load(tmp_path, listener, new))
+
+
+def test_certificate_from_a_clock_in_2012_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    listener, clock = (
+        generate_certificate("b"),
+        SimpleNamespace(now=lambda zone: datetime.datetime(2012, 1, 1, tzinfo=zone)),
+    )
+    monkeypatch.setattr(tls, "datetime", SimpleNamespace(datetime=clock, UTC=datetime.UTC))
+    dialer = generate_certificate("a")
+    _, server = shake_hands(load(tmp_path, dialer, listener), load(tmp_path, listener, dialer))
+    assert certificate_mismatch(server, "a") is None

@@ -11,6 +11,8 @@ from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure
 from target.array.peer import Peer
+from target.array.shared_target import SharedTarget
+from target.cli.array import load_configuration
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.link.rpc import reject_call
 from target.replication.witness.registers import NoWitness
@@ -49,8 +51,10 @@ async def peer(store: HeldStore) -> AsyncIterator[Peer]:
         None,
         TargetPortGroups([2]),
         TargetPortGroups([1]),
+        SharedTarget(lambda: load_configuration(["--volume", "1M", "--iqn", "iqn.2026-11.org.example:b"])[0], {}),
         NoWitness(),
         reject_call,
+        lambda: None,
         lambda: None,
     )
     peer.link.on_connected(NEW_PEER)

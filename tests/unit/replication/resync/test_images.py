@@ -21,7 +21,7 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Si
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, RESYNC_IMAGE_TIMEOUT_SECONDS
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
 from storage_model.protocol.pair_status import ImageState, ImageStatus, PairStatus, StatusFlag
-from storage_model.snapshot import SnapshotKind
+from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
 from target.replication.replica.replica import Replica
@@ -112,6 +112,23 @@ async def test_first_copy_takes_no_image_and_pair_releases_that_of_a_resync(site
     await sites.until(PairState.PAIR)
     assert (image_states(sites.b), snapshot_numbers(sites.b)) == (both(None), set())
     assert not any(each.disk.side_files.files for each in sites.b.members.values())
+
+
+async def test_target_that_grows_during_the_creation_of_its_image_keeps_the_image(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Found by the simulator: the resync ran without an image."""
+    chain = sites.b.snapshots.get_snapshots("data")
+    volume, prepare = sites.b.members["data"].disk.volume, chain.prepare
+
+    async def grow_and_prepare(record: SnapshotRecord) -> None:
+        await volume.grow(volume.size_bytes + REGION_BYTES)
+        await prepare(record)
+
+    monkeypatch.setattr(chain, "prepare", grow_and_prepare)
+    await sites.interrupt(sites.a, PairVerb.RESYNC)
+    await sites.take_over(sites.b)
+    assert contents(sites.b) == {"old"}
 
 
 @pytest.mark.parametrize("is_for_group", [True, False])

@@ -122,3 +122,28 @@ async def test_disk_without_a_readable_block_suspends_the_pair(pair: Pair) -> No
     assert copy is not None
     await asyncio.wait([copy], timeout=60)
     assert any(record.state is PairState.PSUE for record in pair.a.disk.records)
+
+
+@pytest.mark.parametrize("doubt", ["", "unmirrored write", "S-VOL restart", "snapshot"])
+async def test_block_is_repaired_after_a_crash_only_if_the_s_vol_is_known_to_be_current(doubt: str) -> None:
+    async with Pair(quorum=False) as pair:
+        await pair.a.disk.volume.write(0, NEW)
+        await pair.mirror()
+        await pair.a.volume.write(0, NEW[:BLOCK])  # activates the extent of the bad block
+        for site in (pair.a, pair.b) if doubt == "S-VOL restart" else (pair.a,):
+            await site.crash()
+            await site.start()
+        if doubt == "unmirrored write":
+            await pair.a.volume.write(BAD, b"u" * SKIP_BYTES)
+        elif doubt == "snapshot":
+            name = pair.a.identity.volume_name
+            await pair.a.array.snapshots.create([name], name, "nightly")
+        pair.a.disk.volume.unreadable = {BAD}
+        await pair.connect()
+        await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
+        if doubt:
+            await until_reported(pair)
+            assert pair.a.replica.state is PairState.COPY and pair.a.disk.volume.unreadable
+        else:
+            await until_equal(pair)
+            assert pair.a.disk.volume.contents() == NEW

@@ -65,7 +65,7 @@ def test_deletion_that_would_serve_a_half_restored_volume_is_suggested_with_a_wa
 def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
     disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, has_snapshots=True)
     assert "snapshots will become invalid below 4.0 GiB" in describe(NIGHTLY, disk)
-    assert "To free up to 1.0 GiB: pairctl snapshot delete shop nightly --site paris" in describe(NIGHTLY, disk)
+    assert "To free up to 1.0 GiB: pairctl snapshot delete shop nightly --site paris --force" in describe(NIGHTLY, disk)
     for harmless in (replace(disk, free_bytes=9 * GIB), replace(disk, has_snapshots=False)):
         assert describe(NIGHTLY, harmless).startswith("HEALTHY")
 

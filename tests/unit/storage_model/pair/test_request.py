@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused
+from storage_model.pair.agreement import epoch_to_adopt
+from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused, PendingRestore, commit_epoch
 from storage_model.pair.request import PairRequest, keeps_ownership, next_epoch
 from storage_model.pair.states import ROLE_STATES, TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 
@@ -364,3 +365,30 @@ def test_invalid_epoch_field_is_rejected(key: str, value: object) -> None:
 def test_invalid_request_field_is_rejected(key: str, value: object) -> None:
     with pytest.raises(ValueError, match="not a pair request"):
         PairRequest.decode(json.dumps(json.loads(_REQUEST.encode()) | {key: value}))
+
+
+# ---- after an operator's restore
+
+
+def restored(state: PairState = PSUS, **fields: object) -> PairRecord:
+    return replace(record(state, in_sync=True, wwid="old", **fields), pending_restore=PendingRestore("new"))
+
+
+@pytest.mark.parametrize(
+    ("state", "verb"),
+    [(PSUS, PairVerb.RESYNC), (PSUS, PairVerb.DELETE), (PSUS, PairVerb.GROW), (PSUE, PairVerb.TAKEOVER)],
+)
+def test_every_epoch_after_a_restore_has_the_new_wwid(state: PairState, verb: PairVerb) -> None:
+    after = commit_epoch(restored(state), next_of(restored(state), verb))
+    assert after.committed.wwid == "new" and not after.has_unshared_wwid
+    assert (after.pending_restore is not None) is (after.state in (PSUS, PSUE))
+
+
+def test_forced_delete_at_the_peer_does_not_return_the_old_wwid_to_restored_data() -> None:
+    deleted = PairEpoch(8, wwid="old", wwid_holder=A)
+    assert epoch_to_adopt(restored(), deleted, (A, B)).wwid_at(A, "own") == "new"
+
+
+def test_split_for_a_restore_does_not_let_a_rival_win_the_quorum_volume() -> None:
+    assert refusal_of(restored(owner=OWNER_A), PairVerb.SWAP_RESYNC, B, claim=HOST_B) is Refusal.OWNED
+    assert next_of(restored(owner=OWNER_A), PairVerb.RESYNC).owner == OWNER_A

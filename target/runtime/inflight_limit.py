@@ -24,19 +24,32 @@ class InflightLimit:
         """Wait for a slot and ``size_bytes`` of budget. Return the size to pass to :meth:`release`."""
         if (taken := self.try_acquire(size_bytes)) is not None:
             return taken
+        size = await self.acquire_until(size_bytes, Event())
+        assert size is not None
+        return size
+
+    async def acquire_until(self, size_bytes: int, wakeup: Event) -> int | None:
+        """Acquire like :meth:`acquire`, but return None if another task sets ``wakeup`` first. Use each event once."""
+        if (taken := self.try_acquire(size_bytes)) is not None:
+            return taken
         size = min(size_bytes, self._max_bytes)
-        waiter = size, Event()
+        waiter = size, wakeup
         self._waiters.append(waiter)
         try:
-            await waiter[1].wait()
+            await wakeup.wait()
         except BaseException:
-            if waiter[1].is_set():
+            if not self._withdraw(waiter):
                 self.release(size)
-            else:
-                self._waiters.remove(waiter)
-                self._wake_waiters()
             raise
-        return size
+        return None if self._withdraw(waiter) else size
+
+    def _withdraw(self, waiter: tuple[int, Event]) -> bool:
+        """Remove ``waiter`` from the queue. Return False if it has already been given a slot."""
+        if waiter not in self._waiters:
+            return False
+        self._waiters.remove(waiter)
+        self._wake_waiters()
+        return True
 
     def hold(self, size_bytes: int) -> "_HeldSlot":
         """Return an asynchronous context manager that acquires a slot and releases it."""

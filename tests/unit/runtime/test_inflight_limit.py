@@ -2,7 +2,7 @@
 
 import asyncio
 
-from target.replication.link.inflight_limit import InflightLimit
+from target.runtime.inflight_limit import InflightLimit
 
 
 async def _hold(limit: InflightLimit, size: int, begun: list[int], end: asyncio.Event) -> None:

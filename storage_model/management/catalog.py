@@ -1,0 +1,190 @@
+"""The catalog: the part of the configuration on which both sites must agree, as one immutable value.
+
+It has the replicated volumes and the hosts. A command computes the next catalog from the current one, and each array's
+reconciler makes its own configuration match. Sites are identified by their serial numbers.
+
+The catalog has nothing that belongs to one site alone: the paths of backing stores, and volumes that are not
+replicated. Nor does it have pair states, roles, committed sizes or WWIDs, which are in the epochs of the pairs.
+"""
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from enum import StrEnum
+from typing import NamedTuple, TypeVar
+
+from msgspec import field
+
+from storage_model.formats import Stored, Unsigned
+
+_T = TypeVar("_T")
+
+
+class Mode(StrEnum):
+    """The replication mode of a volume."""
+
+    LOCAL = "local"
+    REPLICATED = "replicated"
+    """Active/passive."""
+    STRETCHED = "stretched"
+    """Active/active."""
+
+
+class VolumeSettings(Stored, frozen=True):
+    """The settings that both replicas of a volume have. Sizes are in bytes; ``group`` is "" for a local volume."""
+
+    lun: Unsigned
+    size_bytes: Unsigned
+    block: Unsigned = 512
+    physical: Unsigned | None = None
+    is_thin: bool = True
+    is_quorum: bool = False
+    mode: Mode = Mode.LOCAL
+    group: str = ""
+    fence: str = "never"
+
+
+class Creation(Stored, frozen=True):
+    """The order to create a volume's pair, with the data of the site ``source``."""
+
+    source: str
+    after_epoch: Unsigned = 0
+    """The pair's epoch at the time of the order."""
+    is_empty: bool = False
+    """True if both stores are new, so that the pair needs no initial copy."""
+    should_overwrite: bool = False
+    """True if the other site's store is a former replica, whose data is not needed."""
+
+    def has_ended(self, epoch: int) -> bool:
+        """Return True if a pair that is SMPL in ``epoch`` was created and deleted since the order, and so stays SMPL.
+
+        That takes two epochs. The handshake alone takes one if both sites had deleted an earlier pair independently.
+        """
+        return epoch >= self.after_epoch + 2
+
+
+class Removal(Stored, frozen=True):
+    """The order to delete a volume's pair, and to remove the volume from all sites except those in ``kept_at``."""
+
+    kept_at: tuple[str, ...] = ()
+    should_erase: bool = False
+    """True if the files of the removed replicas are deleted too."""
+    dead_hosts: tuple[str, ...] = ()
+    """The hosts whose registrations and reservations the operator has agreed to drop."""
+    hidden_at: str = ""
+    """The site in ``kept_at`` that hides its volume from hosts, because a new pair will overwrite it."""
+    alone_at: str = ""
+    """The site that has ordered the removal without its peer. It does not wait for the peer, which erases nothing."""
+
+
+class VolumeEntry(Stored, frozen=True):
+    """A replicated volume. Its pair has the same name."""
+
+    settings: VolumeSettings
+    creation: Creation
+    adopted_at: tuple[str, ...] = ()
+    """The sites whose local volume of this name becomes the replica. Any other site gets a new store."""
+    files: dict[str, str] = field(default_factory=dict)
+    """The requested paths of the new stores, by site."""
+    removal: Removal | None = None
+
+
+class Account(Stored, frozen=True):
+    """A CHAP account."""
+
+    user: str
+    secret: str
+
+    def __repr__(self) -> str:
+        return f"Account({self.user})"  # without the secret
+
+
+class VolumeMapping(NamedTuple):
+    """A host's access to a volume of one site. If the catalog replicates that volume, it applies at both sites."""
+
+    site: str
+    volume: str
+
+
+class Host(Stored, frozen=True):
+    """The settings of an initiator at both sites. Without ``addresses``, it may log in from any address."""
+
+    mappings: frozenset[VolumeMapping] = frozenset()
+    near: str = ""
+    """The host's own site, or ""."""
+    is_read_only: bool = False
+    addresses: tuple[str, ...] = ()
+    chap: Account | None = None
+    mutual: Account | None = None
+
+    def loses_access(self, after: "Host | None") -> bool:
+        """Return True if the settings ``after`` may take anything from the host."""
+        if after is None or self.mappings - after.mappings or after.is_read_only > self.is_read_only:
+            return True
+        return after.chap not in (None, self.chap) or after.addresses not in ((), self.addresses)
+
+
+class Catalog(Stored, frozen=True):
+    """The volumes and the hosts of an installation, by name. The ``with`` methods return a changed copy."""
+
+    volumes: dict[str, VolumeEntry] = field(default_factory=dict)
+    sizes: dict[str, Unsigned] = field(default_factory=dict)
+    """The sizes in bytes to which commands have enlarged hand-written pairs, by pair name."""
+    kept: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The sites that have kept a formerly replicated volume. After a restore from a backup, they keep it again."""
+    hosts: dict[str, Host] = field(default_factory=dict)
+
+    def list_host_volumes(self, host: Host, site: str) -> list[str]:
+        """Return the names of the volumes that ``host`` may use at ``site``."""
+        return sorted({each.volume for each in host.mappings if each.site == site or each.volume in self.volumes})
+
+    def find_size(self, pair: str) -> int:
+        """Return the size in bytes that the volumes of ``pair`` should have at least, or 0."""
+        return self.volumes[pair].settings.size_bytes if pair in self.volumes else self.sizes.get(pair, 0)
+
+    def with_volume(self, name: str, entry: VolumeEntry) -> "Catalog":
+        volumes = self.volumes | {name: entry}
+        return replace(self, volumes=volumes, sizes=_omit(self.sizes, name), kept=_omit(self.kept, name))
+
+    def with_size(self, pair: str, size_bytes: int) -> "Catalog":
+        if (entry := self.volumes.get(pair)) is None:
+            return replace(self, sizes=self.sizes | {pair: size_bytes})
+        return self.with_volume(pair, replace(entry, settings=replace(entry.settings, size_bytes=size_bytes)))
+
+    def with_hosts(self, hosts: Mapping[str, Host | None]) -> "Catalog":
+        """Add or replace ``hosts``, and remove those that are None."""
+        return replace(self, hosts={name: host for name, host in {**self.hosts, **hosts}.items() if host is not None})
+
+    def without_volume(self, name: str) -> "Catalog":
+        """Delete the entry of a volume whose removal is complete. Its hosts keep it at the sites that have kept it."""
+        removal, hosts = self.volumes[name].removal, dict[str, Host]()
+        assert removal is not None
+        for key, host in self.hosts.items():
+            mapped = {each for each in host.mappings if each.volume == name}
+            kept = {VolumeMapping(site, name) for site in removal.kept_at if mapped}
+            hosts[key] = replace(host, mappings=host.mappings - mapped | kept)
+        served_at = tuple(site for site in removal.kept_at if site != removal.hidden_at)
+        kept_at = self.kept | ({name: served_at} if served_at else {})
+        return replace(self, volumes=_omit(self.volumes, name), kept=kept_at, hosts=hosts)
+
+    def without_local_volume(self, site: str, name: str) -> "Catalog":
+        """Forget a local volume of ``site``, so that a later volume with its name does not inherit its hosts."""
+        catalog = replace(self, kept=_omit(self.kept, name) if self.kept.get(name) == (site,) else self.kept)
+        if (entry := self.volumes.get(name)) is None:
+            gone = {VolumeMapping(site, name)}
+            hosts = {key: replace(host, mappings=host.mappings - gone) for key, host in self.hosts.items()}
+            return catalog.with_hosts(hosts)
+        if entry.removal is None:
+            return catalog
+        kept_at = tuple(each for each in entry.removal.kept_at if each != site)
+        return catalog.with_volume(name, replace(entry, removal=replace(entry.removal, kept_at=kept_at)))
+
+    def without_local_volumes(self, site: str, replicas: Collection[str]) -> "Catalog":
+        """Forget all volumes of a lost ``site``, except the ``replicas`` that its successor receives."""
+        catalog, mapped = self, {each.volume for host in self.hosts.values() for each in host.mappings}
+        for name in mapped.union(self.kept).difference(replicas):
+            catalog = catalog.without_local_volume(site, name)
+        return catalog
+
+
+def _omit(table: dict[str, _T], name: str) -> dict[str, _T]:
+    return {key: value for key, value in table.items() if key != name}

@@ -1,0 +1,170 @@
+"""Versions of the catalog, and the merge of two versions: an observed-remove map with last-writer-wins values.
+
+Each array stores one version, and the arrays exchange and merge theirs whenever they are connected. There is no leader
+and no commit protocol, so the survivor of a site loss can change the catalog, and a site that returns, was restored
+from a backup or has replaced another needs no special case.
+
+A catalog is a set of *facts*, such as "this host exists" or "this host has this volume". Each fact is stamped with the
+change that wrote it, and a version lists the changes that it includes. If one version lacks a fact although it includes
+the fact's change, that fact has been deleted. This gives three guarantees:
+
+1. If one version includes all changes of the other, the merge is that version.
+2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the same.
+3. A merge never revives a removed host or mapping, or a replaced secret.
+
+Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.
+
+Commands add and grow volumes only while both arrays are connected and locked. The rules that span volumes, such as
+unique LUNs, therefore never depend on a merge.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cached_property
+from hashlib import sha256
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from msgspec import field
+
+from storage_model.formats import Message, Stored, Unsigned, encode_json
+from storage_model.management.catalog import Catalog, Host, VolumeMapping
+
+MAX_HISTORY = 1024
+"""The number of changes that a version lists. It is assumed to include all older ones."""
+
+_HOST_SETTINGS = tuple(name for name in Host.__struct_fields__ if name != "mappings")
+_Path = tuple[str, ...]
+"""The name of a fact. Its first two parts name the entry of the catalog to which it belongs. No part has a space."""
+
+
+class Change(NamedTuple):
+    """The name of one change: a Lamport clock, and a random value that makes it unique."""
+
+    number: Unsigned
+    nonce: str
+
+
+class Outline(Message, frozen=True):
+    """The history of a version, and the paths of its hosts and mappings. It has no setting and no secret."""
+
+    history: tuple[Change, ...] = ()
+    horizon: Unsigned = 0
+    paths: tuple[str, ...] = ()
+
+
+class CatalogVersion(Stored, frozen=True, dict=True):
+    """A catalog and its history. ``stamps`` has the change that wrote each fact, by its path joined with spaces."""
+
+    catalog: Catalog = Catalog()
+    stamps: dict[str, Change] = field(default_factory=dict)
+    history: frozenset[Change] = frozenset()
+    horizon: Unsigned = 0
+    """The highest number of a change that has been dropped from ``history``."""
+
+    def validate(self) -> None:
+        paths = [path for path, _ in _list_facts(self.catalog)]
+        if any(" " in part for path in paths for part in path) or self.stamps.keys() != set(map(" ".join, paths)):
+            raise ValueError("the stamps do not match the catalog")
+
+    @cached_property
+    def digest(self) -> str:
+        """A short name of this version, which reveals no secret."""
+        return sha256(encode_json([self.horizon, self.history, self.stamps], "deterministic")).hexdigest()[:16]
+
+    def includes(self, change: Change) -> bool:
+        return change.number <= self.horizon or change in self.history
+
+    def find_origin(self, volume: str) -> Change | None:
+        """Return the change that added ``volume``, which distinguishes it from earlier volumes of that name."""
+        return self.stamps.get(f"volume {volume}")
+
+    def commit(self, catalog: Catalog, nonce: str) -> "CatalogVersion":
+        """Return the next version, which has ``catalog``. ``nonce`` must be random."""
+        change = Change(max((each.number for each in self.history), default=self.horizon) + 1, nonce)
+        before = self._index_facts()
+        facts = {
+            path: before[path] if path in before and before[path].value == value else _Fact(change, value)
+            for path, value in _list_facts(catalog)
+        }
+        return _build_version(facts, self.history | {change}, self.horizon)
+
+    def merge(self, other: "CatalogVersion") -> "CatalogVersion":
+        """Return the version that includes the changes of both. The result does not depend on their order."""
+        ours, theirs, facts = self._index_facts(), other._index_facts(), {}
+        for path in ours.keys() | theirs.keys():
+            both = [(side[path], rival) for side, rival in ((ours, other), (theirs, self)) if path in side]
+            unseen = [fact for fact, rival in both if not rival.includes(fact.stamp)]
+            if unseen or len(both) == 2:
+                facts[path] = max(unseen or (ours[path], theirs[path]), key=lambda fact: fact.stamp)
+        return _build_version(facts, self.history | other.history, max(self.horizon, other.horizon))
+
+    def list_conflicts(self, other: "CatalogVersion") -> list[str]:
+        """Return the facts to which the versions have given different values independently, such as "host IQN chap"."""
+        theirs = other._index_facts()
+        return [
+            " ".join(path)
+            for path, fact in self._index_facts().items()
+            if path in theirs and fact.value != theirs[path].value
+            if not (other.includes(fact.stamp) or self.includes(theirs[path].stamp))
+        ]
+
+    def make_outline(self) -> Outline:
+        paths = (path for path, _ in _list_facts(self.catalog) if path[0] == "host" and len(path) != 3)
+        return Outline(tuple(sorted(self.history)), self.horizon, tuple(sorted(map(" ".join, paths))))
+
+    def without_revoked(self, outline: Outline) -> Catalog:
+        """Return the catalog without the hosts and mappings that the version of ``outline`` has deleted."""
+        other, paths = CatalogVersion(history=frozenset(outline.history), horizon=outline.horizon), set(outline.paths)
+
+        def is_kept(*parts: str) -> bool:
+            return (path := " ".join(("host", *parts))) in paths or not other.includes(self.stamps[path])
+
+        hosts = {
+            name: replace(host, mappings=frozenset(each for each in host.mappings if is_kept(name, *each)))
+            for name, host in self.catalog.hosts.items()
+            if is_kept(name)
+        }
+        return replace(self.catalog, hosts=hosts)
+
+    def _index_facts(self) -> dict[_Path, "_Fact"]:
+        return {path: _Fact(self.stamps[" ".join(path)], value) for path, value in _list_facts(self.catalog)}
+
+
+class _Fact(NamedTuple):
+    stamp: Change
+    value: Any
+
+
+def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
+    """Yield the path and the value of each fact. A fact that states only the existence of something never changes."""
+    for name, entry in catalog.volumes.items():
+        yield ("volume", name), True
+        yield ("volume", name, "entry"), entry
+    for name, size_bytes in catalog.sizes.items():
+        yield ("size", name), size_bytes
+    for name, sites in catalog.kept.items():
+        yield ("kept", name), sites
+    for name, host in catalog.hosts.items():
+        yield ("host", name), True
+        yield from ((("host", name, setting), getattr(host, setting)) for setting in _HOST_SETTINGS)
+        yield from ((("host", name, *mapping), True) for mapping in host.mappings)
+
+
+def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizon: int) -> CatalogVersion:
+    """Assemble the catalog. A volume or a host that lacks one of its facts was removed during a concurrent change."""
+    catalog = Catalog()
+    for (kind, name), paths in groupby(sorted(facts), lambda path: path[:2]):
+        values = {path[2:]: facts[path].value for path in paths}
+        if kind == "size":
+            catalog.sizes[name] = values[()]
+        elif kind == "kept":
+            catalog.kept[name] = values[()]
+        elif kind == "volume" and len(values) == 2:
+            catalog.volumes[name] = values["entry",]
+        elif kind == "host" and () in values and all((setting,) in values for setting in _HOST_SETTINGS):
+            mappings = frozenset(VolumeMapping(*path) for path in values if len(path) == 2)
+            catalog.hosts[name] = Host(mappings, **{setting: values[setting,] for setting in _HOST_SETTINGS})
+    horizon = max([horizon, *(change.number for change in sorted(history)[:-MAX_HISTORY])])
+    stamps = {" ".join(path): facts[path].stamp for path, _ in _list_facts(catalog)}
+    return CatalogVersion(catalog, stamps, frozenset(each for each in history if each.number > horizon), horizon)

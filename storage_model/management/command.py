@@ -1,0 +1,36 @@
+"""The declaration of a management command, which the array and ``pairctl`` share."""
+
+from dataclasses import KW_ONLY, dataclass
+from typing import Generic, TypeVar
+
+from storage_model.formats import Message
+
+DRY_RUN, FORCE = "dry_run", "force"
+"""The boolean arguments that each command accepts besides its request, unless it is read-only."""
+
+
+class Request(Message, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The arguments of a command or of a step. An unknown one is an error, so that no option is silently ignored.
+
+    This class itself is the request of a command without arguments.
+    """
+
+
+RequestT = TypeVar("RequestT", bound=Request)
+ResultT = TypeVar("ResultT")
+
+
+@dataclass(frozen=True, slots=True)
+class CommandSpec(Generic[RequestT, ResultT]):
+    """A command, such as ``volume add``. The JSON form of ``result`` is an object, which ``--json`` prints.
+
+    A command that is not ``is_read_only`` needs an administrator, is logged, and presents a plan. ``local_only``
+    restricts a command to the admin socket, because it takes a path or returns a secret.
+    """
+
+    name: str
+    request: type[RequestT]
+    result: type[ResultT]
+    _: KW_ONLY
+    is_read_only: bool = False
+    local_only: bool = False

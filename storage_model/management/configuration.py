@@ -1,0 +1,51 @@
+"""The declarations of ``reload``, ``config show``, ``profile``, ``portal set`` and ``health``."""
+
+from storage_model.formats import Message
+from storage_model.health.report import Health
+from storage_model.management.command import CommandSpec, Request
+from storage_model.protocol.management import JsonObject
+
+
+class ReloadResult(Message, frozen=True):
+    """One line for each setting that has changed at ``site``."""
+
+    site: str
+    changes: tuple[str, ...]
+
+
+class ProfileEntry(Message, frozen=True):
+    """One array of a profile, with the administrator's account."""
+
+    site: str
+    url: str
+    chap_user: str
+    chap_secret: str
+
+
+class Profile(Message, frozen=True):
+    """A profile of ``pairctl``, with this array first."""
+
+    arrays: tuple[ProfileEntry, ...]
+
+
+class PortalSetRequest(Request, frozen=True):
+    """All portals of the group ``tag``, or of the array's only group, each as ``ADDRESS[:PORT]``."""
+
+    addresses: tuple[str, ...]
+    tag: int | None = None
+
+
+class PortalSetResult(Message, frozen=True):
+    """The group's portals, and those that it no longer has, each as ``ADDRESS:PORT``."""
+
+    site: str
+    tag: int
+    portals: tuple[str, ...]
+    removed: tuple[str, ...]
+
+
+RELOAD = CommandSpec("reload", Request, ReloadResult)
+CONFIG_SHOW = CommandSpec("config show", Request, JsonObject, is_read_only=True)
+PROFILE = CommandSpec("profile", Request, Profile, is_read_only=True, local_only=True)
+HEALTH = CommandSpec("health", Request, Health, is_read_only=True)
+PORTAL_SET = CommandSpec("portal set", PortalSetRequest, PortalSetResult)

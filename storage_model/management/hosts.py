@@ -1,0 +1,113 @@
+"""The declarations of ``host add``, ``host remove`` and ``host list``."""
+
+from storage_model.formats import Message
+from storage_model.management.catalog import Account
+from storage_model.management.command import CommandSpec, Request
+
+
+class HostAddRequest(Request, frozen=True):
+    """The volumes to add to the initiator ``name``. A setting that is None or empty keeps its value."""
+
+    name: str
+    volumes: tuple[str, ...] = ()
+    groups: tuple[str, ...] = ()
+    near: str | None = None
+    addresses: tuple[str, ...] = ()
+    read_only: bool | None = None
+    chap: bool | None = None
+    mutual: bool | None = None
+    new_secret: bool = False
+    """True to replace the host's secrets with random ones."""
+    chap_account: Account | None = None
+    """An account that the host already has, instead of a generated one."""
+    mutual_account: Account | None = None
+
+
+class Portal(Message, frozen=True):
+    """An address at which hosts log in, as ``ADDRESS:PORT``, and its portal group tag."""
+
+    address: str
+    tag: int
+
+
+class HostVolume(Message, frozen=True):
+    name: str
+    lun: int
+    wwid: str
+
+
+class HostPaths(Message, frozen=True):
+    """The target and the volumes of one site, as a host sees them."""
+
+    site: str
+    target: str
+    portals: tuple[Portal, ...]
+    volumes: tuple[HostVolume, ...]
+    logged_in: bool
+
+
+class HostAddResult(Message, frozen=True):
+    """The host's settings, and all that it needs to log in."""
+
+    name: str
+    near: str | None
+    read_only: bool
+    addresses: tuple[str, ...]
+    chap: Account | None
+    mutual: Account | None
+    sites: tuple[HostPaths, ...]
+    kept_hosts: tuple[str, ...]
+    """The hosts that were logged in without a rule, and now have one for all volumes."""
+    absent_site: str | None
+    """The peer, if it receives the change only when it connects."""
+
+
+class HostRemoveRequest(Request, frozen=True):
+    """The ``volumes`` to take from the initiator ``name``. Without any, the host is removed."""
+
+    name: str
+    volumes: tuple[str, ...] = ()
+
+
+class HostRemoveResult(Message, frozen=True):
+    """The ``sites`` at which the host has lost anything."""
+
+    name: str
+    volumes: tuple[str, ...]
+    sites: tuple[str, ...]
+    still_admitted_by: str | None
+    """The pattern of a hand-written rule that matches the removed host."""
+    absent_site: str | None
+
+
+class ListedHost(Message, frozen=True):
+    """One access rule. ``volumes`` is None for all, and ``chap`` is "none", "one-way" or "mutual"."""
+
+    name: str
+    volumes: tuple[str, ...] | None
+    near: str | None
+    read_only: bool
+    admin: bool
+    chap: str
+    addresses: tuple[str, ...]
+    managed: bool
+    """False for a hand-written rule."""
+    sessions: int
+
+
+class SiteHosts(Message, frozen=True):
+    """The access rules of one site. Without any, it admits every initiator."""
+
+    site: str
+    has_rules: bool
+    hosts: tuple[ListedHost, ...]
+
+
+class HostListResult(Message, frozen=True):
+    sites: tuple[SiteHosts, ...]
+    absent_site: str | None
+
+
+HOST_ADD = CommandSpec("host add", HostAddRequest, HostAddResult, local_only=True)
+HOST_REMOVE = CommandSpec("host remove", HostRemoveRequest, HostRemoveResult)
+HOST_LIST = CommandSpec("host list", Request, HostListResult, is_read_only=True)

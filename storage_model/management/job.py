@@ -1,0 +1,38 @@
+"""The declarations of ``job list`` and ``job cancel``."""
+
+from storage_model.formats import Message
+from storage_model.management.command import CommandSpec, Request
+
+
+class JobInfo(Message, frozen=True):
+    """A running command. ``started_at`` is in Unix seconds, and ``progress`` is its latest progress line, or ""."""
+
+    id: int
+    command: str
+    origin: str
+    started_at: float
+    progress: str
+    has_lock: bool
+    is_cancelled: bool
+
+
+class JobList(Message, frozen=True):
+    """The jobs of one site, oldest first."""
+
+    site: str
+    jobs: tuple[JobInfo, ...]
+
+
+class CancelRequest(Request, frozen=True):
+    id: int
+
+
+class CancelResult(Message, frozen=True):
+    """A cancelled job. ``has_ended`` is False if it is still finishing a change that must not be interrupted."""
+
+    job: JobInfo
+    has_ended: bool
+
+
+JOB_LIST = CommandSpec("job list", Request, JobList, is_read_only=True)
+JOB_CANCEL = CommandSpec("job cancel", CancelRequest, CancelResult)

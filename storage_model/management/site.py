@@ -1,0 +1,32 @@
+"""The declaration of ``site replace``."""
+
+from typing import Literal
+
+from storage_model.formats import Message
+from storage_model.management.command import CommandSpec, Request
+
+
+class SiteRequest(Request, frozen=True):
+    """The name or serial number of the peer's site."""
+
+    name: str
+
+
+class SiteReplaceResult(Message, frozen=True):
+    """The state of the replacement of ``site``. The fields after ``status`` are set if it is "invited".
+
+    ``address`` and ``link_port`` are those of the lost machine. ``external_volumes`` are the volumes that the survivor
+    keeps outside its state directory.
+    """
+
+    site: str
+    survivor: str
+    status: Literal["invited", "rebuilding"]
+    token: str | None = None
+    expires_at: int | None = None
+    address: str | None = None
+    link_port: int | None = None
+    external_volumes: tuple[str, ...] = ()
+
+
+SITE_REPLACE = CommandSpec("site replace", SiteRequest, SiteReplaceResult, local_only=True)

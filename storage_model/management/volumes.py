@@ -1,0 +1,129 @@
+"""The declarations of ``volume add``, ``set``, ``grow``, ``remove`` and ``list``. Sizes are text, such as "4GiB"."""
+
+from typing import Literal, TypeAlias
+
+from storage_model.formats import Message
+from storage_model.management.catalog import Mode
+from storage_model.management.command import CommandSpec, Request
+
+Fence: TypeAlias = Literal["never", "data", "status"]
+
+
+class VolumeAddRequest(Request, frozen=True):
+    """A new volume, or a local one to replicate. ``file`` and ``peer_file`` are absolute paths."""
+
+    name: str
+    size: str
+    mode: Mode = Mode.LOCAL
+    group: str | None = None
+    fence: Fence | None = None
+    lun: int | None = None
+    block: Literal[512, 4096] = 512
+    full: bool = False
+    quorum: bool = False
+    file: str | None = None
+    peer_file: str | None = None
+    wwid: str | None = None
+    """The WWID that the data in ``file`` had at another target, as ``multipath -ll`` shows it."""
+
+
+class VolumeSetRequest(Request, frozen=True):
+    """New replication settings of a volume. A setting that is None keeps its value."""
+
+    name: str
+    mode: Mode | None = None
+    group: str | None = None
+    fence: Fence | None = None
+
+
+class VolumeSummary(Message, frozen=True, kw_only=True):
+    """The settings of a volume. ``group`` and ``fence`` are None for a local volume."""
+
+    name: str
+    size: str
+    block: int
+    physical: int | None
+    provisioning: Literal["thin", "full"]
+    quorum: bool
+    mode: Mode
+    group: str | None
+    fence: str | None
+    lun: int
+    wwid: str
+
+
+class VolumeAtSite(Message, frozen=True):
+    site: str
+    lun: int
+    file: str
+    urls: tuple[str, ...]
+
+
+class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
+    """A volume after a command. ``state`` is that of its pair, and ``warning`` the reason why it is not protected."""
+
+    is_changed: bool
+    sites: tuple[VolumeAtSite, ...]
+    state: str | None = None
+    is_protected: bool = False
+    warning: str = ""
+
+
+class VolumeGrowRequest(Request, frozen=True):
+    """The new total ``size``. By default, it is that of the backing stores."""
+
+    name: str
+    size: str | None = None
+
+
+class VolumeGrowResult(Message, frozen=True):
+    name: str
+    sites: tuple[str, ...]
+    old_size_bytes: int
+    size_bytes: int
+    is_changed: bool
+    wwid: str
+
+
+class VolumeRemoveRequest(Request, frozen=True):
+    name: str
+    erase: bool = False
+
+
+class RemovedStore(Message, frozen=True):
+    """The store of one site. ``defined_in`` is the file of a hand-written volume, which is unpaired but served."""
+
+    site: str
+    file: str
+    is_erased: bool
+    defined_in: str | None
+
+
+class VolumeRemoveResult(Message, frozen=True):
+    name: str
+    sites: tuple[RemovedStore, ...]
+    absent_site: str | None
+    """The peer, if it removes its replica only when it connects."""
+
+
+class ListedVolume(VolumeSummary, frozen=True, kw_only=True):
+    """A volume of one site. ``pending`` is the mark of an unfinished command, and ``pair_state`` "" without a pair."""
+
+    file: str
+    urls: tuple[str, ...]
+    pending: str
+    is_offline: bool
+    pair_state: str
+    reserved_by: tuple[str, ...]
+
+
+class VolumeListResult(Message, frozen=True):
+    site: str
+    volumes: tuple[ListedVolume, ...]
+
+
+VOLUME_ADD = CommandSpec("volume add", VolumeAddRequest, VolumeResult)
+VOLUME_SET = CommandSpec("volume set", VolumeSetRequest, VolumeResult)
+VOLUME_GROW = CommandSpec("volume grow", VolumeGrowRequest, VolumeGrowResult)
+VOLUME_REMOVE = CommandSpec("volume remove", VolumeRemoveRequest, VolumeRemoveResult)
+VOLUME_LIST = CommandSpec("volume list", Request, VolumeListResult, is_read_only=True)

@@ -1,0 +1,118 @@
+"""Recognition of a backing store by its volume ID, because a path can lead to another disk after a reboot. [IO]
+
+The metadata has the ID that each path had, and that of each replica. A store with another ID is *foreign*: it stays
+untouched and its volume offline until ``pairctl volume accept`` or ``volume replace`` records it. A file without an ID
+is the recorded one if it still has the size and mtime with which the array closed it, as after ``tar`` or ``rsync -a``.
+"""
+
+import logging
+import os
+import stat
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from storage_model.errors import UserError
+from target.array.backends import Backend
+from target.array.storage import Storage
+from target.configuration.config import ArrayConfig
+from target.configuration.pair_parameters import StoredPair
+from target.configuration.volumes import VolumeConfig
+from target.volumes.block_device import device_volume_id
+from target.volumes.file_system import has_allocated_data
+from target.volumes.volume_identity import generate_volume_id, read_volume_id
+
+log = logging.getLogger("pairvol.array")
+
+
+class ForeignStore(UserError):
+    """The store is not the one with the ID ``recorded_id``. Its own ``volume_id`` is "" if it has none."""
+
+    def __init__(self, problem: str, volume_id: str, recorded_id: str, *, fix: str) -> None:
+        super().__init__(problem, fix=fix)
+        self.volume_id = volume_id
+        self.recorded_id = recorded_id
+
+
+@dataclass(frozen=True, slots=True)
+class StoreIdentity:
+    """The checks of the store of ``volume`` against the metadata. ``stored`` has the created pairs, by name."""
+
+    storage: Storage
+    volume: VolumeConfig
+    array: ArrayConfig
+    stored: Mapping[str, StoredPair]
+
+    @property
+    def pair(self) -> str:
+        """The name of the volume's pair, or "" unless that has been created."""
+        pair = self.array.find_pair(self.volume)
+        return pair.name if pair is not None and pair.name in self.stored else ""
+
+    def list_recorded_ids(self) -> list[str]:
+        """Return the IDs that the store may have, the expected one first. A new volume has none."""
+        served, metadata = self.storage.served_files.find(self.volume), self.storage.metadata
+        at_path = [served.volume_id] if served and served.is_configured and served.volume_id else []
+        if not self.pair or not (replica_id := self.stored[self.pair].parameters.volume):
+            return at_path
+        # A replica changes its store only after it has been marked as rolled back.
+        is_changing = at_path != [replica_id] and metadata.serial in metadata.load_pair(self.pair).rolled_back
+        return [replica_id, *at_path] if is_changing else [replica_id]
+
+    def examine_file(self, path: Path) -> str | None:
+        """Return the ID of the file or device, "" if it has none, or None if it is new. Blocks; raises ForeignStore.
+
+        A file that has lost only its ID gets it back. An empty file is new, because only an operator creates one.
+        """
+        try:
+            status = os.stat(path)
+        except OSError:  # opening the file gives a better error
+            return None
+        is_device = stat.S_ISBLK(status.st_mode)
+        if not (is_device or (stat.S_ISREG(status.st_mode) and status.st_size)):
+            return None
+        found = device_volume_id(status.st_rdev) if is_device else read_volume_id(path) or ""
+        if not (recorded := self.list_recorded_ids()) or found in recorded:
+            return found
+        if not found and self.storage.closed_volumes.is_as_closed(recorded[0], path):
+            self.storage.restore_volume_id(path, recorded[0])
+            return recorded[0]
+        if self.pair:  # a resync destroys nothing in a blank file, and the replica of another pair has its own error
+            is_other_replica = any(each.parameters.volume == found for each in self.stored.values())
+            is_harmless = is_other_replica or not (is_device or has_allocated_data(path))
+        else:
+            is_harmless = self.volume.write_protected or self.storage.closed_volumes.get_name(found) == self.volume.name
+        if not is_harmless:
+            raise self._describe(str(path), found, recorded[0])
+        return found
+
+    async def examine_remote_store(self, backend: Backend) -> None:
+        """Raise ForeignStore if an open NBD export or RBD image is not the replica, and has data."""
+        if self.pair and backend.volume_id not in ("", *(recorded := self.list_recorded_ids())) and recorded:
+            from target.replication.resync.data_scan import has_data  # see import_deferred_modules
+
+            if await has_data(backend.store):
+                raise self._describe(str(self.volume.remote_url), backend.volume_id, recorded[0])
+
+    async def separate_wwid(self, volume_id: str) -> None:
+        """Give a file that arrives with an ID a WWID of its own, if the array has a peer. Raises MediumFailure.
+
+        The file may be a copy of any volume or replica of either site, and the peer may be unreachable.
+        """
+        metadata, link = self.storage.metadata, self.array.remote_copy
+        is_known = self.pair or self.storage.served_files.has_served(volume_id) or metadata.has_wwid(volume_id)
+        if not is_known and link is not None and metadata.load_peer_identity(link.peer_serial) is not None:
+            await metadata.save_wwid(volume_id, generate_volume_id())
+            log.info("volume %s: its file may be a copy of another volume, so it gets a new WWID", self.volume.name)
+
+    def _describe(self, location: str, found: str, recorded: str) -> ForeignStore:
+        name, site = self.volume.name, self.array.site or self.array.serial
+        owner = f"holds this site's replica of pair {self.pair}" if self.pair else f"volume {name} had"
+        problem = f"{location} is not the disk that {owner}: it has {'another' if found else 'no'} volume ID"
+        fix = "correct the path, or put the original back"
+        if not found:
+            fix += f". If it is an exact copy, run at {self.array.site_name}: pairctl volume accept {name} --same-data"
+            fix += " --force" if self.pair else ""
+        if self.pair:
+            fix += f". If the disk is lost: pairctl volume replace {name} --site {site}"
+        return ForeignStore(problem, found, recorded, fix=fix)

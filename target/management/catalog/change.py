@@ -1,0 +1,128 @@
+"""A command's change of the catalog: lock the sites, merge, commit, and wait for the reconcilers. [IO]"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+
+from storage_model.errors import UserError
+from storage_model.management.catalog import Catalog, Host, VolumeEntry
+from target.management.catalog.revocations import publish_outline
+from target.management.catalog.shared import HOSTS, Progress, name_volume
+from target.management.context import Context, PeerSession, PeerUnavailable, Site
+from target.replication.link.interface import LinkDown
+from target.replication.witness.registers import StoreUnreachable
+
+POLL_SECONDS = 0.01
+PROGRESS_SECONDS = 2.0
+APPLY_SECONDS = 60.0
+"""The time for which a command waits for the reconcilers, and holds its locks meanwhile."""
+
+
+class Unfinished(UserError):
+    """A change is committed, and the reconcilers will complete it, but the command has stopped waiting for them."""
+
+
+@dataclass(frozen=True, slots=True)
+class CatalogChange:
+    """The sites that a command has locked. ``peer`` is None if the array has no peer, or changes the catalog alone."""
+
+    context: Context
+    peer: PeerSession | None
+
+    @property
+    def sites(self) -> tuple[Site, ...]:
+        """This site, and then the peer if it is connected."""
+        return (self.context,) if self.peer is None else (self.context, self.peer)
+
+    @property
+    def absent_site(self) -> str | None:
+        """The name of the peer if it is not connected. It receives the change when it connects."""
+        array = self.context.array
+        return array.config.peer_site_name if self.peer is None and array.peer is not None else None
+
+    @property
+    def catalog(self) -> Catalog:
+        return self.context.catalog.version.catalog
+
+    async def commit(self, compute: Callable[[Catalog], Catalog], *subjects: str) -> None:
+        """Change the catalog, and return when all ``sites`` have applied the ``subjects``.
+
+        Raises Unfinished, or UserError with the problem of a site. The change stays committed in both cases.
+        """
+        self.context.require_plan()
+        await self.context.catalog.change(compute)
+        await self._wait(subjects)
+
+    async def commit_hosts(self, hosts: Mapping[str, Host | None]) -> None:
+        """Run :meth:`commit` for ``Catalog.with_hosts``, and update the witness at once if the peer is absent."""
+        context = self.context
+        await self.commit(lambda catalog: catalog.with_hosts(hosts), HOSTS)
+        if self.absent_site and context.array.config.witness is not None:
+            try:
+                await publish_outline(context.array, context.catalog)
+            except StoreUnreachable as error:
+                context.progress(f"warning: the witness cannot pass this change to {self.absent_site} yet: {error}")
+
+    async def remove_volume(self, name: str, entry: VolumeEntry) -> None:
+        """Commit an ``entry`` that has a removal. If the peer is connected, wait until the name is free again."""
+        await self.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
+        await self.wait_for_removal(name)
+
+    async def wait_for_removal(self, name: str) -> None:
+        """If the peer is connected and the volume ``name`` is being removed, wait until its name is free again."""
+        if self.peer is not None and (entry := self.catalog.volumes.get(name)) and entry.removal is not None:
+            await self._wait((name_volume(name),), until=lambda: name not in self.catalog.volumes)
+
+    async def _wait(self, subjects: tuple[str, ...], until: Callable[[], bool] = lambda: True) -> None:
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
+        while (site := self._find_busy_site(subjects)) or not until():
+            text = f"waiting for {site or self.context.site} to apply the change"
+            if clock() > started_at + APPLY_SECONDS:
+                raise Unfinished(f"timed out {text}", fix="it completes by itself; see pairctl health")
+            if clock() > started_at + PROGRESS_SECONDS:
+                self.context.progress(text)
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _find_busy_site(self, subjects: tuple[str, ...]) -> str:
+        """Return a site that has not applied ``subjects`` yet, or "". Raises the errors of :meth:`commit`."""
+        shared, busy = self.context.catalog, ""
+        progress: list[Progress | None] = [shared.progress if shared.progress.digest == shared.version.digest else None]
+        if self.peer is not None:
+            if self.peer.is_closed:
+                raise Unfinished(
+                    f"the link to {self.peer.site} was lost during the command",
+                    fix="the command completes by itself when the link is up; see pairctl health",
+                )
+            progress.append(shared.peer_progress)
+        for site, each in zip(self.sites, progress, strict=True):
+            for subject in subjects:
+                if each is not None and subject in each.problems:
+                    raise each.problems[subject].to_error().within(f"{subject} at {site.site}")
+            if each is None or any(subject in each.waiting for subject in subjects):
+                busy = site.site
+        return busy
+
+
+@asynccontextmanager
+async def changing_catalog(context: Context, *, needs_peer: bool) -> AsyncIterator[CatalogChange]:
+    """Exclude other commands at both sites or, unless the command ``needs_peer``, at this one if it is alone.
+
+    In the block, a connected peer has the same catalog. Raises UserError or PeerUnavailable.
+    """
+    shared = context.catalog
+    async with AsyncExitStack() as locks:
+        peer: PeerSession | None = None
+        with suppress(*(() if needs_peer else (PeerUnavailable,))):
+            session = await locks.enter_async_context(context.both_sites())
+            try:
+                await shared.exchange()
+            except (UserError, LinkDown) as error:
+                cause = str(error) or "the link was lost"
+                raise PeerUnavailable(f"{session.site} is not connected, so nothing was changed: {cause}") from None
+            peer = session
+        if peer is None:
+            await locks.aclose()
+            await locks.enter_async_context(context.this_site())
+        yield CatalogChange(context, peer)

@@ -1,0 +1,272 @@
+"""The reconciler, which makes the access rules, volumes and pairs of this array match the catalog. [IO]
+
+It runs a pass after each change of the catalog, at each connection to the peer, and at the start. A pass compares each
+subject with the array's state and takes the steps that are possible now, so an interrupted command completes by itself.
+A subject that fails does not hold up the others. ``pairctl health`` reports it, and later passes retry it.
+
+A new volume takes these steps:
+
+1. Each site configures the volume and its pair. A new store is pending, which hides it from hosts.
+2. The source site creates the pair, unless that would overwrite data.
+3. Each site shows the volume to hosts, which therefore never see the S-VOL under a WWID of its own.
+
+A removal reverses them: both sites hide the volume, the pair's leader deletes the pair, and each site removes its
+drop-in. The entry then leaves the catalog. The reconciler never splits, resyncs or swaps a pair.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from storage_model.errors import PairvolError, UserError
+from storage_model.health.facts import CatalogProblem
+from storage_model.management.catalog import Catalog, Creation, Removal, VolumeEntry
+from storage_model.management.catalog_version import CatalogVersion, Change
+from storage_model.nexus import ITNexus
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairVerb, Refusal
+from storage_model.protocol.management import Failure
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.standards.scsi_sense import SenseKey
+from storage_model.volume import VolumeError
+from target.array.array import Array
+from target.array.reload import Reloader
+from target.configuration.volumes import Pending
+from target.management.catalog.host_drop_in import apply_hosts
+from target.management.catalog.revocations import watch_witness
+from target.management.catalog.shared import HOSTS, Progress, SharedCatalog, name_volume
+from target.management.catalog.volume_drop_in import PREFIX, VolumeDropIn, read_origin
+from target.replication.control.control import PairControl
+from target.replication.link.interface import LinkDown
+
+log = logging.getLogger("pairvol.catalog")
+
+MIN_RETRY_SECONDS = 0.02
+MAX_RETRY_SECONDS = 2.0
+"""While a subject is unfinished, the interval between passes doubles from the minimum to the maximum."""
+_EXCHANGE = "catalog"  # the subject of a failed exchange
+_NO_HOST = ITNexus(PAIRCTL_INITIATOR_NAME, bytes(6))
+
+_Work = Callable[[], Awaitable[bool | None]]
+"""The steps for one subject. The result is True if further steps wait for the pair or the peer. Raises UserError."""
+
+
+class Reconciler:
+    """The only code that applies ``catalog`` to the array."""
+
+    def __init__(self, array: Array, reloader: Reloader, catalog: SharedCatalog) -> None:
+        self._array = array
+        self._reloader = reloader
+        self._catalog = catalog
+
+    async def run(self) -> None:
+        """Run passes, and watch the witness for revocations, until cancelled."""
+        await asyncio.gather(self._run_passes(), watch_witness(self._array, self._catalog))
+
+    async def _run_passes(self) -> None:
+        catalog, delay_seconds = self._catalog, MIN_RETRY_SECONDS
+        while True:
+            catalog.has_news.clear()
+            is_finished = not catalog.version.history or await self._run_pass()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if is_finished else delay_seconds):
+                    await catalog.has_news.wait()
+            is_new = catalog.has_news.is_set()
+            delay_seconds = MIN_RETRY_SECONDS if is_new else min(2 * delay_seconds, MAX_RETRY_SECONDS)
+
+    async def _run_pass(self) -> bool:
+        """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do."""
+        catalog, waiting, problems = self._catalog, [], dict[str, Failure]()
+        version = catalog.version
+        # The hosts come first, so that neither a slow peer nor a slow disk delays a revocation.
+        await self._attempt(HOSTS, partial(apply_hosts, self._array, self._reloader, version.catalog), problems)
+        await self._attempt(_EXCHANGE, self._exchange, {})  # so that the peer works on a new version at the same time
+        for subject, work in self._list_work(version):
+            if catalog.version.digest != version.digest:
+                return False
+            if await self._attempt(subject, work, problems):
+                waiting.append(subject)
+            await asyncio.sleep(0)  # a pass over many volumes must not delay host I/O
+        catalog.progress = Progress(version.digest, tuple(waiting), dict(problems))
+        await self._attempt(_EXCHANGE, self._exchange, problems)
+        await self._attempt(_EXCHANGE, self._forget_removed_volumes, problems)
+        self._publish(problems)
+        return not (waiting or problems)
+
+    async def _attempt(self, subject: str, work: _Work, problems: dict[str, Failure]) -> bool:
+        try:
+            return bool(await work())
+        except (PairvolError, VolumeError, OSError) as error:
+            problems[subject] = Failure.of(UserError.of(error))
+        except Exception as error:  # a bug must not end the reconciler
+            log.debug("%s", subject, exc_info=error)
+            problems[subject] = Failure(f"internal error: {type(error).__name__}: {error}", "")
+        return False
+
+    async def _exchange(self) -> None:
+        with suppress(LinkDown):
+            await self._catalog.exchange()
+
+    def _publish(self, problems: dict[str, Failure]) -> None:
+        found = tuple(CatalogProblem(subject, str(each.to_error())) for subject, each in problems.items())
+        for each in found:
+            if each not in self._array.remote.catalog_problems:
+                log.warning("%s: a change is not in effect here: %s; retrying", each.subject, each.text)
+        self._array.remote.catalog_problems = found
+
+    def _list_work(self, version: CatalogVersion) -> Iterator[tuple[str, _Work]]:
+        """Yield the work for each volume. Leftovers come first, because they may have the LUN of a new volume."""
+        catalog = version.catalog
+        for key, document in list(self._reloader.drop_ins.documents.items()):
+            name, origin = key.removeprefix(PREFIX), read_origin(document)
+            if origin is not None and origin != version.find_origin(name) and version.includes(origin):
+                yield name_volume(name), partial(self._remove_leftover, self._open(name))
+        for name, entry in catalog.volumes.items():
+            origin = version.find_origin(name)
+            assert origin is not None
+            if (volume := self._open(name)).origin in (None, origin):
+                yield name_volume(name), partial(self._apply_volume, volume, entry, origin)
+        for pair in self._array.config.pairs:
+            if pair.name in catalog.sizes:
+                yield name_volume(pair.name), partial(self._open(pair.volume).grow, catalog.sizes[pair.name])
+
+    def _open(self, name: str) -> VolumeDropIn:
+        return VolumeDropIn(self._array, self._reloader, name)
+
+    # Addition and growth
+
+    async def _apply_volume(self, volume: VolumeDropIn, entry: VolumeEntry, origin: Change) -> bool:
+        serial = self._array.config.serial
+        is_adoptable = volume.config is not None and volume.origin is None and serial in entry.adopted_at
+        if entry.removal is not None:
+            is_ours = volume.origin == origin or (is_adoptable and volume.has_managed_pair)
+            return is_ours and await self._remove(volume, entry.removal)
+        if is_adoptable:
+            await volume.attach_pair(entry.settings, origin, should_hide=entry.creation.source != serial)
+        elif volume.config is None:
+            await self._create_store(volume, entry, origin)
+        elif volume.origin != origin:
+            raise UserError(
+                f"{self._array.config.site_name} has another volume with this name",
+                fix=f"if its data is not needed, run pairctl volume remove {volume.name} there",
+            )
+        if (control := volume.control) is None:
+            return True  # offline, which health reports
+        await volume.grow(entry.settings.size_bytes)
+        if control.replica.role is PairRole.SMPL:
+            return await self._create_pair(volume, control, entry.creation)
+        # A new store stays hidden until the handshake has shown whether it has the data.
+        if control.replica.is_connected or volume.require().pending is Pending.REMOVE:
+            await volume.set_pending(None)
+        return volume.require().pending is not None
+
+    async def _create_store(self, volume: VolumeDropIn, entry: VolumeEntry, origin: Change) -> None:
+        try:
+            path = await volume.choose_file(
+                entry.settings, entry.files.get(self._array.config.serial), is_trusted=False
+            )
+        except UserError:  # after a restore from a backup, the requested file exists and has unknown data
+            path = await volume.choose_file(entry.settings, None, is_trusted=False)
+        await volume.create(entry.settings, path, origin, is_hidden=True)
+
+    async def _create_pair(self, volume: VolumeDropIn, control: PairControl, creation: Creation) -> bool:
+        replica = control.replica
+        if creation.has_ended(replica.record.committed.epoch):
+            return False
+        is_ready = replica.is_connected and replica.has_nothing_prepared and self._is_peer_ready(volume)
+        if is_ready and creation.source == control.serial:
+            request = PairRequest(PairVerb.CREATE, control.serial, no_copy=creation.is_empty)
+            await self._change_pair(control, request, should_check_data=not creation.should_overwrite)
+        return True
+
+    def _is_peer_ready(self, volume: VolumeDropIn) -> bool:
+        """Return True if the peer has applied its part of this version, which includes hiding its replica."""
+        progress = self._catalog.peer_progress
+        return progress is not None and name_volume(volume.name) not in progress.problems
+
+    async def _change_pair(
+        self, control: PairControl, request: PairRequest, *, should_check_data: bool = False
+    ) -> None:
+        """Create or delete a pair. Return without a change if the refusal is transient."""
+        try:
+            if should_check_data:
+                await control.check_overwrite(request, _NO_HOST)
+            await control.request(request)
+        except PairRefused as refused:
+            # The peer may not have completed the handshake yet.
+            if refused.refusal.sense_key != SenseKey.NOT_READY and refused.refusal is not Refusal.NOT_CONFIGURED:
+                verb, reason = request.verb.describe(self._array.sites), refused.describe(self._array.sites)
+                raise UserError(f"cannot {verb} the pair: {reason}") from None
+
+    # Removal
+
+    async def _remove(self, volume: VolumeDropIn, removal: Removal) -> bool:
+        serial = self._array.config.serial
+        is_kept = serial in removal.kept_at or not volume.is_managed
+        pending = Pending.REPLACE if serial == removal.hidden_at else None if is_kept else Pending.REMOVE
+        if pending is not None:
+            await volume.set_pending(pending)
+        if not is_kept:
+            volume.check_has_no_snapshots()
+        if removal.alone_at in ("", serial):  # the other site's removal has priority over this site's hosts
+            volume.check_unreserved(removal.dead_hosts)
+        if (control := volume.control) is None:
+            raise UserError("it is offline, so its pair cannot be deleted", fix="see pairctl health")
+        if control.replica.role is not PairRole.SMPL or not control.replica.has_nothing_prepared:
+            await self._delete_pair(volume, control, removal)
+            return True
+        if is_kept:
+            await volume.detach_pair(pending)
+        else:
+            await volume.remove(should_erase=removal.should_erase and removal.alone_at in ("", serial))
+        return False
+
+    async def _delete_pair(self, volume: VolumeDropIn, control: PairControl, removal: Removal) -> None:
+        """Delete the pair as its leader once the peer is ready, or alone if the peer has no part in it."""
+        replica, peer = control.replica, self._array.peer
+        assert peer is not None
+        is_abandoned = volume.name in peer.missing_pairs or bool(control.pair.handshake.reject_reason)
+        is_alone = removal.alone_at == control.serial or (is_abandoned and self._is_peer_ready(volume))
+        if is_alone or (replica.is_leader and replica.is_connected and self._is_peer_ready(volume)):
+            force = is_alone or bool(removal.dead_hosts or removal.alone_at)
+            await self._change_pair(control, PairRequest(PairVerb.DELETE, control.serial, force=force))
+
+    async def _remove_leftover(self, volume: VolumeDropIn) -> bool:
+        """Remove a volume that has left the catalog since this site's backup was taken. Its file is kept."""
+        catalog = self._catalog.version.catalog
+        successor = catalog.volumes.get(volume.name)
+        if successor is not None and successor.removal is None:  # deleting the pair here could delete the successor's
+            await volume.set_pending(Pending.REMOVE)
+            peer = self._array.sites.peer
+            raise UserError(
+                "its pair was replaced after this site's backup was taken",
+                fix=f"at {peer}, run pairctl volume set {volume.name} --local, and then set its mode again",
+            )
+        kept_at = catalog.kept.get(volume.name, ())
+        return await self._remove(volume, Removal(kept_at, dead_hosts=tuple(volume.list_reserving_hosts())))
+
+    async def _forget_removed_volumes(self) -> None:
+        """Delete the entries whose removal both sites have completed."""
+        version, own, peer = self._catalog.version, self._catalog.progress, self._catalog.peer_progress
+        if peer is None or own.digest != version.digest or not self._is_first_site:
+            return
+        unfinished = {*own.waiting, *own.problems, *peer.waiting, *peer.problems}
+        entries = {name: entry for name, entry in version.catalog.volumes.items() if entry.removal is not None}
+        removed = {name: entry for name, entry in entries.items() if name_volume(name) not in unfinished}
+        unpaired = version.catalog.sizes.keys() - {pair.name for pair in self._reloader.config.pairs}
+
+        def forget(catalog: Catalog) -> Catalog:
+            for name in (name for name, entry in removed.items() if catalog.volumes.get(name) == entry):
+                catalog = catalog.without_volume(name)
+            return replace(catalog, sizes={name: size for name, size in catalog.sizes.items() if name not in unpaired})
+
+        if removed or unpaired:
+            await self._catalog.change(forget)
+
+    @property
+    def _is_first_site(self) -> bool:
+        return self._array.sites.serial < self._array.sites.peer_serial

@@ -1,0 +1,169 @@
+"""This array's copy of the catalog, and its exchange with the peer. [IO]
+
+The arrays exchange one kind of message, as a call and as its reply. It has the digest of the sender's version and the
+progress of its reconciler, and the whole version only if the receiver is known to have another. A version is durable
+before it is sent or applied. ``storage_model.management.catalog_version`` has the rules for merging.
+"""
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Callable
+from itertools import count
+
+from msgspec import field
+
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.management.catalog import Catalog
+from storage_model.management.catalog_version import CatalogVersion
+from storage_model.protocol.management import Failure, JsonObject
+from target.array.array import Array
+from target.array.reload import DropIns
+from target.replication.link.interface import LinkDown
+from target.replication.link.rpc import RpcConnection
+from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
+
+log = logging.getLogger("pairvol.catalog")
+
+CATALOG = "catalog"
+"""The RPC method of the exchange."""
+CATALOG_FILE = "catalog.json"
+"""The stored version. It is in the directory of secrets, because it has the hosts' CHAP secrets."""
+EXCHANGE_SECONDS = 10.0
+HOSTS = "hosts"
+"""The subject of a ``Progress`` for all hosts together. :func:`name_volume` returns the other subjects."""
+
+
+def name_volume(name: str) -> str:
+    return f"volume {name}"
+
+
+class Progress(Message, frozen=True):
+    """The result of a reconciler's latest pass, which worked on the version ``digest``."""
+
+    digest: str = ""
+    waiting: tuple[str, ...] = ()
+    """The subjects that wait for their pair or for the peer."""
+    problems: dict[str, Failure] = field(default_factory=dict)
+    """The error of each subject that could not be applied."""
+
+
+class _Report(Message, frozen=True):
+    sequence: int
+    """A number that increases with each report of its sender, because a call and a reply can overtake each other."""
+    digest: str
+    progress: Progress
+    version: CatalogVersion | None = None
+
+
+def load_catalog(store: DropInStore) -> CatalogVersion:
+    """Return the stored version, which is empty before the first change. Blocks; raises UserError."""
+    try:
+        return CatalogVersion.decode(store.read_secret(CATALOG_FILE) or "{}")
+    except ValueError:  # its message could quote a secret
+        raise UserError(
+            f"{store.state_dir / SECRETS_DIRECTORY / CATALOG_FILE} is damaged",
+            fix="restore it from a backup, or delete it if the other site has the catalog",
+        ) from None
+
+
+class SharedCatalog:
+    """The stored ``version``, and the ``progress`` of both reconcilers. The constructor raises UserError.
+
+    ``has_news`` is set when the version or the peer's progress changes, and when the link comes up. ``check_trust``
+    raises UserError unless the link may carry the catalog.
+    """
+
+    def __init__(self, array: Array, drop_ins: DropIns, check_trust: Callable[[], None]) -> None:
+        self._array = array
+        self._drop_ins = drop_ins
+        self._check_trust = check_trust
+        self._saving = asyncio.Lock()
+        self._sequence = count()
+        self._received: tuple[RpcConnection, _Report] | None = None
+        self._acknowledged: tuple[RpcConnection, str, Progress] | None = None
+        self.version = load_catalog(drop_ins.store)
+        self.progress = Progress()
+        self.has_news = array.remote.has_connected
+
+    @property
+    def peer_progress(self) -> Progress | None:
+        """The progress of the connected peer, or None unless it has completed a pass on this array's version."""
+        report = self._find_peer_report()
+        return report.progress if report is not None and report.progress.digest == self.version.digest else None
+
+    async def change(self, compute: Callable[[Catalog], Catalog]) -> None:
+        """Durably replace the catalog with the result of ``compute``, which runs on a thread. Raises UserError."""
+        await self._save(lambda version: version.commit(compute(version.catalog), secrets.token_hex(6)))
+
+    async def reread(self) -> None:
+        """Merge the stored version, which a join has written. Raises UserError."""
+        stored = await asyncio.to_thread(load_catalog, self._drop_ins.store)
+        await self._save(lambda version: version.merge(stored))
+        await self.change(lambda catalog: catalog)  # the file may lack changes that were made here before the join
+
+    async def exchange(self) -> None:
+        """Make both versions equal, and send the progress if it has changed. Raises UserError or LinkDown."""
+        if (connection := self._connection) is None:
+            raise LinkDown
+        self._check_trust()
+        while self._acknowledged != (state := (connection, self.version.digest, self.progress)) or self._is_different:
+            try:
+                reply = await asyncio.wait_for(connection.call(CATALOG, self._make_report()), EXCHANGE_SECONDS)
+            except TimeoutError:
+                peer = self._array.sites.peer
+                raise UserError(f"{peer} has not stored the catalog in time", fix="check its state directory") from None
+            await self._accept(connection, reply)
+            self._acknowledged = state
+
+    async def answer(self, connection: RpcConnection, message: JsonObject) -> JsonObject:
+        """Execute the peer's call of ``CATALOG``. Raises UserError."""
+        self._check_trust()
+        await self._accept(connection, message)
+        return self._make_report()
+
+    @property
+    def _connection(self) -> RpcConnection | None:
+        return None if self._array.peer is None else self._array.peer.rpc
+
+    @property
+    def _is_different(self) -> bool:
+        report = self._find_peer_report()
+        return report is not None and report.digest != self.version.digest
+
+    def _find_peer_report(self) -> _Report | None:
+        return self._received[1] if self._received is not None and self._received[0] is self._connection else None
+
+    def _make_report(self) -> JsonObject:
+        version = self.version if self._is_different else None
+        return _Report(next(self._sequence), self.version.digest, self.progress, version).as_json()
+
+    async def _accept(self, connection: RpcConnection, message: JsonObject) -> None:
+        try:
+            report = _Report.from_json(message)
+        except ValueError:  # its message could quote a secret
+            problem = f"the catalog of {self._array.sites.peer} is malformed"
+            raise UserError(problem, fix="upgrade both arrays to the same version") from None
+        if (theirs := report.version) is not None:
+            for fact in await asyncio.to_thread(self.version.list_conflicts, theirs):
+                log.warning("%s: both sites changed this setting while disconnected; one value applies at both", fact)
+            await self._save(lambda version: version.merge(theirs))
+        before = self._find_peer_report()
+        if connection is self._connection and (before is None or before.sequence < report.sequence):
+            self._received = connection, _Report(report.sequence, report.digest, report.progress)
+            if before is None or before.progress != report.progress:
+                self.has_news.set()
+
+    async def _save(self, compute: Callable[[CatalogVersion], CatalogVersion]) -> None:
+        def store() -> CatalogVersion:
+            if (version := compute(self.version)).digest != self.version.digest:
+                self._drop_ins.store.write_secret(CATALOG_FILE, version.encode().encode())
+            return version
+
+        async def save() -> None:
+            async with self._saving:
+                self.version = await asyncio.to_thread(store)
+            self.has_news.set()
+
+        await asyncio.shield(save())  # a cancelled command must not leave a stored version that is not in effect

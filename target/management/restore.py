@@ -1,0 +1,277 @@
+"""The command ``snapshot restore``: its plan, its abort, and the wait for the pairs. [IO]"""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.snapshot import RestoreSize, SnapshotKind, SnapshotRecord, SnapshotState
+from target.array.served_volume import ServedVolume
+from target.array.snapshots.operations import find_snapshot, find_volumes
+from target.array.snapshots.pairs import POLL_SECONDS, SETTLE_SECONDS, RestoredPairs
+from target.array.snapshots.restore import Restore
+from target.management.context import Context, PeerUnavailable, handles, step
+from target.management.snapshots import (
+    check_names,
+    describe_snapshot,
+    list_abort_losses,
+    list_space_needs,
+    report_while,
+)
+from target.replication.control.control import PairControl
+from target.replication.data_path.status_report import build_pair_status
+
+MAX_NAMED_HOSTS = 8
+
+
+class _PairsRequest(Request, frozen=True):
+    sizes: dict[str, RestoreSize]
+    """The effect of the restore at the sender, by pair name."""
+
+
+class _Hosts(Message, frozen=True):
+    """The hosts that may have the volumes mounted, each as ``NAME at SITE``."""
+
+    logged_in: tuple[str, ...] = ()
+    disconnected: tuple[str, ...] = ()
+    """The hosts whose sessions have ended without a logout."""
+
+
+class _PeerEffects(Message, frozen=True):
+    hosts: _Hosts
+    space: tuple[SpaceNeed, ...]
+
+
+class _SwapRequest(Request, frozen=True):
+    pair: str
+
+
+@handles(SNAPSHOT_RESTORE)
+async def restore_snapshot(context: Context, request: RestoreRequest) -> RestoreResult:
+    """Restore the volumes of a snapshot or abort that, and wait for the resync of their pairs."""
+    array, site = context.array, request.site
+    check_names(request)
+    if site is not None and not array.config.is_this_site(site):
+        raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix="run the command there, or use -a")
+    records = find_snapshot(array, request.name, request.snapshot)
+    volumes = [record.volume for record in records]
+    pairs, restored_bytes = array.restores.find_pairs(volumes), 0
+    s_vols = [each for each in pairs.controls if each.replica.role is PairRole.S_VOL]
+    notes: list[str] = []
+    if request.abort:
+        await context.present(_plan_abort(context, request, records, pairs))
+        await report_while(context, array.restores.abort(records[0].number), lambda: "stopping the restore")
+    else:
+        await context.present(plan := await _plan_restore(context, request, records, pairs))
+        notes = [loss.text for loss in plan.losses if loss.kind is LossKind.HOST_DISK]
+        try:
+            restored_bytes = await _restore(context, request, pairs)
+        except UserError as error:
+            has_moved = any(each.replica.role is PairRole.P_VOL for each in s_vols)
+            if has_moved and not array.snapshots.find_unfinished_restore(volumes[0]):
+                raise error.followed_by(*await _settle_pairs(context, pairs, s_vols)) from None
+            raise
+    notes += await _settle_pairs(context, pairs, s_vols)
+    if added := [each for each in find_volumes(array, request.name) if each not in volumes]:
+        notes.append(f"the snapshot does not include {', '.join(added)}, which kept the present data")
+    return RestoreResult(
+        **asdict(describe_snapshot(array, array.snapshots.list_records(number=records[0].number) or records)),
+        notes=tuple(notes),
+        is_aborted=request.abort,
+        restored_bytes=restored_bytes,
+        pairs={each.replica.identity.name: each.replica.state.name for each in pairs.controls},
+        wwids={name: array.volumes.require(name).unit.identity.linux_wwid for name in volumes},
+    )
+
+
+def _plan_abort(
+    context: Context, request: RestoreRequest, records: Sequence[SnapshotRecord], pairs: RestoredPairs
+) -> Plan:
+    label = f"snapshot {request.snapshot} of {request.name}"
+    if request.keep_wwid:
+        raise UserError("--keep-wwid does not apply to --abort", fix="omit it")
+    if records[0].number not in context.array.restores.running and not any(each.restore for each in records):
+        raise UserError(f"{label} is not being restored", fix="see pairctl snapshot list")
+    pairs.check_peer_usable()
+    return Plan((f"abort the restore of {label}",), list_abort_losses(context.array, records))
+
+
+async def _plan_restore(
+    context: Context, request: RestoreRequest, records: Sequence[SnapshotRecord], pairs: RestoredPairs
+) -> Plan:
+    array, label = context.array, f"snapshot {request.snapshot} of {request.name}"
+    if records[0].number in array.restores.running:
+        return Plan((f"wait for the running restore of {label}",))
+    array.restores.check_snapshot(records)
+    if records[0].state is SnapshotState.RESTORING:
+        return Plan((f"continue the restore of {label}",))
+    pairs.check_usable()
+    await list_space_needs(context, {each.volume: 0 for each in records})  # the next step has no deadline
+    sizes = {each.volume: await array.snapshots.measure_restore(each) for each in records}
+    hosts, peer = _find_hosts(context, list(sizes)), await _query_peer(context, pairs, sizes)
+    names, changed = ", ".join(sizes), format_bytes(sum(each.changed_bytes for each in sizes.values()))
+    actions = [f"restore {names} to {label}", f"{'keep the' if request.keep_wwid else 'assign new'} WWIDs"]
+    if pairs.controls:
+        actions.append(f"split and resync {', '.join(each.replica.identity.name for each in pairs.controls)}")
+    losses = [Loss(LossKind.DATA, f"all writes to {names} since {label} are lost ({changed})")]
+    logged_in = hosts.logged_in + (peer.hosts.logged_in if peer else ())
+    if request.keep_wwid:
+        _require_none(logged_in)
+    users = [*logged_in, *hosts.disconnected, *(peer.hosts.disconnected if peer else ())]
+    if peer is None:
+        users.insert(0, f"any at {array.config.peer_site_name}, which is not reachable")
+    if users:
+        effect = f"corrupt {names} if still attached" if request.keep_wwid else f"lose {names} until they rescan"
+        losses.append(Loss(LossKind.HOST_DISK, f"these hosts {effect}: {_format_hosts(users)}"))
+    needs = {name: _count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
+    return Plan(tuple(actions), tuple(losses), await list_space_needs(context, needs) + (peer.space if peer else ()))
+
+
+def _count_growth(volume: ServedVolume, size: RestoreSize) -> int:
+    return size.growth_bytes if volume.config.thin and volume.backend.regular_file is not None else 0
+
+
+async def _query_peer(context: Context, pairs: RestoredPairs, sizes: Mapping[str, RestoreSize]) -> _PeerEffects | None:
+    """Return the effects of the restore of the volumes in ``sizes`` at the peer, or None if they are unknown."""
+    replicas = [each.replica for each in pairs.paired]
+    if not replicas:
+        return _PeerEffects(_Hosts(), ())
+    with suppress(PeerUnavailable):
+        if all(each.is_connected for each in replicas):
+            by_pair = {each.identity.name: sizes[each.identity.volume_name] for each in replicas}
+            return await context.peer.run(_find_peer_effects, _PairsRequest(by_pair))
+    return None
+
+
+@step("snapshot.restore-effects", is_read_only=True)
+async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerEffects:
+    """Return the hosts of the pairs, and the space for their resync. Only a resync image may be dropped for space."""
+    array, needs = context.array, {}
+    for pair in array.config.pairs:
+        if (size := request.sizes.get(pair.name)) is not None:
+            kinds = {each.kind for each in array.snapshots.list_records(volume=pair.volume) if not each.problem}
+            copied_bytes = size.overwritten_bytes if SnapshotKind.USER in kinds else 0
+            needs[pair.volume] = _count_growth(array.volumes.require(pair.volume), size) + copied_bytes
+    is_trusted = array.peer is not None and array.peer.link.is_trusted  # the needs reveal paths
+    return _PeerEffects(_find_hosts(context, list(needs)), await list_space_needs(context, needs) if is_trusted else ())
+
+
+def _find_hosts(context: Context, volumes: Sequence[str]) -> _Hosts:
+    """Return this site's hosts of ``volumes``. A session that only may see one of them counts too."""
+    array = context.array
+    units = [array.volumes.require(volume).unit for volume in volumes]
+    luns = {unit.lun for unit in units}
+    nexuses = [each.nexus for each in array.portal.logged_in if each.nexus and each.origin != context.origin]
+    hosts = {each.initiator_name for each in nexuses if not luns.isdisjoint(array.server.visible_units(each))}
+    hosts.update(host for lun in luns for host in array.list_initiators(lun))
+    lost = {each.initiator_name for unit in units for each in array.server.lun_identities.list_lost_users(unit)}
+    return _Hosts(
+        tuple(f"{host} at {context.site}" for host in sorted(hosts - {PAIRCTL_INITIATOR_NAME})),
+        tuple(f"{host} at {context.site} (disconnected)" for host in sorted(lost - hosts)),
+    )
+
+
+def _format_hosts(hosts: Sequence[str]) -> str:
+    more = f" and {len(hosts) - MAX_NAMED_HOSTS} more" if hosts[MAX_NAMED_HOSTS:] else ""
+    return ", ".join(hosts[:MAX_NAMED_HOSTS]) + more
+
+
+def _require_none(logged_in: Sequence[str]) -> None:
+    if logged_in:
+        raise UserError(
+            f"--keep-wwid: hosts are logged in: {_format_hosts(logged_in)}", fix="log them out, or omit the option"
+        )
+
+
+async def _restore(context: Context, request: RestoreRequest, pairs: RestoredPairs) -> int:
+    """Run the restore until the volumes are ready, and return the number of bytes that it has written."""
+
+    async def check_hosts() -> None:
+        if request.keep_wwid:
+            sizes = dict.fromkeys((each.volume for each in records), RestoreSize())
+            peer = await _query_peer(context, pairs, sizes)
+            _require_none(_find_hosts(context, list(sizes)).logged_in + (peer.hosts.logged_in if peer else ()))
+
+    records = find_snapshot(context.array, request.name, request.snapshot)
+    restore = context.array.restores.start(records, check_hosts, keeps_wwids=request.keep_wwid)
+    await report_while(context, restore.wait(), lambda: _describe_progress(restore))
+    if restore.total_bytes is None:
+        raise UserError(f"{restore.label} was not restored: an earlier restore was ending", fix="repeat the command")
+    return restore.total_bytes
+
+
+def _describe_progress(restore: Restore) -> str:
+    if restore.total_bytes is None:
+        return f"checking {restore.label}"
+    return f"restoring {restore.label}: {format_bytes(restore.done_bytes)} of {format_bytes(restore.total_bytes)}"
+
+
+async def _settle_pairs(context: Context, pairs: RestoredPairs, s_vols: Sequence[PairControl]) -> list[str]:
+    """Wait for the resync, and return the active/passive P-VOLs of ``s_vols`` to the peer. Return the steps left."""
+    if not (controls := pairs.controls):
+        return []
+    peer, notes = context.array.config.peer_site_name, []
+    name = controls[0].group_name if len(controls) > 1 else controls[0].replica.identity.name
+    is_in_sync = await _wait_for_resync(context, pairs)
+    if not is_in_sync and controls[0].replica.is_connected:
+        notes.append(f"{name} is still suspended; see pairctl health")
+    elif not is_in_sync:
+        notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, see pairctl health")
+    if moved := [each for each in s_vols if not each.replica.identity.is_stretched]:
+        with suppress(UserError):
+            if is_in_sync and moved[0].replica.role is PairRole.P_VOL:
+                async with context.both_sites() as site:
+                    await site.run(_take_back, _SwapRequest(moved[0].replica.identity.name))
+                await _wait_for_resync(context, pairs)
+        if moved[0].replica.role is PairRole.P_VOL:
+            notes.append(f"the P-VOL has moved to this site; to move it back, run pairctl takeover {name} at {peer}")
+    return notes
+
+
+async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
+    """Report the progress until all pairs are in PAIR, or armed again. Return False if they stay suspended."""
+    replicas = [each.replica for each in pairs.controls]
+    armed = [each.replica for each in pairs.armed]
+
+    def is_settled() -> bool:
+        is_armed = all(each.is_armed and each.record.pending_restore is None for each in armed)
+        return is_armed and all(each.state is PairState.PAIR for each in replicas if each not in armed)
+
+    async def wait() -> bool:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + SETTLE_SECONDS
+        while not is_settled():
+            if any(each.state is PairState.COPY for each in replicas):
+                deadline = clock() + SETTLE_SECONDS
+            elif clock() > deadline or not replicas[0].is_connected:
+                return False
+            await asyncio.sleep(POLL_SECONDS)
+        return True
+
+    def describe() -> str:
+        left_bytes = sum(build_pair_status(each).differing_bytes for each in replicas)
+        return f"resyncing the pairs: {format_bytes(left_bytes)} left"
+
+    return await report_while(context, wait(), describe)
+
+
+@step("snapshot.swap")
+async def _take_back(context: Context, request: _SwapRequest) -> None:
+    """Take back the P-VOLs of the group of a pair, which the peer has needed for a restore."""
+    name, peer = request.pair, context.array.peer
+    if peer is None or (control := peer.controls.get(name)) is None:
+        raise UserError(f"pair {name} is offline", fix="see pairctl health")
+    try:
+        await control.request(PairRequest(PairVerb.SWAP_RESYNC, control.serial, group=True))
+    except PairRefused as refused:
+        raise UserError(f"pair {name}: swap refused: {refused.describe(peer.sites)}") from None

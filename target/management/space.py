@@ -1,0 +1,43 @@
+"""The free space that running commands have reserved for their plans. [IO]"""
+
+import os
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+from storage_model.errors import UserError
+from storage_model.management.plan import SpaceNeed
+from storage_model.options.sizes import format_bytes
+from target.volumes.store_access import access_store
+
+
+class SpaceLedger:
+    """The reserved bytes of each file system of one array. A reservation binds other commands, but not hosts."""
+
+    def __init__(self) -> None:
+        self._reserved_bytes: Counter[int] = Counter()  # by device number
+
+    async def reserve(self, needs: Iterable[SpaceNeed], until: ExitStack) -> None:
+        """Reserve space until ``until`` closes. Raises UserError if a file system is too full or does not respond."""
+        for need in needs:
+            if not need.size_bytes:
+                continue
+            device, free_bytes = await access_store(Path(need.path), partial(_measure, Path(need.path)))
+            free_bytes = max(0, free_bytes - self._reserved_bytes[device])
+            if need.size_bytes > free_bytes:
+                raise UserError(
+                    f"not enough space for {need.path}: the command needs {format_bytes(need.size_bytes)},"
+                    f" and {format_bytes(free_bytes)} is free",
+                    fix="free space in that file system, and repeat the command",
+                )
+            self._reserved_bytes[device] += need.size_bytes
+            until.callback(self._reserved_bytes.subtract, {device: need.size_bytes})
+
+
+def _measure(path: Path) -> tuple[int, int]:
+    """Return the device number and the free bytes of the file system that has ``path``, or would have it."""
+    existing = next(filter(os.path.exists, (path, *path.parents)), path)
+    space = os.statvfs(existing)
+    return existing.stat().st_dev, space.f_bavail * space.f_frsize

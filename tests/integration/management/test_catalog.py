@@ -1,0 +1,189 @@
+"""The catalog at two sites: backups, a lost site, and changes of a volume's mode, with real arrays."""
+
+import shutil
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.protocol.management import JsonObject
+from tests.support.pair_of_arrays import write_cdb
+
+pytestmark = pytest.mark.slow
+
+HOST, RETIRED = "iqn.2026-11.org.example:node1", "iqn.2026-11.org.example:retired"
+DATA = b"d" * 512
+SHOP = {"mode": "stretched", "group": "shop"}
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
+    """Two sites with the stretched volume db at LUN 0, whose first block is ``DATA``."""
+    async with ManagedSites(tmp_path) as sites:
+        await sites.berlin.manage("volume add", name="db", size="4MiB", **SHOP)
+        await write(sites.berlin, 0)
+        yield sites
+
+
+async def write(site: ManagedSite, lun: int) -> None:
+    session = await site.admin_session()
+    assert (await execute_with_ua_retry(session, lun, write_cdb(0, 1), DATA, 0, TIMEOUT_SECONDS)).status == 0
+    await session.logout()
+
+
+async def describe(site: ManagedSite, *keys: str) -> dict[str, tuple[object, ...]]:
+    volumes = (await site.manage("volume list"))["volumes"]
+    return {each["name"]: tuple(each[key] for key in keys) for each in volumes}
+
+
+async def list_hosts(site: ManagedSite) -> JsonObject:
+    (own, *_) = (await site.manage("host list"))["sites"]
+    return {host["name"]: host["volumes"] for host in own["hosts"] if host["managed"]}
+
+
+async def until_equal(sites: ManagedSites) -> None:
+    async def are_equal() -> bool:
+        arrays = sites.berlin, sites.paris
+        berlin, paris = [(await describe(each, "lun", "pending"), await list_hosts(each)) for each in arrays]
+        return berlin == paris
+
+    await wait_until(are_equal, within=TIMEOUT_SECONDS, what="the same volumes and hosts at both sites")
+
+
+async def is_healthy(site: ManagedSite) -> bool:
+    return (await site.manage("health"))["level"] == "healthy"
+
+
+async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(sites: ManagedSites) -> None:
+    berlin, paris, backup = sites.berlin, sites.paris, sites.directory / "backup"
+    await berlin.manage("volume add", name="old", size="1MiB", **SHOP)
+    await paris.manage("volume add", name="kept", size="1MiB", mode="replicated")
+    await berlin.manage("host add", name=RETIRED, groups=["shop"])
+    await paris.stop()
+    shutil.copytree(paris.state, backup, ignore=shutil.ignore_patterns("*.sock"))
+    await paris.start()
+    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+    await berlin.manage("host remove", name=RETIRED)
+    await berlin.manage("volume remove", name="old", erase=True)
+    await paris.manage("volume set", name="kept", mode="local", force=True)
+    await berlin.manage("volume grow", name="db", size="8MiB")
+    lun = (await berlin.manage("volume add", name="logs", size="1MiB", **SHOP))["lun"]
+    await berlin.manage("host add", name=HOST, groups=["shop"])
+    await write(berlin, lun)
+    await paris.kill()
+    shutil.rmtree(paris.state)
+    backup.rename(paris.state)
+    await paris.start()
+    expected = await describe(berlin, "mode", "pending") | {"kept": ("local", "")}
+
+    async def has_caught_up() -> bool:
+        return await describe(paris, "mode", "pending") == expected
+
+    await wait_until(has_caught_up, within=TIMEOUT_SECONDS)
+    assert await list_hosts(paris) == {HOST: ["db", "logs"]} and (paris.state / "old.img").exists()
+    await berlin.pairctl("resync", "shop", "--good", "p", "--wait")
+    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+    for name in ("db.img", "logs.img"):
+        assert (paris.state / name).read_bytes() == (berlin.state / name).read_bytes()
+    assert (paris.state / "logs.img").read_bytes().startswith(DATA)
+
+
+async def test_volume_changes_its_mode_and_group_with_its_data_hosts_and_lun(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    await berlin.manage("volume add", name="mail", size="1MiB", lun=7)
+    await paris.manage("volume add", name="scratch", size="1MiB", lun=7)
+    await berlin.manage("host add", name=HOST, volumes=["mail"])
+    await write(berlin, 7)
+    wwid = (await describe(berlin, "wwid"))["mail"][0]
+    lun = (await berlin.manage("volume set", name="mail", mode="replicated"))["lun"]
+    assert lun != 7 and await list_hosts(paris) == {HOST: ["mail"]}
+    with pytest.raises(UserError, match="the replica of mail at paris is overwritten"):
+        await paris.manage("volume set", name="mail", **SHOP)
+    assert (await paris.manage("volume set", name="mail", force=True, **SHOP))["is_protected"]
+    for site in (berlin, paris):
+        assert (await describe(site, "lun", "wwid", "mode", "group"))["mail"] == (lun, wwid, "stretched", "shop")
+        assert (site.state / "mail.img").read_bytes().startswith(DATA) and await list_hosts(site) == {HOST: ["mail"]}
+
+    with pytest.raises(UserError, match="not the primary replica"):
+        await paris.manage("volume set", name="mail", mode="local", force=True)
+    await berlin.manage("volume set", name="mail", mode="local", force=True)
+    assert (await describe(berlin, "wwid", "mode"))["mail"] == (wwid, "local") and "mail" not in await describe(paris)
+    assert [await list_hosts(site) for site in (berlin, paris)] == [{HOST: ["mail"]}, {HOST: []}]
+
+
+async def test_survivor_stops_replicating_and_the_returning_site_keeps_only_its_file(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    before = await describe(berlin, "wwid")
+    await paris.kill()
+    await write(berlin, 0)
+    with pytest.raises(UserError, match="paris, which is not connected and may be serving db"):
+        await berlin.manage("volume set", name="db", mode="local")
+    await berlin.manage("volume set", name="db", mode="local", force=True)
+    await berlin.manage("volume grow", name="db", size="8MiB")
+    await paris.start()
+
+    async def is_removed() -> bool:
+        return not await describe(paris) and await is_healthy(paris)
+
+    await wait_until(is_removed, within=TIMEOUT_SECONDS)
+    assert await describe(berlin, "wwid") == before and (paris.state / "db.img").read_bytes().startswith(DATA)
+    assert (await berlin.manage("volume set", name="db", **SHOP))["is_protected"]
+    assert await describe(berlin, "wwid") == await describe(paris, "wwid") == before
+
+
+async def test_failure_at_the_peer_takes_the_volume_back_and_health_reports_a_pending_change(
+    sites: ManagedSites,
+) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    obstacles = [paris.state / f"config.d/.{name}.toml.new" for name in ("volume-logs", "hosts")]
+    for path in obstacles:
+        path.mkdir()
+    with pytest.raises(UserError, match="volume logs at paris: cannot write"):
+        await berlin.manage("volume add", name="logs", size="1MiB", **SHOP)
+    assert not [file for site in (berlin, paris) for file in site.state.glob("logs*")]
+    with pytest.raises(UserError, match="hosts at paris: cannot write"):
+        await berlin.manage("host add", name=HOST, volumes=["db"])
+    assert "a change is pending at paris" in (await paris.manage("health"))["headline"]
+    for path in obstacles:
+        path.rmdir()
+    await until_equal(sites)
+    assert await list_hosts(paris) == {HOST: ["db"]} and await describe(paris) == {"db": ()}
+
+
+async def test_site_that_returns_without_its_peer_locks_out_removed_hosts_through_the_witness(
+    sites: ManagedSites,
+) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    for name in (HOST, RETIRED):
+        await berlin.manage("host add", name=name, volumes=["db"])
+    await paris.kill()
+    await berlin.manage("host remove", name=RETIRED, force=True)
+    await berlin.manage("host remove", name=HOST, volumes=["db"], force=True)
+    await berlin.kill()
+    await paris.start()
+
+    async def are_revoked() -> bool:
+        return await list_hosts(paris) == {HOST: []}
+
+    await wait_until(are_revoked, within=TIMEOUT_SECONDS)
+    await paris.kill()
+    await paris.start()
+    assert await are_revoked()
+
+
+async def test_imported_disk_keeps_its_wwid_at_both_sites_and_after_a_restart(sites: ManagedSites) -> None:
+    berlin, paris, image = sites.berlin, sites.paris, sites.directory / "lio.img"
+    wwid = "36001405" + "0123456789abcdef012345678"
+    image.write_bytes(DATA * 2048)
+    await paris.manage("volume add", name="old", size="1MiB", file=str(image), wwid=wwid, **SHOP)
+    with pytest.raises(UserError, match=f"--wwid {wwid} belongs to volume old"):
+        await berlin.manage("volume add", name="copy", size="1MiB", file=f"{image}.copy", wwid=wwid)
+    await berlin.stop()
+    await berlin.start()
+    assert [(await describe(site, "wwid"))["old"] for site in (berlin, paris)] == [(wwid,), (wwid,)]
+    assert (berlin.state / "old.img").read_bytes() == DATA * 2048

@@ -1,0 +1,38 @@
+"""A command that frees space works although a thin volume has filled the file system of the state directory."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from target.state.metadata_store import RESERVED_BYTES, MetadataStore
+from target.state.reserve import RESERVE_BYTES, RESERVE_FILE, fill_reserve
+from tests.support.array_process import running_array
+from tests.support.loop_device import freezable_disk  # noqa: F401 - a fixture
+from tests.support.management import manage
+
+
+def fill(path: Path) -> None:
+    with path.open("r+b", buffering=0) as file:
+        for size_bytes in (1 << 16, 1 << 10):
+            with suppress(OSError):
+                while file.write(b"x" * size_bytes):
+                    pass
+
+
+async def test_volume_that_has_filled_the_disk_can_be_erased(disk: Path, tmp_path: Path) -> None:
+    state = disk / "state"
+    async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--state-dir", str(state), "--volume", "1MiB"):
+        await manage(state, "volume add", name="v", size="64MiB")
+        fill(state / "v.img")
+        await manage(state, "volume remove", name="v", erase=True, force=True)
+        assert not (state / "v.img").exists()
+        await manage(state, "volume add", name="w", size="1MiB")
+        assert (state / RESERVE_FILE).stat().st_size == RESERVE_BYTES
+
+
+async def test_metadata_that_outgrows_its_own_space_uses_the_reserve(disk: Path) -> None:
+    fill_reserve(disk, should_create=True)
+    with MetadataStore(disk / "metadata.sqlite", "30095") as metadata:
+        (disk / "volume").touch()
+        fill(disk / "volume")
+        await metadata.save_retired_peers(["x" * (RESERVED_BYTES + RESERVE_BYTES // 4)])
+    assert 0 < (disk / RESERVE_FILE).stat().st_size < RESERVE_BYTES

@@ -1,0 +1,130 @@
+"""``pairctl grant``, ``witness remove``, and the return of a site whose certificate was revoked."""
+
+import shutil
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.chap import ChapCredentials
+from initiator_shim.initiator.session_errors import LoginRefused, SessionError
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import run_command
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.options.secret import Secret
+from storage_model.protocol.management import ManagementRequest
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from tests.support.grants import can_read, list_grants
+
+pytestmark = pytest.mark.slow
+
+HOST = "iqn.2026-11.org.example:node1"
+
+
+async def log_in_as_admin(site: ManagedSite, secret: bytes) -> IscsiSession:
+    chap = ChapCredentials("admin", Secret(secret))
+    return await IscsiSession.connect(
+        *site.address, site.iqn, PAIRCTL_INITIATOR_NAME, b"\x80admin", TIMEOUT_SECONDS, chap=chap
+    )
+
+
+async def list_advice(site: ManagedSite, prefix: str = "") -> list[str]:
+    fixes = (fix["command"] for finding in (await site.manage("health"))["findings"] for fix in finding["fixes"])
+    return [command for command in fixes if command.startswith(f"pairctl {prefix}")]
+
+
+async def test_revoked_token_is_refused(tmp_path: Path) -> None:
+    berlin, paris = ManagedSite(tmp_path, "berlin"), ManagedSite(tmp_path, "paris")
+    token = berlin.init()
+    try:
+        await berlin.start()
+        (grant,) = await list_grants(berlin, "token")
+        await berlin.manage("grant revoke", name=grant["name"], dry_run=True)
+        assert (await berlin.pairctl(*grant["revoke"].split()[1:])).status == 0
+        assert not await list_grants(berlin, "token")
+        with pytest.raises(UserError, match="has not issued this join token"):
+            await paris.join(token)
+    finally:
+        await berlin.stop()
+
+
+async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path) as sites:
+        berlin, paris = sites.berlin, sites.paris
+        await berlin.manage("volume add", name="db", size="1MiB", mode="stretched")
+        await berlin.manage("host add", name=HOST, volumes=["db"])
+        await paris.pairctl("snapshot", "create", "db", "night")
+        await paris.pairctl("snapshot", "export", "db", "night", "--host", HOST)
+        listed = (await berlin.manage("grant list"))["grants"]
+        both = ["berlin", "paris"]
+        kinds = [
+            ("admin", both),
+            ("link", both),
+            ("link", both),
+            ("witness", both),
+            ("host", both),
+            ("export", ["paris"]),
+        ]
+        assert [(grant["kind"], grant["sites"]) for grant in listed] == kinds
+        admin, link, _, witness, host, export = listed
+        secret = (berlin.state / "secrets/admin.chap").read_bytes()
+        assert link["expires_at"] and secret.decode() not in (await berlin.pairctl("grant", "list")).output
+        session = await log_in_as_admin(paris, secret)
+        with pytest.raises(UserError, match="db would no longer fail over automatically"):
+            await berlin.manage("witness remove")
+        for command in (
+            admin["rotate"],
+            link["rotate"],
+            export["revoke"],
+            host["revoke"],
+            witness["revoke"] + " --force",
+        ):
+            completed = await berlin.pairctl(*command.split()[1:])
+            assert completed.status == 0, completed
+        remaining = (await paris.manage("grant list"))["grants"]
+        assert [grant["kind"] for grant in remaining] == ["admin", "link", "link"]
+        assert remaining[1]["detail"] != link["detail"]
+        with pytest.raises(SessionError):
+            await run_command(session, ManagementRequest("health", {}), TIMEOUT_SECONDS)
+        for site in (berlin, paris):
+            with pytest.raises(LoginRefused):
+                await log_in_as_admin(site, secret)
+            (await log_in_as_admin(site, (berlin.state / "secrets/admin.chap").read_bytes())).close()
+        await sites.witness.stop()
+        await paris.kill()
+        await wait_until(partial(can_read, berlin), within=TIMEOUT_SECONDS, what="service without the witness")
+
+
+@pytest.mark.parametrize(("restored_site", "current_site"), [("berlin", "paris"), ("paris", "berlin")])
+async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_it(
+    tmp_path: Path, restored_site: str, current_site: str
+) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        restored, current, backup = sites[restored_site], sites[current_site], tmp_path / "backup"
+        await restored.manage("volume add", name="db", size="1MiB", mode="replicated")
+        await restored.stop()
+        shutil.copytree(restored.state, backup)
+        await restored.start()
+        await sites.linked()
+        revoked = {grant["detail"] for grant in await list_grants(current, "link")}
+        await current.manage("link rekey")
+        await restored.kill()
+        shutil.rmtree(restored.state)
+        backup.rename(restored.state)
+        await restored.start()
+        assert not await can_read(restored)
+        (advice,) = await list_advice(restored)
+        with pytest.raises(UserError, match="has seen a later state of this array"):
+            await restored.manage("site replace", name=current_site)
+        with pytest.raises(UserError, match="does not present that certificate"):
+            await restored.manage("link trust", fingerprint=min(revoked))
+        following = (await restored.manage("link trust", fingerprint=advice.split()[-1]))["next_command"]
+        assert (await current.pairctl(*following.split()[1:])).status == 0
+        await sites.linked()
+        assert not await can_read(restored)
+        assert revoked.isdisjoint(grant["detail"] for grant in await list_grants(current, "link"))
+        resync, *_ = await wait_until(partial(list_advice, current, "resync"), within=TIMEOUT_SECONDS)
+        assert (await current.pairctl(*resync.split()[1:], "--wait")).status == 0
+        assert await can_read(restored)

@@ -1,0 +1,121 @@
+"""Typed requests, plans and steps, with a stand-in for the array."""
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from initiator_shim.pairctl.commands.table import COMMANDS as PAIRCTL_COMMANDS
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.management.command import CommandSpec, Request
+from storage_model.management.pair import PAIR_USAGE
+from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.protocol.management import JsonObject
+from target.management.context import CommandHandler, Context, handles, step
+from target.management.service import ManagementService
+from target.management.table import COMMANDS, UNTYPED_COMMANDS
+
+CHANGING = sorted(name for name, command in COMMANDS.items() if not command.is_read_only)
+LOSSY = Plan(("erase db",), (Loss(LossKind.DATA, "the data of db is erased"),))
+
+
+class EraseRequest(Request, frozen=True):
+    name: str = "db"
+
+
+class Erased(Message, frozen=True):
+    name: str
+
+
+@step("test.erase")
+async def erase(context: Context, request: EraseRequest) -> Erased:
+    await context.apply({request.name: None})
+    return Erased(request.name)
+
+
+class Bench:
+    """A context, and a command that presents a given plan."""
+
+    def __init__(self) -> None:
+        array, self.reloader = Mock(), AsyncMock()
+        array.config.site_name, array.config.state_dir = "london", None
+        self.context = ManagementService(array, self.reloader).new_context("a test")
+
+    async def run(
+        self, plan: Plan | None, meanwhile: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0), **arguments: Any
+    ) -> JsonObject:
+        @handles(CommandSpec("erase", EraseRequest, Erased))
+        async def handler(context: Context, request: EraseRequest) -> Erased:
+            if plan is not None:
+                await context.present(plan)
+            await meanwhile()
+            return await context.run(erase, request)
+
+        return await handler.execute(self.context, arguments)
+
+
+@pytest.fixture
+def bench() -> Bench:
+    return Bench()
+
+
+@pytest.mark.parametrize("arguments", [{"nme": "db"}, {"name": 1}, {"force": "no"}, {"name": "\udcff"}], ids=ascii)
+async def test_unknown_or_mistyped_argument_is_refused(bench: Bench, arguments: JsonObject) -> None:
+    with pytest.raises(UserError, match=r"^erase: "):
+        await bench.run(Plan(), **arguments)
+    bench.reloader.apply.assert_not_called()
+
+
+@pytest.mark.parametrize("force", [False, True])
+async def test_dry_run_returns_the_plan_and_changes_nothing(bench: Bench, force: bool) -> None:
+    assert Plan.from_json(await bench.run(LOSSY, dry_run=True, force=force)) == LOSSY
+    bench.reloader.apply.assert_not_called()
+
+
+async def test_loss_is_named_and_needs_force(bench: Bench) -> None:
+    with pytest.raises(UserError, match=r"the data of db is erased; .* --force"):
+        await bench.run(LOSSY)
+    bench.reloader.apply.assert_not_called()
+    assert await bench.run(LOSSY, force=True) == {"name": "db"}
+    bench.reloader.apply.assert_called_once()
+
+
+async def test_change_before_the_plan_is_a_bug(bench: Bench) -> None:
+    with pytest.raises(RuntimeError, match="has not presented a plan"):
+        await bench.run(None, dry_run=True)
+    bench.reloader.apply.assert_not_called()
+
+
+async def test_space_is_reserved_until_the_command_ends(bench: Bench, tmp_path: Path) -> None:
+    plan = Plan(
+        space=(SpaceNeed("london", str(tmp_path / "new" / "db.img"), shutil.disk_usage(tmp_path).free * 2 // 3),)
+    )
+    with pytest.raises(UserError, match="not enough space"):
+        await bench.run(plan, meanwhile=lambda: bench.run(plan, force=True))
+    with pytest.raises(UserError, match="not enough space"):
+        await bench.run(plan + plan, dry_run=True)
+    bench.reloader.apply.assert_not_called()
+    await bench.run(plan)
+
+
+@pytest.mark.parametrize("name", CHANGING)
+async def test_changing_command_cannot_complete_without_a_plan(bench: Bench, name: str) -> None:
+    command = COMMANDS[name]
+    if name in UNTYPED_COMMANDS:
+        with pytest.raises(UserError, match="has no --dry-run"):
+            await command.execute(bench.context, {"dry_run": True})
+        return
+    assert isinstance(command, CommandHandler)
+    without_plan = CommandHandler(replace(command.spec, request=Request), AsyncMock(return_value={}))
+    with pytest.raises(RuntimeError, match="has not presented a plan"):
+        await without_plan.execute(bench.context, {})
+
+
+def test_pairctl_has_every_command_of_the_array() -> None:
+    assert set(COMMANDS) - {PAIR_USAGE.name} <= {command.name for command in PAIRCTL_COMMANDS}

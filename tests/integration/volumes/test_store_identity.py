@@ -1,0 +1,183 @@
+"""A store that is not the recorded one, or whose side files are unavailable, is left alone until it is accepted."""
+
+import errno
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scripts.harness.configuration import PairSpec
+from storage_model.errors import UserError
+from storage_model.health.facts import CauseKind
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_status import StatusFlag
+from target.array.array import Array
+from target.cli.check import check_start
+from target.volumes.volume_identity import read_volume_id
+from tests.support.array_process import running_array
+from tests.support.array_reload import reload_array
+from tests.support.loop_device import AttachLoop
+from tests.support.management import local_pairctl, manage
+from tests.support.pair_of_arrays import pair_of_arrays
+from tests.support.snapshot_array import (
+    FILE,
+    OLD,
+    OTHER,
+    SIZE_BYTES,
+    list_states,
+    make_config,
+    read_snapshot,
+    running,
+    snapshot_and_overwrite,
+)
+
+FULL = FILE + 'provisioning = "full"\n'
+
+
+def copy_without_attributes(path: Path, *, keeps_mtime: bool) -> None:
+    """Replace a file by its copy, as ``tar`` does, or as ``cp`` does without ``keeps_mtime``."""
+    mtime = int(path.stat().st_mtime)
+    Path(shutil.copyfile(path, f"{path}.copy")).rename(path)
+    os.utime(path, (mtime, mtime if keeps_mtime else mtime + 5))
+
+
+def list_causes(array: Array) -> list[CauseKind]:
+    return [cause.kind for cause in array.volumes.offline.volumes.values()]
+
+
+@pytest.mark.parametrize("volume", [FILE, FULL], ids=["thin", "full"])
+async def test_files_that_lost_only_their_attributes_keep_wwids_and_snapshots(tmp_path: Path, volume: str) -> None:
+    async with running(tmp_path, volume + OTHER) as array:
+        number, wwids = await snapshot_and_overwrite(array), [unit.identity for unit in array.units.values()]
+    for name in ("v.img", "other.img"):
+        copy_without_attributes(tmp_path / name, keeps_mtime=True)
+    await check_start(make_config(tmp_path, volume + OTHER))
+    assert read_volume_id(tmp_path / "v.img") is None
+    async with running(tmp_path, volume + OTHER) as array:
+        assert [unit.identity for unit in array.units.values()] == wwids and await read_snapshot(array, number) == OLD
+
+
+async def test_swapped_files_are_offline_until_they_are_back(tmp_path: Path) -> None:
+    def swap() -> None:
+        for old, new in (("v.img", "x"), ("other.img", "v.img"), ("x", "other.img")):
+            (tmp_path / old).rename(tmp_path / new)
+
+    async with running(tmp_path, FILE + OTHER) as array:
+        number = await snapshot_and_overwrite(array)
+    swap()
+    async with running(tmp_path, FILE + OTHER) as array:
+        assert list_causes(array) == 2 * [CauseKind.FOREIGN_STORE]
+        swap()
+        await reload_array(array, make_config(tmp_path, FILE + OTHER))
+        assert await read_snapshot(array, number) == OLD
+
+
+async def test_device_that_has_taken_the_name_is_not_served(tmp_path: Path, attach_loop: AttachLoop) -> None:
+    link, volume = tmp_path / "sdb", '[[volumes]]\nname = "v"\nfile = "sdb"\n'
+    for device, causes in ((attach_loop(), []), (attach_loop("--offset", "4096"), [CauseKind.FOREIGN_STORE])):
+        link.unlink(missing_ok=True)
+        link.symlink_to(device)
+        async with running(tmp_path, volume) as array:
+            assert list_causes(array) == causes
+
+
+async def test_empty_file_replaces_a_missing_one_in_a_reload(tmp_path: Path) -> None:
+    async with running(tmp_path, FILE + OTHER):
+        pass
+    (tmp_path / "v.img").unlink()
+    async with running(tmp_path, FILE + OTHER) as array:
+        (tmp_path / "v.img").touch()
+        await reload_array(array, make_config(tmp_path, FILE + OTHER))
+        assert "v" in array.volumes
+
+
+@pytest.mark.parametrize("code", [errno.ENOENT, errno.EMFILE, errno.EIO])
+async def test_unavailable_side_file_keeps_the_volume_offline_and_the_snapshot_valid(tmp_path: Path, code: int) -> None:
+    def fail(path: Any, *arguments: Any, **options: Any) -> int:
+        if ".snapshots/" in str(path):
+            raise OSError(code, os.strerror(code))
+        return open_file(path, *arguments, **options)
+
+    open_file = os.open
+    async with running(tmp_path) as array:
+        number = await snapshot_and_overwrite(array)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "open", fail)
+        async with running(tmp_path) as array:
+            assert list_causes(array) == [CauseKind.SIDE_FILES] and list_states(array) == ["valid"]
+            patch.undo()
+            await reload_array(array, make_config(tmp_path))
+            assert await read_snapshot(array, number) == OLD
+
+
+async def test_container_is_refused_unless_a_host_has_written_it_to_a_volume(tmp_path: Path) -> None:
+    header = b"QFI\xfb".ljust(4096, b"\0")
+    (tmp_path / "other.img").write_bytes(header)
+    async with running(tmp_path) as array:
+        await array.units[0].volume.write(0, header)
+    async with running(tmp_path) as array:
+        assert "v" in array.volumes
+        with pytest.raises(UserError, match=r"other\.img: it is a qcow2 image, .* qemu-img convert"):
+            await reload_array(array, make_config(tmp_path, FILE + OTHER))
+
+
+async def test_file_that_another_program_writes_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "other.img").write_bytes(bytes(SIZE_BYTES))
+    async with running(tmp_path) as array:
+        with (tmp_path / "other.img").open("r+b"), pytest.raises(UserError, match="has it open for writing"):
+            await reload_array(array, make_config(tmp_path, FILE + OTHER))
+        with (tmp_path / "other.img").open("rb"):
+            await reload_array(array, make_config(tmp_path, FILE + OTHER))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("doubt", ["copy", "foreign", "side files"])
+async def test_accept_lists_the_losses_and_serves_the_volume(tmp_path: Path, doubt: str) -> None:
+    state = tmp_path / "state"
+    arguments = "--portal", "127.0.0.1:0", "--state-dir", str(state), "--volume", "1MiB,name=v"
+    async with running_array(tmp_path, *arguments):
+        await manage(state, "snapshot create", name="v", snapshot="s")
+        wwid = (await manage(state, "volume accept", name="v"))["wwid"]
+    if doubt == "side files":
+        shutil.rmtree(state / "v.img.snapshots")
+    else:
+        copy_without_attributes(state / "v.img", keeps_mtime=False)
+    async with running_array(tmp_path, *arguments):
+        assert "pairctl volume accept v --force" in (await local_pairctl(state, "health")).output
+        with pytest.raises(UserError, match=r"nothing was changed.*loses its snapshots at .*: s;"):
+            await manage(state, "volume accept", name="v")
+        result = await manage(state, "volume accept", name="v", same_data=doubt == "copy", force=doubt != "copy")
+        assert (result["problem"], result["wwid"] == wwid) == ("", doubt != "foreign")
+        (snapshot,) = (await manage(state, "snapshot list"))["snapshots"]
+        assert snapshot["state"] == ("valid" if doubt == "copy" else "invalid")
+
+
+@pytest.mark.slow
+async def test_foreign_replica_is_not_resynced_until_it_is_accepted(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        b, file = arrays.b, arrays.b.state / "data.vol"
+        await arrays.create()
+        await b.stop()
+        file.unlink()
+        file.write_bytes(b"F" * (4 << 20))
+        os.utime(file, (0, 0))
+        await b.start()
+        health = (await local_pairctl(b.state, "health")).output
+        assert "is not the disk that holds this site's replica" in health and "pairctl resync" not in health
+        with pytest.raises(UserError, match="the next resync of pair data overwrites"):
+            await manage(b.state, "volume accept", name="data")
+        assert read_volume_id(file) is None
+        assert "resync" in (await manage(b.state, "volume accept", name="data", force=True))["problem"]
+        status = await b.status(0)
+        assert StatusFlag.ROLLED_BACK in status.flags and status.state is not PairState.COPY
+
+
+@pytest.mark.slow
+async def test_copy_of_the_peers_file_gets_its_own_wwid(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        copy = shutil.copy2(arrays.a.state / "data.vol", tmp_path / "copy.img")
+        await manage(arrays.b.state, "volume add", name="copy", size="4MiB", file=str(copy))
+        assert len({each["wwid"] for each in (await manage(arrays.b.state, "volume list"))["volumes"]}) == 2

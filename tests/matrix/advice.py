@@ -1,0 +1,152 @@
+"""An operator who confirms warnings, and runs the commands that ``pairctl health`` advises as they are printed."""
+
+import asyncio
+import re
+import time
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from scripts.harness.managed_sites import ManagedSite
+from scripts.harness.processes import Completed
+from tests.matrix.installation import Installation, Property, Violation
+from tests.matrix.pairctl_threads import get_parser
+
+TAKEOVER_SUCCESSES = (0, 1, 2, 4)
+_CONFIRMATIONS = ("--force", "--overwrite", "--incomplete")
+_SELF_HEALING_SECONDS = 2.0
+"""Time for which the findings must stay the same before the operator follows their advice."""
+_STUCK_SECONDS = 25.0
+"""Time after which findings that stay the same count as permanent."""
+_RECOVERY_SECONDS = 120.0
+
+
+def has_option(line: str, *option: str) -> bool:
+    """Return True if the command of the valid command line ``line`` accepts ``option``, which includes its value."""
+    return not get_parser().parse_known_args([*line.split(), *option])[1]
+
+
+def is_success(line: str, done: Completed) -> bool:
+    return done.status in (TAKEOVER_SUCCESSES if line.startswith("takeover") else (0,))
+
+
+def find_confirmation(line: str, refusal: str) -> str:
+    """Return the option that ``refusal`` advises to add to ``line``, or "". Advice for other commands is ignored."""
+    text = re.sub(rf"pairctl (?!{line.split()[0]})[^;,\n]*", "", refusal)
+    return next((each for each in _CONFIRMATIONS if each in text and each not in line and has_option(line, each)), "")
+
+
+async def run_confirmed(installation: Installation, site: ManagedSite, line: str, warning: str = "") -> Completed:
+    """Run ``line``, and repeat it with each confirmation that a refusal advises. ``warning`` came with the line."""
+    while True:
+        words = line.split()
+        is_prompted = words[0] == "takeover" and "--force" in words and has_option(line, "--yes-i-know", words[1])
+        done = await installation.pairctl(site, f"{line} --yes-i-know {words[1]}" if is_prompted else line)
+        if is_success(line, done) or not (option := find_confirmation(line, done.error)):
+            break
+        line, warning = f"{line} {option}", f"{warning} {done.output} {done.error}"
+    if is_success(line, done) and any(each in line for each in _CONFIRMATIONS):
+        _accept_losses(installation, line, warning)
+    return done
+
+
+def _accept_losses(installation: Installation, line: str, warning: str) -> None:
+    installation.confirmed += warning
+    if re.search(r"\b(writes|data)\b", warning) and not line.startswith("create"):  # it keeps the current replica
+        installation.db.contents.allow_older()
+    for snapshot in installation.snapshots:
+        snapshot.may_be_lost |= "snapshot" in warning and snapshot.volume is installation.db
+
+
+@dataclass(frozen=True)
+class _Advice:
+    site: str
+    condition: str
+    command: str
+
+
+def _holds(installation: Installation, condition: str, is_only_choice: bool, lost_site: str) -> bool:
+    """Return True if the operator knows that ``condition`` is true. An unknown "If" is false."""
+    if source := re.search(r"keep the data of (\w+)", condition):
+        return is_only_choice or source[1] == installation.good_site
+    if disk := re.match(r"If the (?:disk|volume|store) at (\w+) is lost", condition):
+        return disk[1] == installation.lost_disk_site
+    if site := re.match(r"If (\w+) is certainly off", condition):
+        return site[1] == lost_site
+    return not condition.startswith(("If", "To free", "To serve that disk")) or bool(
+        re.match(r"If it (was interrupted|stays suspended)|If .* shows this fingerprint", condition)
+    )
+
+
+def _list_advice(installation: Installation, site: str, finding: dict[str, Any], lost_site: str) -> Iterator[_Advice]:
+    sources = [fix for fix in finding["fixes"] if "keep the data of" in fix["condition"]]
+    for fix in finding["fixes"]:
+        condition, command = fix["condition"], fix["command"]
+        if command.startswith("pairctl") and _holds(installation, condition, len(sources) == 1, lost_site):
+            named = re.search(r"(?:^At|, at|run at) (berlin|paris)", condition)
+            where = installation.good_site if "site that has the data" in condition else named[1] if named else site
+            yield _Advice(where, condition, command)
+
+
+async def _follow(installation: Installation, advice: _Advice) -> str:
+    """Run the advised commands. Return "", or the refusal."""
+    for command in advice.command.split(" && "):
+        line = command.removeprefix("pairctl ")
+        done = await run_confirmed(installation, installation.sites[advice.site], line, advice.condition)
+        if not is_success(line, done):
+            return f"`{line}` is refused: {done.error.strip()}"
+    return ""
+
+
+async def take_over(installation: Installation, here: ManagedSite, lost_site: str) -> None:
+    """Run the takeovers that health advises at ``here`` for the case that ``lost_site`` is certainly off."""
+    for finding in (await installation.query(here, "health"))["findings"]:
+        for advice in _list_advice(installation, here.site, finding, lost_site):
+            if "certainly off" in advice.condition:
+                await _follow(installation, advice)
+
+
+async def recover(installation: Installation, interrupted: str) -> None:
+    """Follow the advice of both sites until they are healthy. Raises Violation if they do not become so.
+
+    ``interrupted`` is a failed command line, which the operator repeats if a finding says so.
+    """
+    attempts: Counter[_Advice] = Counter()
+    refusals: dict[_Advice, str] = {}
+    started_at = changed_at = time.monotonic()
+    previous: set[str] = set()
+    while findings := await _list_findings(installation):
+        now, texts = time.monotonic(), {f"{each['subject']}: {each['text']}" for _, each in findings}
+        if texts != previous:
+            installation.log("\n    ".join(["findings:", *(_describe(*each) for each in findings)]))
+            previous, changed_at = texts, now
+        advised = [each for site, finding in findings for each in _list_advice(installation, site, finding, "")]
+        if interrupted and any("repeat" in str(finding) for _, finding in findings):
+            advised.insert(0, _Advice(installation.here.site, "", interrupted))
+        if now - changed_at > _STUCK_SECONDS or now - started_at > _RECOVERY_SECONDS:
+            refused = {refusals[each] for each in advised if refusals.get(each)}
+            raise Violation(Property.RECOVERS, "; ".join([*sorted(texts), *sorted(refused)]))
+        advice = min(advised, key=attempts.__getitem__, default=None)
+        if advice is not None and attempts[advice] < 2 and now - changed_at > _SELF_HEALING_SECONDS:
+            attempts[advice] += 1
+            refusals[advice] = await _follow(installation, advice)
+            changed_at = changed_at if refusals[advice] else time.monotonic()
+        await asyncio.sleep(min(3.0, 0.7 + (now - changed_at) / 2))
+
+
+def _describe(site: str, finding: dict[str, Any]) -> str:
+    fixes = (f"{fix['condition']}: {fix['command']}" for fix in finding["fixes"])
+    return "; ".join((f"[{site}] {finding['subject']}: {finding['text']}", finding["detail"], *fixes))
+
+
+async def _list_findings(installation: Installation) -> list[tuple[str, Any]]:
+    """Let the hosts log in again and rescan, and return each finding with the site that reports it."""
+    findings = []
+    for site in installation.running_sites:
+        for volume in (installation.db, installation.other):
+            await volume.host.find_path(site, volume.lun)
+    for site in installation.running_sites:
+        health = await installation.query(site, "health")
+        findings += [(site.site, each) for each in health["findings"]]
+    return findings

@@ -1,0 +1,82 @@
+"""Comparisons of an installation with the expectations of its hosts. Each records its violations there."""
+
+from scripts.harness.managed_sites import ManagedSite
+from tests.matrix.hosts import VOLUME_BYTES, decode_regions
+from tests.matrix.installation import Installation, Property, Snapshot, Volume
+
+
+async def check_data(installation: Installation, volume: Volume, *, may_change_wwid: bool = False) -> None:
+    """Check the WWID and the data on each active path. The host adopts an announced WWID."""
+    found = {site: await volume.host.find_path(site, volume.lun) for site in installation.running_sites}
+    paths = {site: path for site, path in found.items() if path is not None}
+    wwids, active = [path.wwid for path in paths.values()], [path.wwid for path in paths.values() if path.is_active]
+    if active and volume.wwid not in active:
+        if may_change_wwid or (volume is installation.db and installation.confirmed):
+            volume.wwid = active[0]
+        elif len(found) == 2:  # otherwise the site that is down may still have the known WWID
+            text = f"the WWID of {volume.name} has changed without a warning"
+            installation.check(volume.wwid in wwids, Property.NO_LOSS, text)
+    for site, path in paths.items():
+        if path.is_active and path.wwid == volume.wwid and (labels := await volume.host.read(site, volume.lun)):
+            difference = volume.contents.describe_difference(labels)
+            installation.check(not difference, Property.NO_LOSS, f"{volume.name} at {site.site}: {difference}")
+
+
+async def check_healthy_volume(installation: Installation, volume: Volume, *, is_fenced: bool = False) -> None:
+    """Check that HEALTHY is true: the host has each path and can write, and each replica has the data."""
+    await check_data(installation, volume)
+    is_written = await installation.write(volume, range(1))
+    if is_fenced:
+        installation.check(not is_written or installation.confirmed, Property.NO_LOSS, "a fenced host can write")
+    else:
+        installation.check(is_written, Property.TRUTHFUL, f"HEALTHY, but {volume.name} rejects writes")
+    sizes = set()
+    for site in installation.running_sites:
+        if not (row := await installation.find_volume(site, volume.name)):
+            continue
+        name, path = f"{volume.name} at {site.site}", await volume.host.find_path(site, volume.lun)
+        is_usable = path is not None and path.wwid == volume.wwid and (path.is_active or row["mode"] == "replicated")
+        installation.check(is_usable, Property.TRUTHFUL, f"HEALTHY, but the path to {name} is {path}")
+        sizes |= {path.size_bytes} if path is not None and path.is_active else set()
+        if row["pair_state"] == "PAIR":
+            with open(row["file"], "rb") as file:
+                difference = volume.contents.describe_difference(decode_regions(file.read(VOLUME_BYTES)))
+            installation.check(not difference, Property.NO_LOSS, f"the file of {name}: {difference}")
+    installation.check(len(sizes) < 2, Property.TRUTHFUL, f"HEALTHY, but {volume.name} has the sizes {sizes}")
+
+
+async def check_snapshots(installation: Installation) -> None:
+    """Check that each snapshot is valid unless its loss was announced, and that each valid one has its data.
+
+    The valid snapshots stay exported.
+    """
+    listed = await installation.list_snapshots(installation.here)
+    for snapshot in installation.snapshots:
+        volume, site = snapshot.volume, installation.sites[snapshot.site]
+        checked = Property.NO_LOSS if volume is installation.db else Property.ISOLATED
+        name = f"snapshot {snapshot.name} of {volume.name} at {site.site}"
+        row = listed.get((volume.name, snapshot.name, site.site), {"state": "gone"})
+        if row["state"] == "valid":
+            is_writable = snapshot.name == "nightly" and bool(row.get("exported_to"))
+            problem = await _compare_export(installation, site, snapshot, " --writable" * is_writable)
+            installation.check(not problem, checked, f"{name} is valid, but {problem}")
+        else:
+            installation.check(snapshot.may_be_lost, checked, f"{name} is {row['state']}")
+
+
+async def _compare_export(installation: Installation, site: ManagedSite, snapshot: Snapshot, options: str) -> str:
+    host = installation.backup_host
+    line = f"snapshot export {snapshot.volume.name} {snapshot.name} --host {host.iqn} --json{options}"
+    if (done := await installation.pairctl(site, line)).status:
+        return f"its export is refused: {done.error}"
+    lun = done.json()["luns"][0]["lun"]
+    await host.find_path(site, lun)
+    labels = await host.read(site, lun)
+    await host.log_out()
+    return "it cannot be read" if labels is None else snapshot.contents.describe_difference(labels)
+
+
+def check_logs(installation: Installation) -> None:
+    for log in installation.directory.glob("*.log"):
+        if log.name != "cell.log":
+            installation.check("Traceback" not in log.read_text(), Property.ENDS, f"{log.name} has a traceback")

@@ -1,0 +1,347 @@
+"""The invocations of each command of pairctl that changes something, with the effects that hosts must see."""
+
+import copy
+from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass
+from enum import Enum, auto
+
+from initiator_shim.pairctl.commands.table import COMMANDS
+from scripts.harness.managed_sites import ManagedSite
+from tests.matrix.advice import run_confirmed
+from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES
+from tests.matrix.installation import ACTIVE_ACTIVE, PAIRED, Installation, Kind, Snapshot
+
+READ_ONLY_COMMANDS = {
+    *("array", "config show", "curchk", "display", "events", "evtwait", "grant list", "health", "host list"),
+    *("job list", "profile", "snapshot list", "status", "volchk", "volume list", "wait", "watch"),
+}
+"""The commands that need no invocation."""
+
+Effect = Callable[[Installation, ManagedSite], Awaitable[bool]]
+"""A function that returns True if a site shows the effect of a command."""
+
+
+class Scope(Enum):
+    """The sites that must show the effect of a command."""
+
+    BOTH = auto()
+    """Both sites if ``db`` is paired, also after the recovery."""
+    HERE = auto()
+    """The site of the command, also after the recovery."""
+    UNTIL_RECOVERY = auto()
+    """The site of the command. The advice of health may undo the effect."""
+
+
+@dataclass(frozen=True)
+class Invocation:
+    """One use of a command. ``line`` may have the fields ``peer``, ``kind``, ``moved``, ``witness`` and ``job``."""
+
+    name: str
+    line: str
+    effect: Effect | None = None
+    scope: Scope = Scope.BOTH
+    _: KW_ONLY
+    prepare: Callable[[Installation], Awaitable[None]] | None = None
+    """Runs before the state is entered."""
+    expect: Callable[[Installation, bool], Awaitable[None]] | None = None
+    """Updates the oracle after the command. The flag is False if the command has failed, and so may have no effect."""
+    kinds: frozenset[Kind] = frozenset(Kind)
+    sites: tuple[str, ...] = ("berlin", "paris")
+    excluded_states: tuple[str, ...] = ()
+    """The states that cannot follow ``prepare``."""
+    needed_in: tuple[str, ...] = ("healthy",)
+    """The states in which the command must succeed, because an operator has no other way."""
+    follow_up: str = ""
+    """A command line that is run after the repair, because the installation is not healthy without it."""
+    takes_disk: bool = False
+    """True if the purpose of the command is to take ``db`` from its host."""
+
+    @property
+    def command(self) -> str:
+        """The name of the row in pairctl's table, or "" if this version of pairctl has none."""
+        return next((each.name for each in COMMANDS if f"{self.line} ".startswith(f"{each.name} ")), "")
+
+
+# Preparations
+
+
+async def _take_snapshots(installation: Installation) -> None:
+    """Take two snapshots, so that a restore of either and the deletion of ``new`` need space."""
+    db = installation.db
+    await installation.take_snapshot(db, "old", installation.here)
+    await installation.must_write(db, range(8))
+    await installation.take_snapshot(db, "new", installation.here)
+    await installation.must_write(db, range(REGIONS // 4, REGIONS), is_unmap=True)
+
+
+async def _export(installation: Installation) -> None:
+    await _take_snapshots(installation)
+    await installation.must(installation.here, f"snapshot export db old --host {installation.backup_host.iqn}")
+
+
+async def _split(installation: Installation) -> None:
+    await installation.must(installation.sites.berlin, "split db")
+
+
+async def _delete_pair(installation: Installation) -> None:
+    await installation.db.host.log_out()
+    assert not (await run_confirmed(installation, installation.sites.berlin, "delete db")).status
+    installation.confirmed = ""
+
+
+# Changes of the oracle
+
+
+async def _expect_snapshot(installation: Installation, has_succeeded: bool) -> None:
+    contents = await installation.expect_snapshot(installation.db, installation.here)
+    installation.snapshots.append(
+        Snapshot(installation.db, "fresh", installation.here.site, contents, not has_succeeded)
+    )
+
+
+def _expect_deletion(name: str) -> Callable[[Installation, bool], Awaitable[None]]:
+    async def expect(installation: Installation, has_succeeded: bool) -> None:
+        installation.get_snapshot(name).may_be_lost = True
+
+    return expect
+
+
+def _expect_restore(name: str) -> Callable[[Installation, bool], Awaitable[None]]:
+    async def expect(installation: Installation, has_succeeded: bool) -> None:
+        contents, restored = installation.db.contents, copy.deepcopy(installation.get_snapshot(name).contents.images)
+        contents.images = restored if has_succeeded else restored + contents.images
+        if has_succeeded:
+            installation.good_site = installation.here.site
+
+    return expect
+
+
+async def _expect_other_store(installation: Installation, has_succeeded: bool) -> None:
+    installation.is_store_accepted = has_succeeded
+    if has_succeeded and installation.kind not in PAIRED:
+        installation.db.contents.images.append([{FOREIGN} for _ in range(REGIONS)])
+
+
+# Effects
+
+
+def _has_volume(name: str) -> Effect:
+    async def has_volume(installation: Installation, site: ManagedSite) -> bool:
+        return bool(await installation.find_volume(site, name))
+
+    return has_volume
+
+
+def _has_setting(key: str, value: str) -> Effect:
+    async def has_setting(installation: Installation, site: ManagedSite) -> bool:
+        return bool((await installation.find_volume(site, "db")).get(key, value) == value)
+
+    return has_setting
+
+
+def _has_snapshot(name: str) -> Effect:
+    async def has_snapshot(installation: Installation, site: ManagedSite) -> bool:
+        row = (await installation.list_snapshots(site)).get(("db", name, site.site))
+        return row is not None and row["state"] != "deleting"
+
+    return has_snapshot
+
+
+def _is_exported(name: str) -> Effect:
+    async def is_exported(installation: Installation, site: ManagedSite) -> bool:
+        row = (await installation.list_snapshots(site)).get(("db", name, site.site), {})
+        return bool(row.get("exported_to") and await installation.backup_host.list_luns(site))
+
+    return is_exported
+
+
+def _has_pair(*states: str) -> Effect:
+    async def has_pair(installation: Installation, site: ManagedSite) -> bool:
+        pairs = await installation.query(site, "display")
+        return any(each["volume"] == "db" and {each["state"], each["role"]} & set(states) for each in pairs)
+
+    return has_pair
+
+
+def _not(effect: Effect) -> Effect:
+    async def is_absent(installation: Installation, site: ManagedSite) -> bool:
+        return not await effect(installation, site)
+
+    return is_absent
+
+
+async def _has_grown(installation: Installation, site: ManagedSite) -> bool:
+    path = await installation.db.host.find_path(site, installation.db.lun)
+    return path is not None and path.size_bytes != VOLUME_BYTES  # 0 while the site does not serve it
+
+
+async def _is_mapped(installation: Installation, site: ManagedSite) -> bool:
+    return installation.db.lun in await installation.db.host.list_luns(site)
+
+
+async def _is_mapped_to_new_host(installation: Installation, site: ManagedSite) -> bool:
+    is_mapped = installation.db.lun in await installation.new_host.list_luns(site)
+    await installation.new_host.log_out()
+    return is_mapped
+
+
+async def _serves_as_p_vol(installation: Installation, site: ManagedSite) -> bool:
+    path = await installation.db.host.find_path(site, installation.db.lun)
+    return path is not None and path.is_active and await _has_pair("P-VOL")(installation, site)
+
+
+_NODE = "iqn.2026-11.org.example:node"
+_MANAGED = frozenset(Kind) - {Kind.ENCRYPTED}
+_MIRRORING = ("suspended", "resyncing", "joining")
+_ONE_KIND = frozenset({Kind.STRETCHED})
+"""For commands whose behaviour does not depend on the kind of a volume."""
+
+INVOCATIONS = [
+    Invocation("volume-add", "volume add new 1M {kind}", _has_volume("new"), kinds=_MANAGED),
+    Invocation(
+        "volume-pair",
+        f"volume add db {VOLUME_BYTES} --stretched",
+        _has_pair("P-VOL", "S-VOL"),
+        kinds=frozenset({Kind.LOCAL}),
+    ),
+    Invocation("volume-unpair", "volume set db --local", _has_setting("mode", "local"), kinds=PAIRED),
+    Invocation(
+        "volume-stretch",
+        "volume set db --stretched",
+        _has_setting("mode", "stretched"),
+        kinds=frozenset({Kind.REPLICATED, Kind.LOCAL}),
+    ),
+    Invocation("volume-regroup", "volume set db --group other", _has_setting("group", "other"), kinds=_ONE_KIND),
+    Invocation(
+        "volume-accept",
+        "volume accept db",
+        expect=_expect_other_store,
+        sites=("berlin",),
+        needed_in=("side-files-missing",),
+    ),
+    Invocation("volume-grow", "volume grow db 6M", _has_grown),
+    Invocation("volume-remove", "volume remove db", _not(_has_volume("db")), kinds=_MANAGED, takes_disk=True),
+    Invocation(
+        "volume-erase",
+        "volume remove db --erase",
+        _not(_has_volume("db")),
+        kinds=_MANAGED,
+        takes_disk=True,
+        needed_in=("healthy", "store-full", "state-directory-full", "host-dead"),
+    ),
+    Invocation("volume-replace", "volume replace db --site berlin", kinds=PAIRED),
+    Invocation(
+        "snapshot-create",
+        "snapshot create db fresh",
+        _has_snapshot("fresh"),
+        Scope.UNTIL_RECOVERY,
+        expect=_expect_snapshot,
+    ),
+    Invocation(
+        "snapshot-delete-oldest",
+        "snapshot delete db old",
+        _not(_has_snapshot("old")),
+        Scope.HERE,
+        prepare=_take_snapshots,
+        expect=_expect_deletion("old"),
+        needed_in=("healthy", "store-full"),
+    ),
+    Invocation(
+        "snapshot-delete-newest",
+        "snapshot delete db new",
+        _not(_has_snapshot("new")),
+        Scope.HERE,
+        prepare=_take_snapshots,
+        expect=_expect_deletion("new"),
+    ),
+    *(
+        Invocation(
+            f"snapshot-restore-{age}",
+            f"snapshot restore db {name}",
+            prepare=_take_snapshots,
+            expect=_expect_restore(name),
+            kinds=kinds,
+            sites=sites,
+        )
+        for age, name in (("oldest", "old"), ("newest", "new"))
+        for kinds, sites in (
+            (frozenset(Kind) - {Kind.QUORUM}, ("berlin", "paris")),
+            (frozenset({Kind.QUORUM}), ("berlin",)),  # the S-VOL of an armed quorum disk is stale
+        )
+    ),
+    Invocation(
+        "snapshot-export",
+        "snapshot export db old --host iqn.2026-11.org.example:backup",
+        _is_exported("old"),
+        Scope.UNTIL_RECOVERY,
+        prepare=_take_snapshots,
+    ),
+    Invocation("snapshot-unexport", "snapshot unexport db old", _not(_is_exported("old")), Scope.HERE, prepare=_export),
+    Invocation(
+        "host-add",
+        "host add iqn.2026-11.org.example:new --volume db --no-chap",
+        _is_mapped_to_new_host,
+        needed_in=("healthy", "peer-down"),
+    ),
+    Invocation(
+        "host-remove", f"host remove {_NODE}", _not(_is_mapped), takes_disk=True, needed_in=("healthy", "peer-down")
+    ),
+    Invocation("host-unmap", f"host remove {_NODE} --volume db", _not(_is_mapped), takes_disk=True),
+    Invocation("site-replace", "site replace {peer}", needed_in=()),
+    Invocation("site-remove", "site remove {peer}", kinds=_ONE_KIND, needed_in=()),
+    Invocation("grant-rotate", "grant rotate admin", kinds=_ONE_KIND),
+    Invocation("grant-revoke", "grant revoke unknown", kinds=_ONE_KIND, needed_in=()),
+    Invocation("job-cancel", "job cancel {job}", kinds=_ONE_KIND, needed_in=()),
+    Invocation("link-trust", f"link trust {'0' * 64}", kinds=_ONE_KIND, needed_in=()),
+    Invocation("link-rekey", "link rekey", kinds=_ONE_KIND),
+    Invocation("link-move", "link move {moved} 127.0.0.2", kinds=_ONE_KIND),
+    Invocation("link-reconnect", "link reconnect", kinds=PAIRED),
+    Invocation("portal-set", "portal set 127.0.0.1 127.0.0.2", kinds=_ONE_KIND),
+    Invocation("witness-set", "witness set {witness}", kinds=ACTIVE_ACTIVE),
+    Invocation("witness-remove", "witness remove", kinds=ACTIVE_ACTIVE),
+    Invocation("link-trust", "link trust 0123456789abcdef0123456789abcdef", kinds=_ONE_KIND, needed_in=()),
+    Invocation("grant-rotate", "grant rotate admin", kinds=_ONE_KIND),
+    Invocation("grant-revoke", "grant revoke 01234567", kinds=_ONE_KIND, needed_in=()),
+    Invocation("witness-remove", "witness remove", kinds=_ONE_KIND, follow_up="witness set {witness}"),
+    Invocation("reload", "reload"),
+    Invocation(
+        "create",
+        "create db",
+        _has_pair("COPY", "PAIR"),
+        Scope.UNTIL_RECOVERY,
+        prepare=_delete_pair,
+        kinds=PAIRED,
+        sites=("berlin",),
+        excluded_states=(*_MIRRORING, "host-at-unreachable-peer", "host-dead"),
+    ),
+    Invocation("split", "split db", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=PAIRED - {Kind.QUORUM}),
+    Invocation(
+        "split-writable", "split db -rw", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=frozenset({Kind.REPLICATED})
+    ),
+    Invocation(
+        "resync",
+        "resync db",
+        _has_pair("COPY", "PAIR"),
+        Scope.UNTIL_RECOVERY,
+        prepare=_split,
+        kinds=PAIRED,
+        sites=("berlin",),
+        excluded_states=("joining",),
+    ),
+    Invocation(
+        "resync-swap",
+        "resync db --swap",
+        _serves_as_p_vol,
+        Scope.UNTIL_RECOVERY,
+        prepare=_split,
+        kinds=PAIRED,
+        sites=("paris",),
+        excluded_states=("joining",),
+    ),
+    Invocation("delete", "delete db", _has_pair("SMPL"), Scope.UNTIL_RECOVERY, kinds=PAIRED),
+    Invocation("takeover", "takeover db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
+    Invocation("verify", "verify db --wait", kinds=PAIRED - {Kind.QUORUM}, sites=("berlin",)),
+    Invocation("rate", "rate db 10MiB", kinds=_ONE_KIND),
+    Invocation("activate", "activate 0", kinds=_ONE_KIND, needed_in=()),
+    Invocation("fault", "fault 0 none", kinds=_ONE_KIND, needed_in=()),
+]

@@ -1,0 +1,151 @@
+"""The hosts of the matrix, and the oracle for the data that they may read."""
+
+import contextlib
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from initiator_shim.initiator.command_executor import execute_with_ua_retry, parse_sense
+from initiator_shim.initiator.logical_units import report_luns
+from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.managed_sites import ManagedSite
+from storage_model.standards.scsi_task import ScsiStatus
+
+REGION_BYTES = 64 << 10
+REGIONS = 64
+VOLUME_BYTES = REGIONS * REGION_BYTES
+ZEROS = ""
+"""The label of a region that has only zeros."""
+FOREIGN = "foreign"
+"""The label of the data on a disk that belongs to another system."""
+GOOD, CONFLICT = "GOOD", ScsiStatus.RESERVATION_CONFLICT.name
+_BLOCKS_PER_REGION = REGION_BYTES // 512
+_LABEL_BYTES = 32
+_TIMEOUT_SECONDS = 5.0
+
+
+def encode_region(label: str) -> bytes:
+    return label.encode().ljust(_LABEL_BYTES, b"\0") * (REGION_BYTES // _LABEL_BYTES)
+
+
+def decode_regions(data: bytes) -> list[str]:
+    """Return the label of each region of ``data``, or "garbage" for a region that no host has written."""
+    labels = []
+    for offset in range(0, len(data), REGION_BYTES):
+        label = data[offset : offset + _LABEL_BYTES].rstrip(b"\0").decode("ascii", "replace")
+        labels.append(label if encode_region(label) == data[offset : offset + REGION_BYTES] else "garbage")
+    return labels
+
+
+@dataclass
+class Contents:
+    """The data that a volume or a snapshot may have: one of ``images``, each with a set of labels for each region."""
+
+    images: list[list[set[str]]] = field(default_factory=lambda: [[{ZEROS} for _ in range(REGIONS)]])
+    history: list[set[str]] = field(default_factory=lambda: [{ZEROS} for _ in range(REGIONS)])
+    """All labels that each region has ever had."""
+
+    def record(self, regions: range, label: str, *, is_acknowledged: bool) -> None:
+        """Record a write. Without an acknowledgement, each region may have its old or its new data."""
+        for region in regions:
+            self.history[region].add(label)
+            for image in self.images:
+                image[region] = {label} if is_acknowledged else image[region] | {label}
+
+    def allow_older(self) -> None:
+        """Accept the loss of any writes so far."""
+        self.images = [[set(labels) for labels in self.history]]
+
+    def describe_difference(self, labels: list[str]) -> str:
+        """Return "" if the volume may have ``labels``, and otherwise the first wrong region."""
+        for image in self.images:
+            if not (wrong := [region for region in range(REGIONS) if labels[region] not in image[region]]):
+                return ""
+        return f"region {wrong[0]} has {labels[wrong[0]]!r} instead of one of {sorted(image[wrong[0]])}"
+
+
+@dataclass(frozen=True)
+class Path:
+    """A LUN as one host sees it at one site."""
+
+    wwid: str
+    size_bytes: int
+    is_active: bool
+    """True if the site accepts writes, at least from the holder of a reservation."""
+
+
+class Host:
+    """An initiator with one session for each site. It logs in on demand, and no method raises SessionError."""
+
+    def __init__(self, name: str) -> None:
+        self.iqn = f"iqn.2026-11.org.example:{name}"
+        self._sessions: dict[ManagedSite, IscsiSession] = {}
+
+    async def _connect(self, site: ManagedSite) -> IscsiSession:
+        if site not in self._sessions or self._sessions[site].ended.done():
+            self._sessions[site] = await IscsiSession.connect(*site.address, site.iqn, self.iqn)
+        return self._sessions[site]
+
+    def disconnect(self, sites: Iterable[ManagedSite]) -> None:
+        """Close the connections to ``sites`` without a logout."""
+        for site in sites:
+            if session := self._sessions.pop(site, None):
+                session.close()
+
+    async def log_out(self) -> None:
+        while self._sessions:
+            await self._sessions.popitem()[1].logout()
+
+    async def send(
+        self, site: ManagedSite, lun: int, cdb: bytes, data: bytes = b"", length: int = 0
+    ) -> tuple[str, bytes]:
+        """Return the outcome, which is GOOD or the reason for the failure, and the received data."""
+        try:
+            outcome = await execute_with_ua_retry(await self._connect(site), lun, cdb, data, length, _TIMEOUT_SECONDS)
+        except SessionError as error:
+            self.disconnect([site])
+            return str(error), b""
+        return str(parse_sense(outcome) or ScsiStatus(outcome.status).name), outcome.data_in
+
+    async def list_luns(self, site: ManagedSite) -> list[int]:
+        """Rescan the site. The result is empty if the login fails."""
+        with contextlib.suppress(SessionError):
+            return await report_luns(await self._connect(site), _TIMEOUT_SECONDS)
+        self.disconnect([site])
+        return []
+
+    async def find_path(self, site: ManagedSite, lun: int) -> Path | None:
+        """Rescan the site, and return the path to ``lun``, or None if the host does not see it."""
+        if lun not in await self.list_luns(site):
+            return None
+        outcome, page = await self.send(site, lun, bytes.fromhex("12 01 83 0100 00"), length=256)
+        if outcome != GOOD:
+            return None
+        _, capacity = await self.send(site, lun, bytes.fromhex("25") + bytes(9), length=8)
+        size_bytes = (int.from_bytes(capacity[:4]) + 1) * int.from_bytes(capacity[4:])
+        outcome = await self.write(site, lun, range(0), ZEROS)
+        return Path(page[8 : 8 + page[7]].hex(), size_bytes, outcome in (GOOD, CONFLICT))
+
+    async def read(self, site: ManagedSite, lun: int) -> list[str] | None:
+        """Return the labels of the first REGIONS regions, or None if the read fails."""
+        outcome, data = await self.send(site, lun, _encode_cdb(0x28, range(REGIONS)), length=VOLUME_BYTES)
+        return decode_regions(data) if outcome == GOOD else None
+
+    async def write(self, site: ManagedSite, lun: int, regions: range, label: str) -> str:
+        """Write with FUA, or unmap if the label is ZEROS, and return the outcome."""
+        if label == ZEROS and regions:
+            first, count = regions.start * _BLOCKS_PER_REGION, len(regions) * _BLOCKS_PER_REGION
+            descriptor = bytes.fromhex("0016 0010 00000000") + first.to_bytes(8) + count.to_bytes(4) + bytes(4)
+            return (await self.send(site, lun, bytes.fromhex("42 00 00000000 00 0018 00"), descriptor))[0]
+        return (await self.send(site, lun, _encode_cdb(0x2A, regions, 0x08), encode_region(label) * len(regions)))[0]
+
+    async def reserve(self, site: ManagedSite, lun: int) -> str:
+        """Register with APTPL, take a Write Exclusive, Registrants Only reservation, and return the outcome."""
+        key, cdb = (7).to_bytes(8), "5f {:02x} 05 0000 00000018 00"
+        await self.send(site, lun, bytes.fromhex(cdb.format(6)), bytes(8) + key + bytes.fromhex("00000000 01000000"))
+        return (await self.send(site, lun, bytes.fromhex(cdb.format(1)), key + bytes(16)))[0]
+
+
+def _encode_cdb(operation_code: int, regions: range, flags: int = 0) -> bytes:
+    first, count = regions.start * _BLOCKS_PER_REGION, len(regions) * _BLOCKS_PER_REGION
+    return bytes((operation_code, flags)) + first.to_bytes(4) + bytes(1) + count.to_bytes(2) + bytes(1)

@@ -1,0 +1,304 @@
+"""The two sites of one cell, and the expectations of their hosts and their operator.
+
+Commands act on the volume ``db``. The stretched volume ``other`` is the bystander, which must not notice them. The
+arrays are reached only as users reach them: by command lines, iSCSI and files.
+"""
+
+import asyncio
+import copy
+import itertools
+import json
+import shlex
+import time
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from enum import IntEnum, StrEnum
+from pathlib import Path
+from typing import Any
+
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from scripts.harness.processes import Completed, ProcessFailed, run_to_end, running
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
+from target.faults.proxy import LinkProxy
+from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, ZEROS, Contents, Host
+from tests.matrix.pairctl_threads import run_pairctl
+
+COMMAND_DEADLINE_SECONDS = 60.0
+
+
+class Property(IntEnum):
+    """The properties that must hold in every cell."""
+
+    ENDS = 1
+    """The command ends in time. It completes, or changes nothing, or leaves a job that completes by itself."""
+    ISOLATED = 2
+    """Other volumes keep serving, and keep their snapshots."""
+    NO_LOSS = 3
+    """No data is lost, changed or exposed without a confirmation. A valid snapshot has the right data."""
+    TRUTHFUL = 4
+    """The output and the exit status agree with what hosts then see."""
+    RECOVERS = 5
+    """Once the fault is repaired, the commands that health advises reach HEALTHY."""
+
+
+class Violation(Exception):
+    """A violated property, after which the cell cannot continue."""
+
+    def __init__(self, violated: Property, text: str) -> None:
+        super().__init__(text)
+        self.violated = violated
+
+
+class Kind(StrEnum):
+    """The kind of the volume ``db``. An encrypted volume is hand-written and unpaired, and a quorum disk is armed."""
+
+    STRETCHED = "stretched"
+    REPLICATED = "replicated"
+    QUORUM = "quorum"
+    STRETCHED_QUORUM = "stretched-quorum"
+    LOCAL = "local"
+    ENCRYPTED = "encrypted"
+
+    @property
+    def options(self) -> str:
+        """The options of ``volume add``."""
+        if self not in PAIRED:
+            return ""
+        mode = "--stretched" if self in ACTIVE_ACTIVE else "--replicated"
+        return f"{mode} --quorum" if self in (Kind.QUORUM, Kind.STRETCHED_QUORUM) else mode
+
+
+ACTIVE_ACTIVE = frozenset({Kind.STRETCHED, Kind.STRETCHED_QUORUM})
+PAIRED = ACTIVE_ACTIVE | {Kind.REPLICATED, Kind.QUORUM}
+
+
+@dataclass
+class Volume:
+    """A volume as its host knows it."""
+
+    name: str
+    lun: int
+    host: Host
+    wwid: str = ""
+    contents: Contents = field(default_factory=Contents)
+
+
+@dataclass
+class Snapshot:
+    """A snapshot that must stay valid unless ``may_be_lost``, and must have ``contents`` while it is valid."""
+
+    volume: Volume
+    name: str
+    site: str
+    contents: Contents
+    may_be_lost: bool = False
+
+
+class Installation:
+    """berlin and paris with a witness. ``db`` is created at berlin, on ``disk``. The command runs at ``here``."""
+
+    def __init__(self, directory: Path, kind: Kind, site: str, cleanup: AsyncExitStack) -> None:
+        self.directory, self.kind, self.cleanup = directory, kind, cleanup
+        self.sites = ManagedSites(directory)
+        self.disk = directory / "disk"
+        self.link: LinkProxy | None = None
+        self.db, self.other = Volume("db", 0, Host("node")), Volume("other", 1, Host("bystander"))
+        self.backup_host, self.new_host = Host("backup"), Host("new")
+        self.snapshots: list[Snapshot] = []
+        self.good_site = "berlin"
+        """The site that has acknowledged the latest write to ``db``, and whose data the operator keeps."""
+        self.lost_disk_site = ""
+        """The site whose disk will not return."""
+        self.is_store_accepted = False
+        """True if the operator has chosen to keep the store of ``db`` as it is now."""
+        self.confirmed = ""
+        """All warnings that the operator has confirmed."""
+        self.violations: list[tuple[Property, str]] = []
+        self._site = site
+        self._configuration = directory / "berlin.toml"
+        self._labels = (f"write {number}" for number in itertools.count(1))
+        self._started_at = time.monotonic()
+
+    @property
+    def here(self) -> ManagedSite:
+        return self.sites[self._site]
+
+    @property
+    def peer(self) -> ManagedSite:
+        return self.sites["paris" if self._site == "berlin" else "berlin"]
+
+    @property
+    def running_sites(self) -> list[ManagedSite]:
+        return [site for site in (self.here, self.peer) if site.running]
+
+    def log(self, text: str) -> None:
+        with (self.directory / "cell.log").open("a") as file:
+            print(f"{time.monotonic() - self._started_at:5.1f} s  {text}", file=file)
+
+    def check(self, is_right: object, checked: Property, text: str) -> None:
+        """Record a violation of ``checked`` unless ``is_right``."""
+        if not is_right:
+            self.log(f"VIOLATION of property {checked.value}: {text}")
+            self.violations.append((checked, text))
+
+    # Setup
+
+    async def start(self, *, has_link_proxy: bool, copy_rate: str) -> None:
+        """Set up and start both sites, without volumes."""
+        berlin, paris = self.sites.berlin, self.sites.paris
+        self.cleanup.push_async_callback(self.sites.stop)
+        self.cleanup.push_async_callback(self._kill_all)
+        await self.sites.witness.start()
+        berlin.settings = (await berlin.pairvol("init", "--json", "--witness", self.sites.witness.direct_url)).json()
+        if self.kind is Kind.ENCRYPTED:
+            self._configuration.write_text("[array]\n")
+            berlin.arguments += ["--config", str(self._configuration)]
+        await berlin.start()
+        paris.settings = (await paris.pairvol("join", "--json", berlin.settings["token"])).json()
+        for site in (berlin, paris) if copy_rate else ():
+            _write_configuration(site, "rate", f'[array]\ncopy_rate = "{copy_rate}"')
+        if has_link_proxy:
+            self.link = LinkProxy()
+            self.cleanup.push_async_callback(self.link.close)
+            await self.link.listen()
+            self.route_link()
+        if has_link_proxy or copy_rate:
+            await self.must(berlin, "reload")
+        await paris.start()
+        await self.sites.linked()
+
+    def route_link(self) -> None:
+        """Configure berlin, which opens the link, to reach paris through the proxy ``link``."""
+        paris = self.sites.paris.options
+        assert self.link is not None and paris.link_port is not None
+        self.link.target = paris.host, paris.link_port
+        host, port = self.link.address
+        _write_configuration(self.sites.berlin, "proxy", f'[remote_copy]\npeer = "{host}:{port}"')
+
+    async def add_volumes(self, *, is_db_paired: bool) -> None:
+        """Add both volumes and their hosts, write data, and take a snapshot of the bystander."""
+        berlin, file = self.sites.berlin, self.disk / "db.img"
+        if self.kind is Kind.ENCRYPTED:
+            settings = f'name = "db"\nlun = 0\nsize = "{VOLUME_BYTES}"\nfile = "{file}"\nencrypted = true'
+            self._configuration.write_text(f"[array]\n[[volumes]]\n{settings}\n")
+            await self.must(berlin, "reload")
+        else:
+            options = self.kind.options if is_db_paired else "--quorum" * ("--quorum" in self.kind.options)
+            await self.must(berlin, f"volume add db {VOLUME_BYTES} --lun 0 --file {file} {options}")
+        await self.must(berlin, f"volume add other {VOLUME_BYTES} --lun 1 --stretched")
+        await self.must(berlin, f"host add {self.backup_host.iqn} --no-chap")
+        for volume in (self.db, self.other):
+            await self.must(berlin, f"host add {volume.host.iqn} --volume {volume.name} --no-chap")
+            path = await volume.host.find_path(berlin, volume.lun)
+            assert path is not None, f"the host does not see {volume.name}"
+            volume.wwid = path.wwid
+        await self.must_write(self.db, range(REGIONS))
+        await self.must_write(self.other, range(2))
+        await self.take_snapshot(self.other, "kept", self.here)
+        await self.must_write(self.other, range(1))
+
+    async def start_spare_witness(self) -> str:
+        """Start a second witness, and return its URL."""
+        (directory := self.directory / "spare").mkdir()
+        return (await self.cleanup.enter_async_context(running(WitnessProcess(directory)))).direct_url
+
+    async def _kill_all(self) -> None:
+        for host in (self.db.host, self.other.host, self.backup_host, self.new_host):
+            host.disconnect([self.here, self.peer])
+        for site in self.running_sites:
+            await site.kill()
+
+    # Commands
+
+    async def pairctl(self, site: ManagedSite, line: str) -> Completed:
+        """Run a command line at ``site``. Raises Violation if it does not end in time."""
+        try:
+            async with asyncio.timeout(COMMAND_DEADLINE_SECONDS):
+                done = await run_pairctl("-a", str(site.state), *shlex.split(line))
+        except TimeoutError:
+            raise Violation(Property.ENDS, f"`{line}` does not end at {site.site}") from None
+        shown = done.error if "--json" in line else done.error + done.output.partition("\n\n")[0]
+        self.log(f"{site.site}$ pairctl {line} -> {done.status}  {shown.strip()[:1500]}")
+        is_bug = "Traceback" in done.error or "internal error" in done.error
+        self.check(not is_bug, Property.ENDS, f"`{line}` crashes: {done.error.strip()[-200:]}")
+        return done
+
+    async def must(self, site: ManagedSite, line: str) -> Completed:
+        """Run a command that prepares the cell. Raises ProcessFailed unless it succeeds."""
+        done = await self.pairctl(site, line)
+        if done.status:
+            raise ProcessFailed(f"`{line}` fails at {site.site}: {done.error.strip()}")
+        return done
+
+    async def query(self, site: ManagedSite, line: str) -> Any:
+        """Return the JSON output of a command that changes nothing. Raises Violation if it has none."""
+        done = await self.pairctl(site, f"{line} --json")
+        if not done.output:
+            raise Violation(Property.ENDS, f"`{line}` fails at {site.site}: {done.error.strip()}")
+        return json.loads(done.output)
+
+    async def find_volume(self, site: ManagedSite, name: str) -> dict[str, Any]:
+        """Return the volume's row of ``volume list``, which is empty if the site lacks the volume."""
+        return next((each for each in (await self.query(site, "volume list"))["volumes"] if each["name"] == name), {})
+
+    async def list_snapshots(self, site: ManagedSite) -> dict[tuple[str, str, str], dict[str, Any]]:
+        """Return the rows of ``snapshot list``, by volume, snapshot and site."""
+        rows = (await self.query(site, "snapshot list"))["snapshots"]
+        return {(each["name"], each["snapshot"], each["site"]): each for each in rows}
+
+    async def take_snapshot(self, volume: Volume, name: str, site: ManagedSite) -> None:
+        await self.must(site, f"snapshot create {volume.name} {name}")
+        self.snapshots.append(Snapshot(volume, name, site.site, await self.expect_snapshot(volume, site)))
+
+    async def expect_snapshot(self, volume: Volume, site: ManagedSite) -> Contents:
+        """Return the contents of a snapshot that is taken now. A passive replica may be stale."""
+        contents = copy.deepcopy(volume.contents)
+        if not await self.is_serving(volume, site):
+            contents.allow_older()
+        return contents
+
+    def get_snapshot(self, name: str) -> Snapshot:
+        return next(each for each in self.snapshots if (each.name, each.site) == (name, self._site))
+
+    def excuse_snapshots(self, site: str, *volumes: Volume) -> None:
+        """Accept the loss of the snapshots of ``volumes`` at ``site``."""
+        for each in self.snapshots:
+            each.may_be_lost |= each.site == site and each.volume in volumes
+
+    # Host I/O
+
+    async def is_serving(self, volume: Volume, site: ManagedSite) -> bool:
+        """Return True if the volume's host has an active path with the known WWID at ``site``."""
+        path = await volume.host.find_path(site, volume.lun)
+        return path is not None and path.is_active and path.wwid == volume.wwid
+
+    async def write(self, volume: Volume, regions: range, *, is_unmap: bool = False) -> bool:
+        """Write like multipath software, on the first active path that accepts it. Return False if none does."""
+        label = ZEROS if is_unmap else next(self._labels)
+        for site in sorted(self.running_sites, key=lambda site: site.site != self.good_site):
+            if await self.is_serving(volume, site):
+                outcome = await volume.host.write(site, volume.lun, regions, label)
+                volume.contents.record(regions, label, is_acknowledged=outcome == GOOD)
+                if volume is self.db:
+                    self.log(f"{site.site}: {label or 'unmap'} to {regions} -> {outcome}")
+                    self.good_site = site.site if outcome == GOOD else self.good_site
+                if outcome == GOOD:
+                    return True
+        return False
+
+    async def must_write(self, volume: Volume, regions: range, *, is_unmap: bool = False) -> None:
+        """Repeat a write until it is acknowledged. Raises WaitTimeout."""
+        what = f"a write to {volume.name}"
+        await wait_until(lambda: self.write(volume, regions, is_unmap=is_unmap), what=what, interval=0.2)
+
+
+async def run_tool(*command: str | Path) -> None:
+    """Run a program such as ``mount``. Raises ProcessFailed."""
+    done = await run_to_end([str(word) for word in command], 30.0)
+    if done.status:
+        raise ProcessFailed(f"{command[0]}: {done.error.strip()}")
+
+
+def _write_configuration(site: ManagedSite, name: str, text: str) -> None:
+    (site.state / "config.d" / f"z-{name}.toml").write_text(f"{text}\n")

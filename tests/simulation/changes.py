@@ -1,0 +1,114 @@
+"""Online changes of the configuration: growth, a pair that joins or leaves a group, and a new witness.
+
+Each array gets its new configuration file at a random time, and applies it with a reload or at its next start. Every
+step is repeated until it succeeds, so a change completes once the faults have ended.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
+from tests.simulation.arrays import SimulatedArray
+from tests.simulation.features import DATA, LOG, Change
+from tests.simulation.pairctl_operator import PairctlOperator
+from tests.simulation.sites import Sites
+
+_RETRY_SECONDS = 0.3
+_FIRST_LEFTOVER = 1 << 40
+"""A write number that no host uses."""
+
+
+async def _edit_files(sites: Sites, edit: Callable[[SimulatedArray], None]) -> None:
+    async def edit_and_reload(array: SimulatedArray, delay: float) -> None:
+        await asyncio.sleep(delay)
+        edit(array)
+        await array.reload()
+
+    delays = sites.random.sample((0.0, sites.random.choice((0.0, 0.3, 4.0, 4.0))), 2)
+    await asyncio.gather(*map(edit_and_reload, sites.arrays, delays))
+
+
+async def grow_volumes(sites: Sites) -> None:
+    """Add a hole or old data to both volumes of ``DATA``. They get equal sizes if the pair may be created again."""
+
+    def enlarge(array: SimulatedArray) -> None:
+        array.disk.leftover = sites.random.choice((0, _FIRST_LEFTOVER + int(array.serial)))
+        added = sites.random.choice((REGION_BYTES // 2, 2 * REGION_BYTES, 2 * REGION_BYTES))
+        array.sizes[DATA] += added if sites.features.is_stretched else REGION_BYTES
+
+    await _edit_files(sites, enlarge)
+
+
+class Changes:
+    """The administrator who makes the change of a run."""
+
+    def __init__(self, sites: Sites, operator: PairctlOperator) -> None:
+        self._sites = sites
+        self._random = sites.random
+        self._operator = operator
+        self._has_begun = asyncio.Event()
+
+    async def make(self, change: Change) -> None:
+        """Return when both arrays have the new configuration, and all pairs exist."""
+        await asyncio.sleep(self._random.random())
+        self._sites.journal.note("change begins:", change.name)
+        self._has_begun.set()
+        match change:
+            case Change.GROWTH:
+                await grow_volumes(self._sites)
+            case Change.JOIN_GROUP:
+                await self._set_group((DATA, LOG))
+            case Change.LEAVE_GROUP:
+                await self._set_group((DATA,))
+            case Change.NEW_WITNESS:
+                await self._replace_witness()
+        self._sites.journal.outcomes[f"change {change.name}"] += 1
+
+    async def wait_for_step(self) -> None:
+        """Return at a random moment of the change, usually just after an array has saved a new or prepared epoch."""
+        steps, epochs = asyncio.Semaphore(0), set[object]()
+
+        def watch(array: SimulatedArray) -> None:
+            def on_saved(_: object) -> None:
+                current = array.name, *((each.committed, each.prepared) for each in array.state.records.values())
+                if current not in epochs:
+                    epochs.add(current)
+                    steps.release()
+
+            array.state.saved = on_saved
+
+        await self._has_begun.wait()
+        for array in self._sites.arrays:
+            watch(array)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._random.uniform(0.0, 4.0)):
+                for _ in range(self._random.randint(3, 14)):
+                    await steps.acquire()
+        await asyncio.sleep(self._random.choice((0.0, 0.01, 0.3)) * self._random.random())
+
+    async def _set_group(self, group: tuple[str, ...]) -> None:
+        """Delete the pair ``LOG``, move it into or out of the group, and create it again at either array."""
+        await self._repeat(f"delete {LOG}", until_paired=False)
+        if LOG not in group:
+            self._sites.images.on_group_left(LOG)
+        await _edit_files(self._sites, lambda array: setattr(array, "features", replace(array.features, group=group)))
+        await self._repeat(f"create {LOG} --overwrite", until_paired=True)
+        self._operator.group = group
+
+    async def _repeat(self, command: str, *, until_paired: bool) -> None:
+        def is_done(array: SimulatedArray) -> bool:
+            record = array.state.records[LOG]
+            return record.prepared is None and (record.state is not PairState.SMPL) is until_paired
+
+        while not all(map(is_done, self._sites.arrays)):
+            if (await self._operator.run(self._random.choice(self._sites.arrays), command)).status:
+                await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _replace_witness(self) -> None:
+        successor = self._sites.etcd.make_successor(is_copy=self._random.random() < 0.7)
+        await _edit_files(self._sites, lambda array: setattr(array, "etcd", successor))
+        successor.late_rate = self._sites.etcd.late_rate
+        self._sites.etcd = successor

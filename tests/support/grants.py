@@ -1,0 +1,21 @@
+"""Queries for the tests of grants and of outdated sites."""
+
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
+from storage_model.protocol.management import JsonObject
+
+_READ_FIRST_BLOCK = bytes((0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0))
+
+
+async def list_grants(site: ManagedSite, kind: str) -> list[JsonObject]:
+    """Return the entries of ``grant list`` that have this ``kind``."""
+    return [grant for grant in (await site.manage("grant list"))["grants"] if grant["kind"] == kind]
+
+
+async def can_read(site: ManagedSite) -> bool:
+    """Return True if a new session can read LUN 0."""
+    session = await site.admin_session()
+    try:
+        return (await execute_with_ua_retry(session, 0, _READ_FIRST_BLOCK, b"", 512, TIMEOUT_SECONDS)).status == 0
+    finally:
+        session.close()

@@ -1,0 +1,159 @@
+"""The merge of catalog versions, checked by an exhaustive search of what two sites and a backup can do.
+
+A step is a command at one site, the delivery of one site's version to the other, a backup, or a restore. The oracle
+keeps the set of commands that each copy has seen, and derives from it what that copy must contain.
+"""
+
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+
+import pytest
+
+from storage_model.management import catalog_version
+from storage_model.management.catalog import (
+    Account,
+    Catalog,
+    Creation,
+    Host,
+    Removal,
+    VolumeEntry,
+    VolumeMapping,
+    VolumeSettings,
+)
+from storage_model.management.catalog_version import CatalogVersion
+
+DEPTH = int(os.environ.get("PAIRVOL_CATALOG_DEPTH", "4"))
+NAME, DB = "node", VolumeMapping("1", "db")
+_Merge = Callable[[CatalogVersion, CatalogVersion], CatalogVersion]
+
+
+@dataclass(frozen=True)
+class Command:
+    """A change, with the commands that its site had seen. ``number`` is unique, and is the secret that it sets."""
+
+    number: int
+    verb: str
+    seen: frozenset["Command"]
+
+    def is_undone(self, commands: frozenset["Command"], *verbs: str) -> bool:
+        return any(self in each.seen and each.verb in verbs for each in commands)
+
+
+@dataclass(frozen=True)
+class Copy:
+    version: CatalogVersion
+    seen: frozenset[Command]
+
+    def list_changes(self, number: int) -> Iterator["Copy"]:
+        host, account = self.version.catalog.hosts.get(NAME), Account(NAME, str(number))
+        changes: dict[str, Host | None] = {"add": Host(chap=account)}
+        if host is not None:
+            mapping = {"unmap" if host.mappings else "map": replace(host, mappings=host.mappings ^ {DB})}
+            changes = {"remove": None, "rotate": replace(host, chap=account), **mapping}
+        for verb, changed in changes.items():
+            version = self.version.commit(self.version.catalog.with_hosts({NAME: changed}), str(number))
+            yield Copy(version, self.seen | {Command(number, verb, self.seen)})
+
+    def check(self) -> None:
+        def list_valid(verbs: tuple[str, ...], *undoing: str) -> list[Command]:
+            return [each for each in self.seen if each.verb in verbs and not each.is_undone(self.seen, *undoing)]
+
+        host, has_removal = self.version.catalog.hosts.get(NAME), any(each.verb == "remove" for each in self.seen)
+        if host is None:
+            assert has_removal, "a lost host"
+            return
+        assert list_valid(("add",), "remove"), "a removed host is back"
+        secrets = [str(each.number) for each in list_valid(("add", "rotate"), "rotate", "remove")]
+        assert host.chap is not None and host.chap.secret in secrets, "a replaced secret is back"
+        mapped = list_valid(("map",), "unmap", "remove")
+        assert mapped or not host.mappings, "a removed mapping is back"
+        assert host.mappings or not mapped or has_removal or self._has("unmap"), "a lost mapping"
+
+    def _has(self, verb: str) -> bool:
+        return any(each.verb == verb for each in self.seen)
+
+
+def list_successors(state: tuple[Copy, ...], number: int, merge: _Merge) -> Iterator[tuple[Copy, ...]]:
+    """Yield the states after each step. ``state`` is the first site, the second site, and the second site's backup."""
+    first, second, backup = state
+    seen = first.seen | second.seen
+    yield from ((changed, second, backup) for changed in first.list_changes(number))
+    yield from ((first, changed, backup) for changed in second.list_changes(number))
+    yield Copy(merge(first.version, second.version), seen), second, backup
+    yield first, Copy(merge(second.version, first.version), seen), backup
+    yield first, second, second
+    yield first, backup, backup
+
+
+def search(merge: _Merge, depth: int) -> int:
+    """Check all states within ``depth`` steps of a host that both sites have. Return their number."""
+    (start,) = Copy(CatalogVersion(), frozenset()).list_changes(0)
+    frontier: list[tuple[Copy, ...]] = [(start, start, start)]
+    visited = set[object]()
+    for number in range(1, depth + 1):
+        frontier, states = [], frontier
+        for state in (each for before in states for each in list_successors(before, number, merge)):
+            if (key := tuple((copy.version.digest, copy.seen) for copy in state)) not in visited:
+                visited.add(key)
+                frontier.append(state)
+                check_state(state[0], state[1], merge)
+    return len(visited)
+
+
+def check_state(first: Copy, second: Copy, merge: _Merge) -> None:
+    merged = merge(first.version, second.version)
+    Copy(merged, first.seen | second.seen).check()
+    assert merged == merge(second.version, first.version) == merge(second.version, merged), "the sites diverge"
+    restricted = first.version.without_revoked(second.version.make_outline()).hosts
+    if first.seen < second.seen and not second.version.catalog.hosts:
+        assert not restricted, "the witness has not passed a removal on"
+    if second.seen <= first.seen:
+        assert restricted == first.version.catalog.hosts, "an older outline has removed something"
+    if first.seen > second.seen:
+        assert merged == first.version, "an older version has changed a newer one"
+
+
+def test_merge_converges_and_revives_nothing_in_any_order_of_changes_deliveries_and_restores() -> None:
+    print(count := search(CatalogVersion.merge, DEPTH), "states")
+    assert count > 1000
+
+
+def _merge_by_newest(one: CatalogVersion, other: CatalogVersion) -> CatalogVersion:
+    return max(one, other, key=lambda version: max(version.history))
+
+
+def _merge_without_history(one: CatalogVersion, other: CatalogVersion) -> CatalogVersion:
+    merged = replace(one, history=frozenset()).merge(replace(other, history=frozenset()))
+    return replace(merged, history=one.history | other.history)
+
+
+@pytest.mark.parametrize("merge", [_merge_by_newest, _merge_without_history])
+def test_search_catches_a_wrong_merge(merge: _Merge) -> None:
+    with pytest.raises(AssertionError, match="is back"):
+        search(merge, 3)
+
+
+def test_backup_that_is_older_than_the_history_does_not_revive_a_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog_version, "MAX_HISTORY", 2)
+    backup = version = CatalogVersion().commit(Catalog(hosts={NAME: Host(), "other": Host()}), "first")
+    for number in range(5):
+        version = version.commit(Catalog(hosts={"other": Host(frozenset({DB}))}), str(number))
+    assert len(version.history) == 2 and backup.merge(version) == version == CatalogVersion.decode(version.encode())
+
+
+def test_version_whose_stamps_do_not_match_its_catalog_is_rejected() -> None:
+    version = CatalogVersion().commit(Catalog(hosts={NAME: Host()}), "first")
+    with pytest.raises(ValueError, match="the stamps do not match"):
+        CatalogVersion.decode(replace(version, catalog=Catalog()).encode())
+
+
+def test_later_volume_inherits_neither_the_hosts_nor_the_size_of_an_earlier_one() -> None:
+    entry = VolumeEntry(VolumeSettings(0, 512), Creation("1"))
+    catalog = Catalog(sizes={"db": 1 << 40}, hosts={NAME: Host(frozenset({DB}))}).with_volume("db", entry)
+    assert not catalog.sizes
+    unreplicated = catalog.with_volume("db", replace(entry, removal=Removal(kept_at=("1",))))
+    assert unreplicated.without_volume("db") == Catalog(kept={"db": ("1",)}, hosts=catalog.hosts)
+    removed_early = unreplicated.without_local_volume("1", "db").without_volume("db")
+    assert removed_early == unreplicated.without_volume("db").without_local_volume("1", "db")
+    assert removed_early == Catalog(hosts={NAME: Host()})
