@@ -20,8 +20,9 @@ def compute_reserve_bytes(total_bytes: int) -> int:
 class SnapshotExported(UserError):
     """A command is refused while the snapshot is exported. The fix ends with a command, which can take ``--site``."""
 
-    def __init__(self, problem: str, scope: str, name: str) -> None:
-        super().__init__(problem, fix=f"first run pairctl snapshot unexport {scope} {name}")
+    def __init__(self, problem: str, scope: str, name: str, site: str | None = None) -> None:
+        option = f" --site {site}" if site else ""
+        super().__init__(problem, fix=f"first run pairctl snapshot unexport {scope} {name}{option}")
 
 
 class SnapshotKind(Enum):
@@ -51,12 +52,19 @@ class SnapshotState(Enum):
 
 
 class SnapshotExport(Stored, frozen=True):
-    """The LU through which the initiator ``host`` sees a snapshot. ``serial`` is random, and determines the WWID."""
+    """The LU through which the initiator ``host`` sees a snapshot. ``serial`` is random, and determines the WWID.
+
+    ``quota_bytes`` limits the size of the regions that the host may change. It is 0 for a read-only export.
+    """
 
     host: str
     lun: int
     serial: str
-    is_writable: bool = False
+    quota_bytes: int = 0
+
+    @property
+    def is_writable(self) -> bool:
+        return self.quota_bytes > 0
 
 
 class RestoreSize(Message, frozen=True):

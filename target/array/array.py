@@ -192,6 +192,7 @@ class Array:
             for volume in self.volumes.values():
                 self.storage.sanitize.resume(volume.unit)
             self.restores.resume()
+            await self.volumes.revoke_exports(self.portal.access.rules)
             await self._listen()
             self._health.start()
         except BaseException as error:

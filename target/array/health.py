@@ -183,7 +183,7 @@ def _find_export_problem(snapshots: ArraySnapshots, exports: SnapshotExports, re
     for record in records:
         if record.export is not None and record.volume in snapshots.volumes and not exports.is_served(record):
             if record.export.is_writable and snapshots.get_snapshots(record.volume).overlays.get(record.number) is None:
-                return f"the overlay of volume {record.volume} is missing or damaged"
+                return f"the overlay of volume {record.volume} is damaged, or snapshots have needed its space"
             return f"LUN {record.export.lun} now belongs to a volume"
     return ""
 

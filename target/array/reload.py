@@ -208,7 +208,7 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
 
     Raises UserError if any other setting has changed, and UserError or VolumeError if a change cannot be applied.
     """
-    old, volumes = array.config, array.volumes
+    old, volumes, old_rules = array.config, array.volumes, array.portal.access.rules
     config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
     config = await keep_equivalent_paths(old, config)
     volumes.exports.check_luns_free(config.volumes)
@@ -230,6 +230,7 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
     for retained in changes.retained:
         volumes.update_visibility(retained)
     _apply_settings(array, old, {each.lun for each in changes.retained})
+    await volumes.revoke_exports(array.portal.access.rules, old_rules)
     await volumes.record_files()
     array.restores.resume()
 

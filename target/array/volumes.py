@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
+from storage_model.nexus import normalise_name
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
@@ -43,6 +44,7 @@ from target.configuration.pairs import PairConfig
 from target.configuration.reload import check_new_size
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.iscsi.access import AccessRule
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -63,6 +65,7 @@ log = logging.getLogger("pairvol.array")
 
 START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after a crash, before it continues in parallel
 CLOSE_TIMEOUT_SECONDS = 5.0  # how long a reload waits for the disk of a volume that it removes
+REVOCATION_WAIT_SECONDS = 2.0  # how long it waits for the exports of a removed host to end
 
 
 class ServedVolumes(Mapping[str, ServedVolume]):
@@ -93,6 +96,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             asyncio.sleep,
             on_changed=lambda: self.exports.update(),
             is_sanitizing=self._is_sanitizing,
+            free_space=lambda volume: self.exports.discard_overlays(volume),
         )
         self.exports: SnapshotExports = SnapshotExports(self._served, self.units, self.snapshots, server, visible_units)
         self.copy_throttle = make_throttle(config.copy_rate)
@@ -438,6 +442,19 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """Return the directories with the side files of the snapshots that are not lost."""
         names = {record.volume for record in self.snapshots.list_records() if not record.problem}
         return [each.side_files for each in self.values() if each.side_files and each.name in names]
+
+    async def revoke_exports(self, rules: Sequence[AccessRule], old_rules: Sequence[AccessRule] = ()) -> None:
+        """End the exports to the hosts that ``rules`` do not admit, or that only ``old_rules`` name.
+
+        Waits only briefly, because the disk of an overlay may be stalled.
+        """
+        removed = {normalise_name(rule.initiator) for rule in old_rules}
+        removed -= {normalise_name(rule.initiator) for rule in rules}
+        hosts = {record.export.host for record in self.snapshots.list_records() if record.export is not None}
+        admitted = {host for host in hosts - removed if not rules or any(rule.matches_name(host) for rule in rules)}
+        if revoked := hosts - admitted:
+            self._context.tasks.add(task := asyncio.create_task(self.exports.revoke(revoked)))
+            await asyncio.wait([task], timeout=REVOCATION_WAIT_SECONDS)
 
     def _is_sanitizing(self, name: str) -> bool:
         running = self[name].unit.operation if name in self else None

@@ -109,6 +109,9 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
     for volume in (VolumeDropIn(context.array, context.reloader, each) for each in granted):
         if volume.name not in request.volumes and volume.config and name in volume.list_reserving_hosts():
             texts.append(f"{name} loses volume {volume.name}, on which it keeps a reservation or registration")
+    for record in context.array.snapshots.list_records() if request.host is None else ():
+        if record.export is not None and record.export.host == name:
+            texts.append(f"{name} loses the export of snapshot {record.name} of {record.scope} at {context.site}")
     return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, text) for text in texts))
 
 

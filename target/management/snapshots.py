@@ -1,4 +1,4 @@
-"""The commands ``snapshot create``, ``list``, ``delete``, ``export`` and ``unexport``. [IO]"""
+"""The commands ``snapshot create``, ``list`` and ``delete``. [IO]"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 from itertools import groupby
 from typing import TypeVar
 
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError
 from storage_model.management.command import ResultT
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.management.snapshot import (
@@ -20,31 +20,19 @@ from storage_model.management.snapshot import (
     SnapshotRequest,
     SnapshotResult,
 )
-from storage_model.nexus import normalise_name
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.protocol.management import JsonObject
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
-from storage_model.snapshot import SnapshotExport, SnapshotExported, SnapshotKind, SnapshotRecord, SnapshotState
-from storage_model.volume import VolumeError
+from storage_model.snapshot import SnapshotExported, SnapshotRecord, SnapshotState
 from target.array.array import Array
-from target.array.snapshots.exports import make_export_identity
 from target.array.snapshots.operations import (
     check_creation,
     check_deletion,
     create_snapshot,
     delete_snapshot,
-    find_snapshot,
     find_volumes,
 )
 from target.array.snapshots.pairs import is_left_behind
-from target.configuration.config import check_iqn
 from target.configuration.volumes import check_name
-from target.iscsi.access import ALLOW_ALL, AccessRule
-from target.management.catalog.host_drop_in import NOBODY
-from target.management.context import Arguments, Command, Context, Handler, PeerUnavailable, Site, Step, handles, step
-from target.management.portals import list_portals
-from target.scsi.unit.lun_mask import NO_RULES
-from target.volumes.volume_identity import generate_volume_id
+from target.management.context import Context, PeerUnavailable, Site, Step, handles, step
 
 PROGRESS_SECONDS = 2.0
 MAX_LISTED_SNAPSHOTS = 4096
@@ -52,114 +40,7 @@ MAX_LISTED_SNAPSHOTS = 4096
 _STATE_PRECEDENCE = (SnapshotState.INVALID, SnapshotState.RESTORING, SnapshotState.CREATING, SnapshotState.VALID)
 
 T = TypeVar("T")
-
-
-async def export_snapshot(context: Context, arguments: Arguments) -> JsonObject:
-    """Export a snapshot to one host, and return the LUNs. Repeating the command only returns them."""
-    async with context.array.volumes.exports.lock:
-        return await _export(context, arguments)
-
-
-async def _export(context: Context, arguments: Arguments) -> JsonObject:
-    array, records = context.array, _find_records(context, arguments)
-    host = _find_host(context, arguments.take("host", str, required=True))
-    is_writable = arguments.take("writable", bool, False)
-    first, rule = records[0], _find_rule(context, host)
-    if first.kind is SnapshotKind.RESYNC:
-        raise UserError(
-            "a resync image cannot be exported, because it ends with the resync", fix="create a snapshot later"
-        )
-    if is_writable and (rule.mask or NO_RULES).read_only:
-        raise UserError(f"the access rule of {host} is read-only", fix="omit --writable, or choose another host")
-    if (old := next((each.export for each in records if each.export), None)) is None:
-        luns = array.volumes.exports.choose_luns(len(records), [each.lun for each in context.reloader.lun_history])
-        exports = [SnapshotExport(host, lun, generate_volume_id(), is_writable) for lun in luns]
-        try:
-            await array.snapshots.export(first.number, {a.volume: b for a, b in zip(records, exports, strict=True)})
-        except VolumeError as error:
-            raise UserError(f"snapshot {first.name} was not exported: {error}") from None
-    elif (old.host, old.is_writable) != (host, is_writable) or not all(map(array.volumes.exports.is_served, records)):
-        access = "writable" if old.is_writable else "read-only"
-        raise SnapshotExported(f"snapshot {first.name} has a {access} export to {old.host}", first.scope, first.name)
-    result = _describe(context, array.snapshots.list_records(number=first.number))
-    return result | {"host": host, "writable": is_writable, "warning": _describe_risk(context, host, rule, records)}
-
-
-async def unexport_snapshot(context: Context, arguments: Arguments) -> JsonObject:
-    """End the export of a snapshot, if it has one, and return the LUNs that it had."""
-    async with context.array.volumes.exports.lock:
-        records = _find_records(context, arguments)
-        try:
-            await context.array.snapshots.unexport(records[0].number)
-        except VolumeError as error:
-            raise UserError(f"cannot unexport snapshot {records[0].name}: {error}", fix="repeat the command") from None
-    return _describe(context, records)
-
-
-def _find_records(context: Context, arguments: Arguments) -> list[SnapshotRecord]:
-    name, snapshot = (arguments.take(key, str, required=True) for key in ("name", "snapshot"))
-    return find_snapshot(context.array, name, snapshot)
-
-
-def _find_host(context: Context, text: str) -> str:
-    """Return the initiator name for ``text``, which may be the part of a known host's name after the colon."""
-    name, reserved = normalise_name(text[:1024]), {PAIRCTL_INITIATOR_NAME, NOBODY}
-    if name in reserved:
-        raise UserError(f"--host {name}: the name is reserved", fix="give the initiator name of the host")
-    if name.startswith(("iqn.", "eui.", "naa.")):
-        return check_iqn(name, "--host")
-    in_rules = (normalise_name(rule.initiator) for rule in context.array.portal.access.rules)
-    known = {each for each in in_rules if set(each).isdisjoint("*?[")} - reserved
-    match sorted(each for each in known if each.partition(":")[2] == name):
-        case [host]:
-            return host
-        case []:
-            hint = did_you_mean(name, {each.partition(":")[2] for each in known})
-            hint = hint or "; give its initiator name (iqn.…), or add it with pairctl host add"
-            raise UserError(f"--host {text[:40]}: no such host{hint}")
-        case hosts:
-            raise UserError(f"--host {text} is ambiguous", fix=f"give one of {', '.join(hosts)}")
-
-
-def _find_rule(context: Context, host: str) -> AccessRule:
-    """Return the first access rule for ``host``. Raises UserError if it cannot log in."""
-    for rule in context.array.portal.access.rules or [ALLOW_ALL]:
-        if rule.matches_name(host):
-            return rule
-    raise UserError(f"no access rule lets {host} log in", fix=f"first run pairctl host add {host}")
-
-
-def _describe_risk(context: Context, host: str, rule: AccessRule, records: Sequence[SnapshotRecord]) -> str | None:
-    """Return a warning if the host sees a volume as well as its snapshot."""
-    luns, names = (rule.mask or NO_RULES).luns, {each.volume for each in records}
-    volumes = (each for each in context.array.config.volumes if each.name in names)
-    if seen := [each.name for each in volumes if luns is None or each.lun in luns]:
-        return (
-            f"{host} also sees the live {', '.join(seen)}, with the same file system and LVM UUIDs; on that host, do"
-            " not mount by UUID or label, and do not activate volume groups"
-        )
-    return None
-
-
-def _describe(context: Context, records: Sequence[SnapshotRecord]) -> JsonObject:
-    config, portals = context.array.config, list_portals(context.array)
-    luns = [
-        {
-            "volume": each.volume,
-            "lun": each.export.lun,
-            "wwid": make_export_identity(each.export).linux_wwid,
-            "urls": [f"iscsi://{portal.address}/{config.iqn}/{each.export.lun}" for portal in portals],
-        }
-        for each in records
-        if each.export is not None
-    ]
-    return {"site": config.site_name, "name": records[0].scope, "snapshot": records[0].name, "luns": luns}
-
-
-def take_names(arguments: Arguments) -> tuple[str, str]:
-    """Return the arguments ``name``, which is a volume, pair or group, and ``snapshot``. Raises UserError."""
-    name, snapshot = (arguments.take(key, str, required=True) for key in ("name", "snapshot"))
-    return check_name(name, "NAME"), check_name(snapshot, "snapshot name")
+_RequestT = TypeVar("_RequestT", bound=SnapshotRequest)
 
 
 def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> SnapshotInfo:
@@ -215,41 +96,11 @@ def _name_for_peer(array: Array, name: str) -> str:
     return pair.name if pair is not None and volumes == [name] else name
 
 
-def _at_site(step_name: str, handler: Handler, activity: str, **option_types: type) -> Handler:
-    """Return the handler of a command that runs ``handler`` here or, if its ``site`` is the peer, its step there."""
-
-    async def run(context: Context, arguments: Arguments) -> JsonObject:
-        (name, snapshot), site = take_names(arguments), arguments.take("site", str)
-        options = {key: arguments.take(key, kind) for key, kind in option_types.items()}
-        line = f"{activity} snapshot {snapshot} of {name}"
-        if site is None or context.array.config.is_this_site(site):
-            work = handler(context, Arguments(step_name, {"name": name, "snapshot": snapshot, **options}))
-            return await report_while(context, work, lambda: line)
-        async with context.both_sites() as peer:
-            call = peer.call(step_name, name=_name_for_peer(context.array, name), snapshot=snapshot, **options)
-            return await report_while(context, call, lambda: line)
-
-    return run
-
-
-def _for_peer(handler: Handler) -> Command:
-    """Return the step that runs ``handler`` for an operator at the peer, whose next command needs ``--site`` too."""
-
-    async def run(context: Context, arguments: Arguments) -> JsonObject:
-        try:
-            return await handler(context, arguments)
-        except SnapshotExported as error:
-            config = context.array.config
-            raise UserError(error.problem, fix=f"{error.fix} --site {config.site or config.serial}") from None
-
-    return Command(run)
-
-
-async def _execute(
+async def execute_at_site(
     context: Context,
-    request: SnapshotRequest,
-    plan: Step[SnapshotRequest, Plan],
-    work: Step[SnapshotRequest, ResultT],
+    request: _RequestT,
+    plan: Step[_RequestT, Plan],
+    work: Step[_RequestT, ResultT],
     activity: str,
 ) -> ResultT:
     """Present the result of ``plan``, and run ``work``, both at the site of the snapshot."""
@@ -273,7 +124,7 @@ def check_names(request: SnapshotRequest) -> None:
 @handles(SNAPSHOT_CREATE)
 async def create(context: Context, request: SnapshotRequest) -> SnapshotResult:
     """Take a snapshot at one site."""
-    return await _execute(context, request, _plan_creation, _create, "flushing the volumes for")
+    return await execute_at_site(context, request, _plan_creation, _create, "flushing the volumes for")
 
 
 @step("snapshot.plan-creation", is_read_only=True)
@@ -315,7 +166,7 @@ async def list_space_needs(
 @handles(SNAPSHOT_DELETE)
 async def delete(context: Context, request: SnapshotRequest) -> SnapshotResult:
     """Delete a snapshot at one site, and wait until its space is free."""
-    return await _execute(context, request, _plan_deletion, _delete, "freeing the space of")
+    return await execute_at_site(context, request, _plan_deletion, _delete, "freeing the space of")
 
 
 @step("snapshot.plan-deletion", is_read_only=True)
@@ -374,14 +225,3 @@ async def _list(context: Context, request: SnapshotListRequest) -> SnapshotList:
     note = f"the {omitted} newest snapshots of {context.site} are omitted; give the name of a volume"
     snapshots = tuple(describe_snapshot(array, records) for records in found[:MAX_LISTED_SNAPSHOTS])
     return SnapshotList(snapshots, (note,) if omitted else ())
-
-
-STEPS = {
-    "snapshot.export": _for_peer(export_snapshot),
-    "snapshot.unexport": Command(unexport_snapshot),
-}
-
-COMMANDS = {
-    "snapshot export": Command(_at_site("snapshot.export", export_snapshot, "exporting", host=str, writable=bool)),
-    "snapshot unexport": Command(_at_site("snapshot.unexport", unexport_snapshot, "ending the export of")),
-}

@@ -8,6 +8,7 @@ from storage_model.protocol.management import JsonObject
 from target.management import (
     configuration,
     context,
+    exports,
     grants,
     hosts,
     job_commands,
@@ -27,6 +28,7 @@ _MODULES = (
     add,
     configuration,
     context,
+    exports,
     facts,
     grants,
     grow,
@@ -44,14 +46,10 @@ _MODULES = (
 )
 """The modules that define functions with ``@handles`` or ``@step``."""
 
-UNTYPED_COMMANDS: dict[str, Command] = {
-    **snapshots.COMMANDS,
-}
+UNTYPED_COMMANDS: dict[str, Command] = {}
 """The commands that have no CommandSpec yet. They present no plan, so they refuse a dry run. Add none."""
 
-_UNTYPED_STEPS: dict[str, Command] = {
-    **snapshots.STEPS,
-}
+_UNTYPED_STEPS: dict[str, Command] = {}
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,7 +42,8 @@ class ArraySnapshots:
     """The snapshots of one array. ``clock`` returns the Unix time.
 
     ``on_changed`` is called after a record has changed, or a volume has been detached. ``is_sanitizing`` returns True
-    for the name of a volume whose SANITIZE is running or has failed.
+    for the name of a volume whose SANITIZE is running or has failed. ``free_space`` is awaited with the name of a
+    volume whose snapshots are about to become invalid for lack of space.
 
     A snapshot of a group has one record per volume, and is identified by their common number. The operations raise
     ``UserError`` for an invalid request, and ``VolumeError`` if the storage fails.
@@ -56,6 +57,7 @@ class ArraySnapshots:
         *,
         on_changed: Callable[[], None] = lambda: None,
         is_sanitizing: Callable[[str], bool] = lambda volume: False,
+        free_space: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
         self._catalog = catalog
         self._clock = clock
@@ -73,6 +75,7 @@ class ArraySnapshots:
         self._discards = BackgroundTasks("snapshots")
         self._on_changed = on_changed
         self._is_sanitizing = is_sanitizing
+        self._free_space = free_space
         self.on_invalidated: dict[str, Callable[[], None]] = {}
         """The function to call after snapshots of a volume have become INVALID, by volume name."""
 
@@ -95,9 +98,13 @@ class ArraySnapshots:
         """Return the space that a snapshot occupies, with the writes to its export. Older snapshots share its data."""
         if record.volume not in self.volumes:
             return 0
-        snapshots = self.get_snapshots(record.volume)
-        overlay = snapshots.overlays.get(record.number)
-        return snapshots.get_used_bytes(record.number) + (0 if overlay is None else overlay.used_bytes)
+        return self.get_snapshots(record.volume).get_used_bytes(record.number) + self.get_overlay_bytes(record)
+
+    def get_overlay_bytes(self, record: SnapshotRecord) -> int:
+        """Return the size of the regions that the host of a snapshot's export has changed."""
+        volume = self.volumes.get(record.volume)
+        overlay = None if volume is None else volume.chain.overlays.get(record.number)
+        return 0 if overlay is None else overlay.used_bytes
 
     def get_snapshots(self, volume: str) -> VolumeSnapshots:
         """Return the snapshots of an attached volume, for reading them."""
@@ -125,7 +132,7 @@ class ArraySnapshots:
         the store is known to be as it was when its snapshots were closed.
         """
         await self._stop_deletions(name)
-        chain = native or SnapshotChain(name, backing, store)
+        chain = native or SnapshotChain(name, backing, store, self._free_space and partial(self._free_space, name))
         (self._verified.add if is_verified or native else self._verified.discard)(name)
         if problem:
             await self._mark_invalid(name, [each.number for each in self.list_records(volume=name)], problem)
@@ -296,26 +303,26 @@ class ArraySnapshots:
         if records and all(each.state is SnapshotState.RESTORING for each in records):
             return
         intents = {}
-        for record in self._require_state(number, SnapshotState.VALID):
+        for record in self.require_state(number, SnapshotState.VALID):
             snapshots = self.get_snapshots(record.volume)
             with suppress(SnapshotLost):  # the state below has the reason
                 await snapshots.check_restore(number)
                 marker = await choose_marker(snapshots, number, self.volumes[record.volume].backing)
                 intents[record.volume] = RestoreIntent(wwids.get(record.volume, ""), marker)
-        self._require_state(number, SnapshotState.VALID)
+        self.require_state(number, SnapshotState.VALID)
         if prepare is not None:
             await prepare()
         # Creations are excluded only now, because a resync may be waiting for its image.
         async with self._exclude_creation(each.volume for each in records), self._save_lock:
             self._check_not_sanitizing(each.volume for each in records)
-            records = self._require_state(number, SnapshotState.VALID)
+            records = self.require_state(number, SnapshotState.VALID)
             await self._save_locked(
                 [replace(each, state=SnapshotState.RESTORING, restore=intents[each.volume]) for each in records]
             )
 
     async def write_back(self, number: int, on_progress: Callable[[int], None]) -> None:
         """Roll back the volumes of a RESTORING snapshot. ``on_progress`` receives the bytes of each step."""
-        records = self._require_state(number, SnapshotState.RESTORING)
+        records = self.require_state(number, SnapshotState.RESTORING)
         chains = [self.get_snapshots(each.volume) for each in records]
         for record in records:  # all of them first, so that a half-restored group always has a marker
             await write_marker(record, self.volumes[record.volume].backing)
@@ -339,7 +346,7 @@ class ArraySnapshots:
 
     async def export(self, number: int, exports: Mapping[str, SnapshotExport]) -> None:
         """Durably export a snapshot that has no export yet. ``exports`` has an entry for each of its volumes."""
-        records = self._require_state(number, SnapshotState.VALID)
+        records = self.require_state(number, SnapshotState.VALID)
         assert not any(each.export for each in records), "a second overlay would replace the first"
         try:
             for record in records:
@@ -347,7 +354,7 @@ class ArraySnapshots:
                 if export.is_writable:
                     await snapshots.overlays.create(replace(record, export=export))
             async with self._save_lock:
-                records = self._require_state(number, SnapshotState.VALID)
+                records = self.require_state(number, SnapshotState.VALID)
                 await self._save_locked([replace(each, export=exports[each.volume]) for each in records])
         except BaseException:
             with suppress(VolumeError):  # the next start deletes them
@@ -461,7 +468,8 @@ class ArraySnapshots:
                 self.on_invalidated[volume]()
             await self._save_locked(changed)
 
-    def _require_state(self, number: int, state: SnapshotState) -> list[SnapshotRecord]:
+    def require_state(self, number: int, state: SnapshotState) -> list[SnapshotRecord]:
+        """Return the records of a snapshot. Raises UserError unless all are in ``state``."""
         if not (records := self.list_records(number=number)):
             raise UserError("the snapshot has been deleted")
         for record in records:
@@ -472,7 +480,7 @@ class ArraySnapshots:
 
     async def _change_state(self, number: int, old: SnapshotState, new: SnapshotState) -> None:
         async with self._save_lock:
-            await self._save_locked([replace(each, state=new) for each in self._require_state(number, old)])
+            await self._save_locked([replace(each, state=new) for each in self.require_state(number, old)])
 
     async def _update(
         self, keys: Iterable[tuple[int, str]], change: Callable[[SnapshotRecord], SnapshotRecord]

@@ -8,7 +8,7 @@ the first side file, from its own on, that has the region. If none has it, it is
 import asyncio
 import re
 from asyncio import Lock, Semaphore, Task, create_task, gather, shield
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
 
@@ -84,9 +84,13 @@ class SnapshotChain:
     """The ``VolumeSnapshots`` of the volume ``base``, which documents most of the methods.
 
     Every other writer of ``base`` must call :meth:`preserve` first, unless :meth:`is_preserved` is True.
+    ``free_space`` is awaited before a lack of space invalidates the snapshots.
     """
 
-    def __init__(self, name: str, base: Volume, store: SideFileStore) -> None:
+    def __init__(
+        self, name: str, base: Volume, store: SideFileStore, free_space: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
+        self._free_space = free_space
         self._name = name
         self._base = base
         self._store = store
@@ -172,7 +176,7 @@ class SnapshotChain:
         """Copy regions to ``file``. This is a task of its own, because several writes may wait for it."""
         try:
             async with self._copy_slots:
-                await self._store.check_space(len(regions) * REGION_BYTES)
+                await self._make_space(len(regions) * REGION_BYTES)
                 await file.store(await self._read_base(file, regions))
         except (InTransition, InStandby, NotReady):
             raise  # the write would fail in the same way, and its host retries
@@ -185,6 +189,15 @@ class SnapshotChain:
         finally:
             for region in regions:
                 del self._copies[region]
+
+    async def _make_space(self, length_bytes: int) -> None:
+        try:
+            await self._store.check_space(length_bytes)
+        except SpaceExhausted:
+            if self._free_space is None:
+                raise
+            await self._free_space()
+            await self._store.check_space(length_bytes)
 
     async def _read_base(self, file: SideFile, regions: list[int]) -> dict[int, Buffer]:
         found: dict[int, Buffer] = {}

@@ -8,6 +8,8 @@ An overlay is a sparse side file, stored under the negated number of its snapsho
 
 The first write to a region copies the rest of the region from the snapshot, flushes, and then marks the region. A mark
 therefore never reaches the disk before its data. The host's next flush makes the mark durable.
+
+A change that would exceed the export's quota fails with ``SpaceExhausted``.
 """
 
 import logging
@@ -17,9 +19,10 @@ from contextlib import suppress
 from functools import partial
 from itertools import groupby
 
+from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, Extent, Volume, VolumeError
+from storage_model.volume import Buffer, Extent, SpaceExhausted, Volume, VolumeError
 from target.snapshots.interfaces import SideFileStore, SnapshotLost, VolumeSnapshots
 from target.snapshots.side_file import SECTOR_BYTES, SideFileDamaged, count_regions
 
@@ -42,6 +45,7 @@ class Overlay:
         self._get_snapshot_status = partial(snapshots.block_status, record.number)
         self._check_space = partial(store.check_space, is_overlay=True)
         self._size_bytes = record.size_bytes
+        self._quota_bytes = record.export.quota_bytes
         self._header = (_MAGIC + record.export.serial.encode()).ljust(SECTOR_BYTES, b"\0")
         self._data_at = _find_data(record.size_bytes)
         self._marks = bytearray(self._data_at - SECTOR_BYTES)
@@ -110,6 +114,8 @@ class Overlay:
         if not (new := [region for region in regions if not self._marks[region]]):
             await apply()
             return
+        if self.used_bytes + (len(self._copies) + len(new)) * REGION_BYTES > self._quota_bytes:
+            raise SpaceExhausted(f"the export has used its quota of {format_bytes(self._quota_bytes)}")
         copy = Event()
         self._copies |= dict.fromkeys(new, copy)
         try:

@@ -57,8 +57,7 @@ async def check_snapshots(installation: Installation) -> None:
         name = f"snapshot {snapshot.name} of {volume.name} at {site.site}"
         row = listed.get((volume.name, snapshot.name, site.site), {"state": "gone"})
         if row["state"] == "valid":
-            is_writable = snapshot.name == "nightly" and bool(row.get("exported_to"))
-            problem = await _compare_export(installation, site, snapshot, " --writable" * is_writable)
+            problem = await _compare_export(installation, site, snapshot, "" if row["exported_to"] else " --read-only")
             installation.check(not problem, checked, f"{name} is valid, but {problem}")
         else:
             installation.check(snapshot.may_be_lost, checked, f"{name} is {row['state']}")

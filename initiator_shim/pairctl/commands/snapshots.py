@@ -1,10 +1,10 @@
-"""The commands ``pairctl snapshot create``, ``list``, ``restore``, ``delete``, ``export`` and ``unexport``. [IO]"""
+"""The commands ``pairctl snapshot create``, ``list``, ``restore`` and ``delete``. [IO]"""
 
 import argparse
 import time
 
 from initiator_shim.pairctl.array_view import format_table
-from initiator_shim.pairctl.commands.registry import SiteRule, array_command, management_command
+from initiator_shim.pairctl.commands.registry import SiteRule, array_command
 from storage_model.management.snapshot import (
     SNAPSHOT_CREATE,
     SNAPSHOT_DELETE,
@@ -16,7 +16,6 @@ from storage_model.management.snapshot import (
     SnapshotResult,
 )
 from storage_model.options.sizes import format_bytes
-from storage_model.protocol.management import JsonObject
 
 _NAME_HELP = "name of a volume, a pair or a consistency group"
 _CREATE_EPILOG = """\
@@ -33,13 +32,6 @@ restore by itself.
 
 example:
   pairctl snapshot restore shop before-upgrade --force"""
-
-_EXPORT_EPILOG = """\
-Each volume of the snapshot gets a LUN with a WWID of its own, which only HOST sees. Repeat the command to print the
-URLs again.
-
-example:
-  pairctl snapshot export shop nightly --host iqn.2026-11.org.example:backup"""
 
 
 def add_names(parser: argparse.ArgumentParser) -> None:
@@ -60,10 +52,6 @@ def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
         "--keep-wwid", action="store_true", help="keep the WWIDs; only if no host has the disks attached"
     )
     parser.add_argument("--abort", action="store_true", help="stop the restore, and return to the other site's data")
-
-
-def build_request(args: argparse.Namespace) -> JsonObject:
-    return {"name": args.name, "snapshot": args.snapshot, "site": args.site}
 
 
 def _format_time(snapshot: SnapshotInfo) -> str:
@@ -108,26 +96,6 @@ def _format_list(result: SnapshotList) -> str:
     return _add_notes(result, "\n".join(lines))
 
 
-def _add_export_arguments(parser: argparse.ArgumentParser) -> None:
-    add_names_and_site(parser)
-    host_help = "initiator name, or its part after the colon if the host has an access rule"
-    parser.add_argument("--host", dest="export_host", metavar="HOST", required=True, help=host_help)
-    parser.add_argument("--writable", action="store_true", help="accept writes, and discard them at the unexport")
-
-
-def _format_export(result: JsonObject) -> str:
-    access = "writable" if result["writable"] else "read-only"
-    rows = [("VOLUME", "LUN", "WWID", "URL")]
-    for each in result["luns"]:
-        rows += [(each["volume"], str(each["lun"]), each["wwid"], url) for url in each["urls"]]
-    title = f"{_describe(result)} is exported to {result['host']}, {access}"
-    return "\n".join((title, *format_table(rows), *([f"warning: {result['warning']}"] if result["warning"] else [])))
-
-
-def _describe(result: JsonObject) -> str:
-    return f"snapshot {result['snapshot']} of {result['name']} at {result['site']}"
-
-
 COMMANDS = [
     array_command(
         SNAPSHOT_CREATE,
@@ -151,19 +119,4 @@ COMMANDS = [
         epilog=_RESTORE_EPILOG,
     ),
     array_command(SNAPSHOT_DELETE, "delete a snapshot, and free its space", _format_deleted, add_names_and_site),
-    management_command(
-        "snapshot export",
-        "show a snapshot to one host, for a backup or a drill",
-        _format_export,
-        _add_export_arguments,
-        lambda args: build_request(args) | {"host": args.export_host, "writable": args.writable},
-        epilog=_EXPORT_EPILOG,
-    ),
-    management_command(
-        "snapshot unexport",
-        "remove the LUNs of an exported snapshot, and discard the writes to them",
-        lambda result: f"{_describe(result)} {'is no longer' if result['luns'] else 'was not'} exported",
-        add_names_and_site,
-        build_request,
-    ),
 ]

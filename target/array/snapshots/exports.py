@@ -2,17 +2,23 @@
 
 The snapshot records are the only state. :meth:`SnapshotExports.update` derives the LUs from them after every change,
 so an export ends as soon as its snapshot is invalid or its volume is closed.
+
+The writes to an export never cost a snapshot. They have a quota, they stop before the space of the snapshots is used,
+and they are discarded if a snapshot needs their space after all.
 """
 
 import logging
 from asyncio import Lock
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotExport, SnapshotRecord
 from storage_model.volume import Buffer, Extent, MediumFailure, Volume
 from target.configuration.volumes import VolumeConfig
+from target.runtime.background_tasks import gather_all
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -23,8 +29,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("pairvol.snapshot")
 
-HIGHEST_EXPORT_LUN = 255
-"""Exports get the highest free LUNs that all initiators can address, because volumes get the lowest."""
+HIGHEST_EXPORT_LUN = 254
+"""The highest LUN that Windows scans."""
 
 
 class BasicVolume:
@@ -128,8 +134,8 @@ class SnapshotExports:
         self._server = server
         self._units = units
         self._served: dict[_Source, ExportedVolume] = {}
-        self.lock = Lock()
-        """Held by the commands that export and unexport, so that they do not choose the same LUNs."""
+        self._changing: dict[int, Collection[int]] = {}  # the LUNs that they will get, by snapshot number
+        self._discard_lock = Lock()
 
     def list_luns(self) -> dict[int, SnapshotRecord]:
         """Return the exported snapshots by LUN, including those that are not served at the moment."""
@@ -138,16 +144,78 @@ class SnapshotExports:
     def is_served(self, record: SnapshotRecord) -> bool:
         return any(source.export == record.export for source in self._served)
 
-    def choose_luns(self, count: int, avoided: Collection[int]) -> list[int]:
-        """Return ``count`` ascending LUNs that are free and not ``avoided``. Raises UserError."""
-        used = {*avoided, *self.list_luns(), *self._volume_units}
+    def is_in_use(self, record: SnapshotRecord) -> bool:
+        """Return True if the host of a snapshot's export is logged in, and has found the LU."""
+        if record.export is None or not self.is_served(record):
+            return False
+        return bool(self._server.lun_identities.list_users(self._units[record.export.lun]))
+
+    def choose_luns(self, count: int, host: str, avoided: Collection[int]) -> list[int]:
+        """Return ``count`` low, ascending LUNs that are free. Raises UserError.
+
+        The ``avoided`` LUNs are a second choice. The last are those at which ``host`` remembers a disk, because a
+        rescan does not make Linux accept another disk there.
+        """
+        used = {*self.list_luns(), *self._volume_units, *chain.from_iterable(self._changing.values())}
         free = [lun for lun in range(1, HIGHEST_EXPORT_LUN + 1) if lun not in used]
         if len(free) < count:
             raise UserError(
                 f"the export needs {count} free LUNs up to {HIGHEST_EXPORT_LUN}, but there are {len(free)}",
-                fix="unexport another snapshot",
+                fix="unexport another snapshot, or remove a volume",
             )
-        return free[-count:]
+        known = self._server.lun_identities.list_known_luns(host)
+        return sorted(sorted(free, key=lambda lun: (lun in known, lun in avoided))[:count])
+
+    async def export(self, record: SnapshotRecord, exports: Mapping[str, SnapshotExport]) -> None:
+        """Export the snapshot of ``record``, with ``exports`` by volume name. Raises UserError or VolumeError."""
+        with self._excluding_changes(record, [each.lun for each in exports.values()]):
+            await self._snapshots.export(record.number, exports)
+
+    async def unexport(self, record: SnapshotRecord) -> None:
+        """End the export of the snapshot of ``record``, if it has one. Raises UserError or VolumeError."""
+        with self._excluding_changes(record):
+            await self._snapshots.unexport(record.number)
+
+    @contextmanager
+    def _excluding_changes(self, record: SnapshotRecord, luns: Collection[int] = ()) -> Iterator[None]:
+        """Reserve a snapshot and ``luns``. This is no lock, so that a stalled disk delays no other export."""
+        if record.number in self._changing:
+            raise UserError(
+                f"the export of snapshot {record.name} is being changed", fix="wait until that has finished"
+            )
+        self._changing[record.number] = luns
+        try:
+            yield
+        finally:
+            del self._changing[record.number]
+
+    async def revoke(self, hosts: Collection[str]) -> None:
+        """End all exports to ``hosts``, which have been removed. Raises UserError or VolumeError."""
+        records = self._snapshots.list_records()
+        revoked = {each.number: each for each in records if each.export is not None and each.export.host in hosts}
+        for record in revoked.values():
+            log.warning("snapshot %s of %s: ending its export, because its host was removed", record.name, record.scope)
+        await gather_all(map(self.unexport, revoked.values()))
+
+    async def discard_overlays(self, volume: str) -> None:
+        """Delete the overlays with data in the file system of the side files of ``volume``. Their exports fail."""
+        async with self._discard_lock:  # so that a second caller also returns only when the space is free
+            for record in self.list_luns().values():
+                owner, needy = self._volumes.get(record.volume), self._volumes.get(volume)
+                if owner is None or needy is None or _get_device(owner) != _get_device(needy):
+                    continue
+                overlays = owner.filter.chain.overlays
+                if (overlay := overlays.get(record.number)) is not None and overlay.used_bytes:
+                    log.error(
+                        "snapshot %s of volume %s: discarding the writes to its export, because snapshots need the"
+                        " space; the export fails until pairctl snapshot unexport",
+                        record.name,
+                        record.volume,
+                    )
+                    try:
+                        await overlays.delete(record.number)
+                    finally:
+                        self.update()
 
     def check_luns_free(self, volumes: Collection[VolumeConfig]) -> None:
         """Raise UserError if one of ``volumes`` has the LUN of an export that is being served."""
@@ -197,6 +265,11 @@ class SnapshotExports:
         unit.is_snapshot = True
         self._server.on_inventory_changed(export.lun)
         log.info("snapshot %s of volume %s: exported to %s as LUN %d", record.name, origin.name, export.host, unit.lun)
+
+
+def _get_device(volume: "ServedVolume") -> int | None:
+    """Return the ID of the file system of a volume's side files, or None if they are in memory."""
+    return None if volume.side_files is None else volume.side_files.device
 
 
 def make_export_identity(export: SnapshotExport) -> UnitIdentity:

@@ -192,7 +192,7 @@ async def test_command_suggested_by_the_peer_names_its_site(sites: ManagedSites)
     at_paris = {"name": "shop", "snapshot": "one", "site": "paris"}
     await sites.berlin.manage("snapshot create", **at_paris)
     await sites.berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
-    await sites.berlin.manage("snapshot export", host=HOST, **at_paris)
+    await sites.berlin.manage("snapshot export", host=HOST, force=True, **at_paris)
     with pytest.raises(UserError, match=r"first run pairctl snapshot unexport shop one --site paris$"):
         await sites.berlin.manage("snapshot delete", **at_paris)
 

@@ -15,16 +15,19 @@ from scripts.harness.managed_sites import ManagedSites
 from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from storage_model.health.report import Kind
+from storage_model.nexus import ITNexus
 from storage_model.protocol.management import JsonObject
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
 from target.snapshots import file_store
 from target.testing import Device
+from tests.support.array_reload import reload_array
 from tests.support.client_tools import run_tool
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.fault_commands import TEST_UNIT_READY, read, read_letters, write
 from tests.support.management import local_pairctl, manage
-from tests.support.snapshot_array import NEW, list_states, running, snapshot_and_overwrite
+from tests.support.snapshot_array import FILE, NEW, OTHER, list_states, make_config, running, snapshot_and_overwrite
 
 APP, BACKUP = "iqn.2026-11.org.example:app", "iqn.2026-11.org.example:backup"
 BLOCK_ERASE, CRYPTOGRAPHIC_ERASE = "48 02 0000000000 0000 00", "48 03 0000000000 0000 00"
@@ -82,45 +85,52 @@ def read_identity(device: Device) -> bytes:
 
 async def test_only_the_named_host_sees_the_export(site: Site) -> None:
     app, backup = site.disk(APP, 0), site.disk(BACKUP, 0)
-    status, output, _ = await local_pairctl(site.state, "snapshot", "export", "db", "one", "--host", BACKUP)
-    assert status == 0 and f"iscsi://127.0.0.1:{site.port}/{site.iqn}/255" in output and "also sees the live" in output
+    command = "snapshot", "export", "db", "one", "--host", BACKUP, "--read-only"
+    status, _, error = await local_pairctl(site.state, *command)
+    assert (status, list_luns(backup)) == (2, [0]) and "a second disk with the UUIDs of its live db" in error
+    status, output, _ = await local_pairctl(site.state, *command, "--force")
+    assert status == 0 and f"iscsi://127.0.0.1:{site.port}/{site.iqn}/1" in output and "also sees the live" in output
     assert (read(app).sense, read(backup).sense) == (None, "6/3F/0E")
-    assert (list_luns(app), list_luns(backup)) == ([0], [0, 255])
-    assert read(site.disk(APP, 255)).sense == NO_SUCH_LUN
-    export = site.disk(BACKUP, 255)
+    assert (list_luns(app), list_luns(backup)) == ([0], [0, 1])
+    assert read(site.disk(APP, 1)).sense == NO_SUCH_LUN
+    export = site.disk(BACKUP, 1)
     assert (read_letters(export, 0, 3), write(export).sense) == (b"aa\0", "7/27/00")
     assert read_identity(export) != read_identity(app)
+    assert export.send("12 00 00 0024 00", read=36).data[16:32].strip() == b"SNAPSHOT"
 
     await manage(site.state, "host add", name=APP, volumes=["db"], chap=False, force=True)
     await manage(site.state, "host add", name=BACKUP, chap=False, force=True)
-    assert (list_luns(site.disk(APP, 0)), list_luns(site.disk(BACKUP, 255))[-1]) == ([0], 255)
-    assert (await site.snapshot("export", host="backup"))["luns"][0]["lun"] == 255
-    export = site.disk(BACKUP, 255)
+    assert (list_luns(site.disk(APP, 0)), list_luns(site.disk(BACKUP, 1))[-1]) == ([0], 1)
+    assert (await site.snapshot("export", host="backup"))["luns"][0]["lun"] == 1
+    export = site.disk(BACKUP, 1)
     await site.snapshot("unexport")
     assert read(export).sense == NO_SUCH_LUN
     await site.snapshot("delete", force=True)
 
 
 async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport(site: Site) -> None:
-    await site.snapshot("export", host=BACKUP, writable=True)
-    export = site.disk(BACKUP, 255)
+    await site.snapshot("export", host=BACKUP, quota="64K")
+    export = site.disk(BACKUP, 1)
     identity = read_identity(export)
-    assert write(export, 1, b"w").is_good
+    assert write(export, 1, b"w").is_good and write(export, 128, b"w").sense == "7/27/07"
     assert export.send(CRYPTOGRAPHIC_ERASE).sense == export.send(BLOCK_ERASE).sense == "5/24/00"
     await site.kill()
     (overlay,) = site.state.glob("db.vol.snapshots/*.overlay")
     assert b"w" * 32 not in overlay.read_bytes() and b"a" * 32 not in overlay.read_bytes()
     await site.start()
-    export = site.disk(BACKUP, 255)
+    export = site.disk(BACKUP, 1)
     assert (read_letters(export, 0, 2), read_identity(export)[:40]) == (b"aw", identity[:40])
     assert read_letters(site.disk(APP, 0), 0, 2) == b"bb"
     async with aiohttp.ClientSession() as http, http.get(f"http://{site.http}/metrics") as response:
         assert 'pairvol_snapshot_used_bytes{kind="user",scope="db",snapshot="one"} 131072.0' in await response.text()
 
-    await site.snapshot("unexport")
+    with pytest.raises(UserError, match=r"backup, which is logged in, loses the export .* 64.0 KiB of writes"):
+        await site.snapshot("unexport")
+    await site.snapshot("unexport", force=True)
     assert not overlay.exists()
-    await site.snapshot("export", host=BACKUP, writable=True)
-    export = site.disk(BACKUP, 255)
+    (disk,) = (await site.snapshot("export", host=BACKUP))["luns"]
+    assert (disk["lun"], disk["quota_bytes"]) == (2, 1 << 30)  # the host still has the disk at LUN 1
+    export = site.disk(BACKUP, 2)
     assert read_letters(export, 0, 2) == b"aa" and read_identity(export)[:40] != identity[:40]
 
     assert site.disk(APP, 0).send(BLOCK_ERASE).is_good
@@ -129,8 +139,8 @@ async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport
 
 
 async def test_damaged_snapshot_ends_its_export(site: Site) -> None:
-    await site.snapshot("export", host=BACKUP)
-    export = site.disk(BACKUP, 255)
+    await site.snapshot("export", host=BACKUP, writable=False)
+    export = site.disk(BACKUP, 1)
     (side_file,) = site.state.glob("db.vol.snapshots/*")
     with side_file.open("r+b") as file:
         file.seek(2 << 16)
@@ -143,15 +153,26 @@ async def test_damaged_snapshot_ends_its_export(site: Site) -> None:
 
 async def test_volume_never_shares_a_lun_with_an_export(site: Site) -> None:
     await site.snapshot("export", host=BACKUP)
-    site.config.write_text(site.config.read_text() + '[[volumes]]\nname = "new"\nsize = "1MiB"\nlun = 255\n')
-    with pytest.raises(UserError, match="LUN 255 belongs to an exported snapshot"):
+    site.config.write_text(site.config.read_text() + '[[volumes]]\nname = "new"\nsize = "1MiB"\nlun = 1\n')
+    with pytest.raises(UserError, match="LUN 1 belongs to an exported snapshot"):
         await manage(site.state, "reload")
     await site.stop()
     await site.start()
-    assert read_letters(site.disk(APP, 255)) == read_letters(site.disk(BACKUP, 255)) == b"\0"
+    assert read_letters(site.disk(APP, 1)) == read_letters(site.disk(BACKUP, 1)) == b"\0"
     assert await site.list_findings() == ["export_failed"]
     await site.snapshot("unexport")
-    assert (await site.snapshot("export", host=BACKUP))["luns"][0]["lun"] == 254
+    assert (await site.snapshot("export", host=BACKUP, force=True))["luns"][0]["lun"] == 2
+
+
+async def test_removal_of_a_host_ends_its_export(site: Site) -> None:
+    for host in (APP, BACKUP):
+        await manage(site.state, "host add", name=host, chap=False, force=True)
+    await site.snapshot("export", host="backup")
+    with pytest.raises(UserError, match="backup loses the export of snapshot one of db"):
+        await manage(site.state, "host remove", name=BACKUP)
+    await manage(site.state, "host remove", name=BACKUP, force=True)
+    await manage(site.state, "host add", name=BACKUP, chap=False, force=True)
+    assert list_luns(site.disk(BACKUP, 0)) == [] and not list(site.state.glob("db.vol.snapshots/*.overlay"))
 
 
 async def test_bad_request_gets_one_line_with_the_fix(site: Site) -> None:
@@ -161,6 +182,7 @@ async def test_bad_request_gets_one_line_with_the_fix(site: Site) -> None:
         ("export", {"host": "bakup"}, "no such host.*backup"),
         ("export", {"host": "iqn.2026-11.org.example:other"}, "first run pairctl host add"),
         ("export", {"host": "backup", "writable": True}, "omit --writable"),
+        ("export", {"host": "backup", "writable": False, "quota": "1G"}, "omit --quota or --read-only"),
         ("export", {"host": APP}, "has a read-only export to .*:backup; first run pairctl snapshot unexport db one"),
         ("delete", {"snapshot": "a\nb"}, r"^snapshot name: 'a\\nb' is not a name"),
         ("delete", {}, "first run pairctl snapshot unexport db one"),
@@ -169,10 +191,52 @@ async def test_bad_request_gets_one_line_with_the_fix(site: Site) -> None:
             await site.snapshot(verb, **arguments)
 
 
+def make_rules(*initiators: str) -> str:
+    return FILE + "".join(f'[[access]]\ninitiator = "{initiator}"\n' for initiator in initiators)
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_export_ends_with_the_hand_written_rule_of_its_host(tmp_path: Path, is_stopped: bool) -> None:
+    async with running(tmp_path, make_rules(APP, BACKUP, "*")) as array:
+        await array.snapshots.export(await snapshot_and_overwrite(array), {"v": SnapshotExport(BACKUP, 1, "0" * 32)})
+        await reload_array(array, make_config(tmp_path, make_rules(BACKUP, "*")))
+        assert array.volumes.exports.list_luns()
+        if not is_stopped:
+            await reload_array(array, make_config(tmp_path, make_rules("*")))
+    async with running(tmp_path, make_rules(APP if is_stopped else BACKUP)) as array:
+        assert not array.volumes.exports.list_luns()
+
+
+async def test_lun_that_the_host_remembers_is_the_last_choice(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        array.server.lun_identities.restore([(ITNexus(BACKUP, bytes(6)), dict.fromkeys(range(253), "wwid"))])
+        choose = array.volumes.exports.choose_luns
+        assert choose(2, APP, avoided=[1]) == [2, 3]
+        assert (choose(2, BACKUP, avoided=[253]), choose(3, BACKUP, avoided=[])) == ([253, 254], [1, 253, 254])
+
+
+async def test_writes_to_an_export_are_discarded_before_a_snapshot_is_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def measure(store: file_store.SideFileDirectory) -> tuple[int, int]:
+        return 0 if list(tmp_path.glob("*/*.overlay")) else 1 << 30, 0
+
+    async with running(tmp_path, FILE + OTHER) as array:
+        await snapshot_and_overwrite(array)
+        exported = await array.snapshots.create(["other"], "other", "s")
+        await array.snapshots.export(exported, {"other": SnapshotExport(BACKUP, 2, "0" * 32, 1 << 20)})
+        await array.server.logical_units[2].volume.write(0, NEW)
+        monkeypatch.setattr(file_store, "_MEASUREMENT_SECONDS", -1.0)
+        monkeypatch.setattr(file_store.SideFileDirectory, "_measure", measure)
+        await asyncio.gather(*(array.units[0].volume.write(region << 16, NEW) for region in (1, 2)))
+        assert list_states(array) == ["valid", "valid"] and 2 not in array.server.logical_units
+        assert Kind.EXPORT_FAILED in [finding.kind for finding in array.health().findings]
+
+
 async def test_full_overlay_leaves_space_for_the_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(tmp_path) as array:
         number = await snapshot_and_overwrite(array)
-        await array.snapshots.export(number, {"v": SnapshotExport(BACKUP, 255, "0" * 32, is_writable=True)})
+        await array.snapshots.export(number, {"v": SnapshotExport(BACKUP, 255, "0" * 32, 1 << 20)})
         monkeypatch.setattr(file_store, "_MEASUREMENT_SECONDS", -1.0)
         monkeypatch.setattr(file_store.SideFileDirectory, "_measure", lambda self: (2 << 20, 1 << 20))
         with pytest.raises(SpaceExhausted):

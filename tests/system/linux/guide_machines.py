@@ -91,24 +91,32 @@ class ArrayMachine:
         await self.namespace.stop()
 
 
+def make_setup_script(host_add_output: str) -> str:
+    """Return a script that adds the section and runs the commands that ``pairctl host add`` has printed."""
+    printed = re.search(r"^(devices \{$.*?^\})$(.*)", host_add_output, re.MULTILINE | re.DOTALL)
+    assert printed is not None, host_add_output
+    return f"cat >>/etc/multipath.conf <<'END'\n{printed[1]}\nEND{printed[2]}"
+
+
 class HostMachine:
-    """A Linux guest that runs ``guest/records_on_multipath.sh``."""
+    """A Linux guest with its distribution's default settings."""
 
     def __init__(self, guest: Guest, directory: Path) -> None:
         self.guest = guest
         self._share = directory / guest.name
         self._step: Step | None = None
 
-    async def start_writing(self, initiator: str, wwid: str, host_add_output: str) -> None:
-        """Apply the settings and run the commands that ``pairctl host add`` has printed, and start writing records."""
-        configuration = re.search(r"^devices \{$.*?^\}$", host_add_output, re.MULTILINE | re.DOTALL)
-        assert configuration is not None, host_add_output
-        (self._share / "multipath.conf").write_text(f"defaults {{\n  find_multipaths no\n}}\n{configuration[0]}\n")
-        (self._share / "login.sh").write_text("".join(re.findall(r"^iscsiadm .*\n", host_add_output, re.MULTILINE)))
+    async def start(self, initiator: str, script: str = "commands.sh", **variables: str) -> None:
+        """Start the host's services, and a script that runs commands."""
         number = self.guest.number
-        variables = {"NUMBER": number, "ADDRESS": f"192.0.2.{100 + number}", "INITIATOR": initiator, "WWID": wwid}
-        self._step = await self.guest.start("records_on_multipath.sh", variables)
+        identity = {"NUMBER": number, "ADDRESS": f"192.0.2.{100 + number}", "INITIATOR": initiator}
+        self._step = await self.guest.start(script, {**identity, **variables})
         await self._step.announces("ready")
+
+    async def start_writing(self, initiator: str, wwid: str, host_add_output: str) -> None:
+        """Start the host, apply the output of ``pairctl host add``, and start writing records."""
+        (self._share / "setup.sh").write_text(make_setup_script(host_add_output))
+        await self.start(initiator, "records_on_multipath.sh", WWID=wwid)
         await self.until_next_record()
 
     async def ask(self, request: str) -> str:

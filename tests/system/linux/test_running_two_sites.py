@@ -68,13 +68,15 @@ class Installation:
             self.hosts[f"node{guest.number}"] = HostMachine(guest, self.directory)
 
     async def run(self, machine: str, command: str, shown: list[str]) -> None:
-        for name, value in self.values.items():
+        for name, value in sorted(self.values.items()):  # LOGS_WWID before WWID
             command = command.replace(name, value)
         if command == "systemctl restart pairvol-array":
             await self.until_healthy()  # as the guide tells the reader
         status, output = await (self.arrays | self.hosts)[machine].run(command)
         assert status == 0, f"{machine}$ {command}\n{output}"
         self.outputs[command] = output
+        if command.startswith("pairctl volume add logs"):
+            self.values["LOGS_WWID"] = _PLACEHOLDERS["WWID"].findall(output)[0]
         for name, pattern in _PLACEHOLDERS.items():
             if (found := pattern.search(output)) and (name == "TOKEN" or name not in self.values):
                 self.values[name] = found[0]
@@ -166,6 +168,7 @@ async def test_every_procedure_keeps_hosts_writing(
                 installation.report_pauses("  (the failure before it)", before, begin)
             assert await node1.read("reservations") == reservations, heading
         assert await node1.ask("size") == str(200 << 30)
+        assert await node1.run("ls -d /sys/block/sd* | wc -l") == (0, "2\n"), "only the paths of db are left"
         for host in installation.hosts.values():
             acknowledged = host.acknowledged()
             assert not missing(acknowledged, await host.read("records"))

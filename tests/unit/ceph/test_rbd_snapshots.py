@@ -262,7 +262,7 @@ async def test_full_cluster_drops_only_the_resync_image(site: Site, monkeypatch:
 async def test_overlay_of_an_export_survives_a_restart_and_ends_with_the_snapshot(site: Site) -> None:
     await site.disk.write(0, X + X)
     number = await site.create()
-    await site.snapshots.export(number, {"disk": SnapshotExport("iqn.2026-11.org.example:a", 255, "5" * 32, True)})
+    await site.snapshots.export(number, {"disk": SnapshotExport("iqn.2026-11.org.example:a", 255, "5" * 32, 1 << 30)})
     overlay = site.rbd.overlays.get(number)
     assert overlay is not None
     await overlay.write(512, Y)

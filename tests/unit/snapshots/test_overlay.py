@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -17,7 +18,7 @@ from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
 BLOCKS = 4 * REGION_BYTES // 512 + 24  # the last region is short
 SIZE = BLOCKS * 512
-EXPORTS = {"db": SnapshotExport("iqn.2026-11.org.example:drill", 255, "5" * 32, is_writable=True)}
+EXPORTS = {"db": SnapshotExport("iqn.2026-11.org.example:drill", 255, "5" * 32, quota_bytes=5 * REGION_BYTES)}
 
 
 class Bench:
@@ -33,10 +34,10 @@ class Bench:
         self.snapshots = ArraySnapshots(self.catalog, lambda: 1.0, lambda seconds: asyncio.sleep(0))
         self.live = await self.snapshots.attach("db", self.base, self.store)
 
-    async def export(self) -> ExportedVolume:
+    async def export(self, exports: dict[str, SnapshotExport] = EXPORTS) -> ExportedVolume:
         await self.start()
         await self.live.write(0, self.original[: SIZE // 2])
-        await self.snapshots.export(await self.snapshots.create(["db"], "db", "one"), EXPORTS)
+        await self.snapshots.export(await self.snapshots.create(["db"], "db", "one"), exports)
         return self.open_export()
 
     def open_export(self) -> ExportedVolume:
@@ -103,6 +104,15 @@ async def test_full_disk_fails_the_write_and_keeps_the_snapshot() -> None:
     with pytest.raises(SpaceExhausted):
         await volume.write(0, b"x" * 512)
     assert await volume.read(0, SIZE) == bench.original
+
+
+async def test_writes_beyond_the_quota_fail_even_if_they_are_concurrent() -> None:
+    bench = Bench()
+    volume = await bench.export({"db": replace(EXPORTS["db"], quota_bytes=2 * REGION_BYTES)})
+    writes = (volume.write(region * REGION_BYTES, b"x" * 512) for region in range(3))
+    outcomes = await asyncio.gather(*writes, return_exceptions=True)
+    assert sorted(isinstance(each, SpaceExhausted) for each in outcomes) == [False, False, True]
+    await volume.write(outcomes.index(None) * REGION_BYTES + 512, b"y" * 512)
 
 
 async def test_invalidation_ends_the_export_and_deletes_the_overlay() -> None:

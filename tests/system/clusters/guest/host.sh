@@ -30,7 +30,6 @@ udevadm settle
 # DEVICE_SETTING is one more line for the device section.
 cat >/etc/multipath.conf <<END
 defaults {
-  find_multipaths no
   alias_prefix pairvol
   user_friendly_names yes
   ${RESERVATION_KEY:+reservation_key $RESERVATION_KEY}
@@ -38,6 +37,7 @@ defaults {
 END
 [ "${SETTINGS:-recommended}" = default ] || sed -n '/^devices {/,/^}/p' "$PAIRVOL_ROOT/target/docs/multipath.md" >>/etc/multipath.conf
 [ -z "${DEVICE_SETTING:-}" ] || sed -i "/prio alua/a $DEVICE_SETTING" /etc/multipath.conf
+for wwid in $(sed 's/^naa\./3/' /sys/block/sd*/device/wwid); do multipath -a "$wwid"; done
 multipathd -d -v2 &
 until_true compgen -G "${MAP}*"
 disk=$(compgen -G "${MAP}*")

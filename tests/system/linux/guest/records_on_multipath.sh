@@ -1,17 +1,7 @@
 # A cluster node that logs in with the lines that `pairctl host add` printed, registers on both paths, and appends
 # numbered records to ext4 on its own half of the disk. It then runs /share/command.sh whenever the harness asks for it.
-. "$PAIRVOL_GUEST/lib.sh"
-unset DM_DISABLE_UDEV
-modprobe dm-multipath
-mkdir -p /m /etc/iscsi /run/lock/iscsi
-ip address add "$ADDRESS/24" dev vec0
-/lib/systemd/systemd-udevd --daemon
-echo "InitiatorName=$INITIATOR" >/etc/iscsi/initiatorname.iscsi
-iscsid --pid=/run/iscsid.pid
-until_true test -s /run/iscsid.pid
-cp /share/multipath.conf /etc/multipath.conf
-multipathd -d -v2 &
-. /share/login.sh
+. "$PAIRVOL_GUEST/default_host.sh"
+. /share/setup.sh
 
 paths() { multipathd show paths format '%d %w %t %T' | awk -v wwid="$WWID" '$2 == wwid && $3 $4 == "activeready" { print "/dev/" $1 }'; }
 has_both_paths() { [ "$(paths | wc -l)" = 2 ]; }
@@ -33,7 +23,7 @@ announce ready
 
 while hear_order; do
     case $order in
-        command) bash -euo pipefail /share/command.sh >/share/output 2>&1 && announce done 0 || announce done $? ;;
+        command) run_command ;;
         paths) until_true has_both_paths && announce paths ;;
         size) announce size "$(blockdev --getsize64 "$disk")" ;;
         reservations) # as each array reports them

@@ -18,7 +18,7 @@ done
 
 udevadm trigger --subsystem-match=block
 udevadm settle
-printf 'defaults {\n find_multipaths no\n}\n' >/etc/multipath.conf
+for wwid in "${wwids[@]}"; do multipath -a "$wwid"; done
 multipathd -d -v2 &
 for wwid in "${wwids[@]}"; do
     until_true dmsetup info "$wwid"
