@@ -6,16 +6,15 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, Protocol, TypeAlias, get_type_hints
+from typing import Generic, Protocol, TypeAlias, get_type_hints
 
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError
 from storage_model.formats import Message, from_json_value, to_json_value
 from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, Request, RequestT, ResultT
 from storage_model.management.plan import Plan, SpaceNeed
 from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import DropIns, Reloader
-from target.configuration.schema import TYPE_NAMES
 from target.management.catalog.shared import SharedCatalog
 from target.management.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
 from target.management.space import SpaceLedger
@@ -29,43 +28,6 @@ FIRST_CONNECTION_SECONDS = 5.0
 PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
 LOCK, UNLOCK, STEP = "lock", "unlock", "step"
 """The RPC methods of the management service."""
-
-
-class Arguments:
-    """The arguments of a command. ``take`` checks their types; an argument that is JSON null counts as absent."""
-
-    def __init__(self, command: str, values: JsonObject) -> None:
-        try:
-            json.dumps(values, ensure_ascii=False).encode()
-        except UnicodeEncodeError:  # a drop-in cannot store it
-            raise UserError(f"{command}: an argument is not valid UTF-8", fix="use another name or path") from None
-        self._command = command
-        self._values = {key: value for key, value in values.items() if value is not None}
-        self._known_keys: list[str] = []
-
-    def key_location(self, key: str) -> str:
-        """Return ``COMMAND: KEY``, the prefix of an error message about ``key``."""
-        return f"{self._command}: {key}"
-
-    def take(self, key: str, kind: type, default: Any = None, *, required: bool = False) -> Any:
-        """Consume ``key`` and return its value, or ``default`` if it is absent.
-
-        Raises UserError if the value is not of type ``kind``, or if a required key is absent.
-        """
-        self._known_keys.append(key)
-        if key not in self._values:
-            if required:
-                raise UserError(f"{self.key_location(key)} is missing")
-            return default
-        value = self._values.pop(key)
-        if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-            raise UserError(f"{self.key_location(key)} = {value!r} must be {TYPE_NAMES[kind]}")
-        return value
-
-    def reject_unknown_keys(self) -> None:
-        """Raise UserError if any key has not been consumed, and suggest the closest known key."""
-        for key in self._values:
-            raise UserError(f"{self.key_location(key)} is not a known key{did_you_mean(key, self._known_keys)}")
 
 
 class PeerUnavailable(UserError):
@@ -106,15 +68,14 @@ class PeerSession:
         """Run a step at the peer. Raises its UserError, or PeerUnavailable."""
         if not step.is_read_only:
             self._context.require_plan()
-        reply = await self.call(step.name, **request.as_json())
+        reply = await self._call(step.name, request.as_json())
         try:
             return from_json_value(step.result, reply.get("value"))
         except ValueError as error:
             problem = f"{self.site} returned a malformed result of step {step.name}: {error}"
             raise UserError(problem, fix="upgrade both arrays to the same version") from None
 
-    async def call(self, step: str, /, **arguments: Any) -> JsonObject:
-        """Run an untyped row of ``PEER_STEPS`` at the peer. Raises its UserError, or PeerUnavailable."""
+    async def _call(self, step: str, arguments: JsonObject) -> JsonObject:
         origin = self._context.origin_for_peer
         message = {"step": step, "arguments": arguments, "origin": origin, "lock": self._lock_id}
         try:
@@ -278,10 +239,6 @@ class Context:
             async with self.both_sites() as peer:
                 yield self, peer
 
-    async def query_peer(self, step: str, /, **arguments: Any) -> JsonObject:
-        """Run an untyped read-only step at the peer, without a lock. Raises UserError or PeerUnavailable."""
-        return await self.peer.call(step, **arguments)
-
     @asynccontextmanager
     async def observing_peer(self) -> AsyncIterator[PeerSession]:
         """Like :meth:`both_sites`, for a block with only read-only steps. An untrusted peer is not locked."""
@@ -439,19 +396,3 @@ async def check_space(context: Context, request: _SpaceRequest) -> None:
     require_trusted_link(context.array)  # the answer reveals file systems
     with ExitStack() as reservations:
         await context._space.reserve(request.needs, reservations)
-
-
-Handler = Callable[[Context, Arguments], Awaitable[JsonObject]]
-
-
-@dataclass(frozen=True, slots=True)
-class Command:
-    """A command or a step that is not typed yet. The handler returns the result, or raises UserError.
-
-    ``local_only`` restricts a command to the admin socket, because it takes a path or returns a secret.
-    ``is_read_only`` commands are not logged, and such steps need no lock.
-    """
-
-    handler: Handler
-    local_only: bool = False
-    is_read_only: bool = False

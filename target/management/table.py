@@ -1,10 +1,5 @@
 """The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
 
-from dataclasses import dataclass
-
-from storage_model.errors import UserError
-from storage_model.management.command import DRY_RUN
-from storage_model.protocol.management import JsonObject
 from target.management import (
     configuration,
     context,
@@ -20,7 +15,7 @@ from target.management import (
     snapshots,
     witness,
 )
-from target.management.context import Arguments, Command, CommandHandler, Context, Operation, Step
+from target.management.context import CommandHandler, Operation, Step
 from target.management.volume import accept, add, facts, grow, remove, replace
 
 _MODULES = (
@@ -46,29 +41,9 @@ _MODULES = (
 )
 """The modules that define functions with ``@handles`` or ``@step``."""
 
-UNTYPED_COMMANDS: dict[str, Command] = {}
-"""The commands that have no CommandSpec yet. They present no plan, so they refuse a dry run. Add none."""
 
-_UNTYPED_STEPS: dict[str, Command] = {}
-
-
-@dataclass(frozen=True, slots=True)
-class _Untyped:
-    name: str
-    command: Command
-    is_read_only: bool
-    local_only: bool
-
-    async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
-        if arguments.get(DRY_RUN):
-            raise UserError(f"{self.name} has no --dry-run")
-        return await self.command.handler(context, Arguments(self.name, arguments))
-
-
-def _collect(kind: type[Operation], untyped: dict[str, Command]) -> dict[str, Operation]:
-    table: dict[str, Operation] = {
-        name: _Untyped(name, row, row.is_read_only, row.local_only) for name, row in untyped.items()
-    }
+def _collect(kind: type[Operation]) -> dict[str, Operation]:
+    table: dict[str, Operation] = {}
     for module in _MODULES:
         for value in vars(module).values():
             if isinstance(value, kind) and table.setdefault(value.name, value) is not value:
@@ -76,5 +51,5 @@ def _collect(kind: type[Operation], untyped: dict[str, Command]) -> dict[str, Op
     return table
 
 
-COMMANDS = _collect(CommandHandler, UNTYPED_COMMANDS)
-PEER_STEPS = _collect(Step, _UNTYPED_STEPS)
+COMMANDS = _collect(CommandHandler)
+PEER_STEPS = _collect(Step)

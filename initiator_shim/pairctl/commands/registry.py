@@ -20,7 +20,6 @@ from storage_model.protocol.management import JsonObject, ManagementRequest
 
 Runner = Callable[[IscsiSession, argparse.Namespace], Awaitable[int]]
 """A function that executes a command, prints its output and returns the exit status. Raises PairvolError."""
-Formatter = Callable[[JsonObject], str]
 
 
 class SiteRule(Enum):
@@ -139,45 +138,6 @@ def _decode_result(kind: type[ResultT], reply: JsonObject) -> ResultT:
         return from_json_value(kind, reply)
     except ValueError as error:
         raise UserError(f"the array's reply is malformed: {error}", fix="use the pairctl of its version") from None
-
-
-def management_command(
-    name: str,
-    help_text: str,
-    format_result: Formatter,
-    add_arguments: Callable[[argparse.ArgumentParser], object] = lambda parser: None,
-    build_request: Callable[[argparse.Namespace], JsonObject] = lambda args: {},
-    exit_status: Callable[[JsonObject], int] = lambda result: OK,
-    *,
-    epilog: str | None = None,
-    sites: SiteRule = SiteRule.FIRST,
-    follow: Callable[[IscsiSession, argparse.Namespace, JsonObject], Awaitable[None]] | None = None,
-) -> CliCommand:
-    """Return the row of a command that has no CommandSpec yet, which the array executes under the same ``name``.
-
-    ``build_request`` returns the arguments to send, or raises UserError. ``format_result`` returns the text to print
-    without --json, and ``exit_status`` the exit status for a result. ``follow`` runs after the result is printed.
-    """
-
-    def add_all_arguments(parser: argparse.ArgumentParser) -> None:
-        add_arguments(parser)
-        parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
-
-    def prepare(args: argparse.Namespace) -> None:
-        args.request = ManagementRequest(name, build_request(args))
-
-    async def run(session: IscsiSession, args: argparse.Namespace) -> int:
-        try:  # progress goes to standard error, so that standard output has only the result
-            result = await run_command(session, args.request, args.timeout_seconds, partial(print, file=sys.stderr))
-        except asyncio.CancelledError:  # Ctrl-C
-            print_error(f"interrupted; {name} continues in the array, and pairctl events shows its outcome")
-            raise
-        print_result(args, result, format_result(result))
-        if follow is not None:
-            await follow(session, args, result)
-        return exit_status(result)
-
-    return CliCommand(name, help_text, run, add_all_arguments, prepare, epilog=epilog, sites=sites)
 
 
 def print_result(args: argparse.Namespace, result: JsonObject, text: str) -> None:

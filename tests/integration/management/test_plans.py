@@ -19,7 +19,7 @@ from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.protocol.management import JsonObject
 from target.management.context import CommandHandler, Context, handles, step
 from target.management.service import ManagementService
-from target.management.table import COMMANDS, UNTYPED_COMMANDS
+from target.management.table import COMMANDS
 
 CHANGING = sorted(name for name, command in COMMANDS.items() if not command.is_read_only)
 LOSSY = Plan(("erase db",), (Loss(LossKind.DATA, "the data of db is erased"),))
@@ -107,10 +107,6 @@ async def test_space_is_reserved_until_the_command_ends(bench: Bench, tmp_path: 
 @pytest.mark.parametrize("name", CHANGING)
 async def test_changing_command_cannot_complete_without_a_plan(bench: Bench, name: str) -> None:
     command = COMMANDS[name]
-    if name in UNTYPED_COMMANDS:
-        with pytest.raises(UserError, match="has no --dry-run"):
-            await command.execute(bench.context, {"dry_run": True})
-        return
     assert isinstance(command, CommandHandler)
     without_plan = CommandHandler(replace(command.spec, request=Request), AsyncMock(return_value={}))
     with pytest.raises(RuntimeError, match="has not presented a plan"):
