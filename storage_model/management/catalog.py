@@ -178,6 +178,16 @@ class Catalog(Stored, frozen=True):
         kept_at = tuple(each for each in entry.removal.kept_at if each != site)
         return catalog.with_volume(name, replace(entry, removal=replace(entry.removal, kept_at=kept_at)))
 
+    def without_site(self, site: str) -> "Catalog":
+        """Forget a removed ``site``. The removals of the replicated volumes no longer wait for it."""
+        catalog = self
+        for name in (name for name, entry in self.volumes.items() if entry.removal is not None):
+            catalog = catalog.without_volume(name)
+        catalog = replace(catalog, volumes={}, sizes={}).without_local_volumes(site, ())
+        return catalog.with_hosts(
+            {name: replace(host, near="") for name, host in catalog.hosts.items() if host.near == site}
+        )
+
     def without_local_volumes(self, site: str, replicas: Collection[str]) -> "Catalog":
         """Forget all volumes of a lost ``site``, except the ``replicas`` that its successor receives."""
         catalog, mapped = self, {each.volume for host in self.hosts.values() for each in host.mappings}

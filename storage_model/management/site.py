@@ -1,4 +1,4 @@
-"""The declaration of ``site replace``."""
+"""The declarations of ``site replace`` and ``site remove``."""
 
 from typing import Literal
 
@@ -29,4 +29,10 @@ class SiteReplaceResult(Message, frozen=True):
     external_volumes: tuple[str, ...] = ()
 
 
+class SiteRemoveResult(Message, frozen=True):
+    site: str
+    survivor: str
+
+
+SITE_REMOVE = CommandSpec("site remove", SiteRequest, SiteRemoveResult, local_only=True)
 SITE_REPLACE = CommandSpec("site replace", SiteRequest, SiteReplaceResult, local_only=True)

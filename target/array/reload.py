@@ -411,6 +411,7 @@ async def _changing_link(
     old, new = array.config.remote_copy, config.remote_copy
     if new is None:
         yield
+        await array.remote.remove_peer()
     elif array.peer is None:
         async with array.remote.adding_peer(new, tls):
             yield

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class RemoteSites:
-    """The peer and the witness of the array that serves ``volumes``. A reload can add either one.
+    """The peer and the witness of the array that serves ``volumes``. A reload can add or remove either one.
 
     ``execute_call`` executes the management calls of the peer.
     """
@@ -86,6 +86,15 @@ class RemoteSites:
             await peer.stop()
             raise
         await peer.start()
+
+    async def remove_peer(self) -> None:
+        """Close the link and the witness client, if the array has a peer. It must have no pairs."""
+        peer, self.peer = self.peer, None
+        if peer is not None:
+            await peer.stop()
+            self.witness.replace(NoWitness(), frozenset())
+            self._server.peer_port_groups.replace({})
+            self._server.peer_portals.clear()
 
     def set_witness(self, client: WitnessClient, config: WitnessConfig | None) -> None:
         """Send all further witness requests to ``client``, which was loaded from ``config``."""

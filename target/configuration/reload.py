@@ -98,13 +98,12 @@ def changed_copy_rates(old: ArrayConfig, new: ArrayConfig) -> dict[str, int | No
 def _check_array_unchanged(old: ArrayConfig, new: ArrayConfig) -> None:
     for key in list_fixed_changes(old, new):
         raise _not_reloadable_error(new.source, _LABEL_BY_SECTION.get(key.name, f"array.{key.name}"))
-    if old.remote_copy is not None:
-        if new.remote_copy is None:
-            raise UserError(
-                f"{new.source}: [remote_copy] cannot be removed while the array runs", fix="restart the array"
-            )
-        if new.remote_copy.peer_serial != old.remote_copy.peer_serial:
-            raise _not_reloadable_error(new.source, "remote_copy.peer_serial")
+    if old.pairs and new.remote_copy is None:
+        raise UserError(
+            f"{new.source}: [remote_copy] cannot be removed with its pairs", fix="first remove the pairs and reload"
+        )
+    if old.remote_copy and new.remote_copy and new.remote_copy.peer_serial != old.remote_copy.peer_serial:
+        raise _not_reloadable_error(new.source, "remote_copy.peer_serial")
     before, after = ({group.tag for group in _portal_groups(config)} for config in (old, new))
     for tag in sorted(before ^ after):
         raise UserError(

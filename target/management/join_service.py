@@ -98,6 +98,8 @@ class JoinService:
         """Receive join requests at the link's current address: through its listener, or else with one of our own."""
         peer, link = self._context.array.peer, self._context.array.config.remote_copy
         address: Address | None = None
+        if link is not None:  # the address stays after site remove
+            self._record = replace(self._record, listen=str(link.listen))
         if peer is not None and not peer.link.is_dialer:
             peer.link.on_other_protocol = self._server.accept
         elif link is not None:

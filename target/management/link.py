@@ -53,7 +53,7 @@ _POLL_SECONDS = 0.05
 
 _TAG = "[0-9a-f]{8}"
 """The random part of the names of the files that one attempt writes."""
-_GENERATED_FILES = re.compile(rf"link-{_TAG}[.-].*")
+GENERATED_FILES = re.compile(rf"link-{_TAG}[.-].*")
 _SETUP_FILES = re.compile(r"link\.(crt|key)|link-peer\.crt")
 
 
@@ -422,6 +422,6 @@ async def switch(context: Context, request: _Attempt) -> None:
 async def finish(context: Context, request: _Attempt) -> None:
     """Accept only the peer's new certificate, and delete the files that are no longer used."""
     await change_link(context, ca_file=f"{SECRETS_DIRECTORY}/link-{request.tag}-peer.crt")
-    await remove_unused_secrets(context, _GENERATED_FILES)
+    await remove_unused_secrets(context, GENERATED_FILES)
     if context.drop_ins.read("site") is not None:
         await remove_unused_secrets(context, _SETUP_FILES)

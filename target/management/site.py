@@ -1,21 +1,38 @@
-"""The command ``site replace``, and the conditions under which this array can rebuild its peer. [IO]"""
+"""The commands ``site replace`` and ``site remove``, and the conditions under which this array can rebuild its peer. [IO]"""
 
 import asyncio
 import time
 from pathlib import PurePath
 
 from storage_model.errors import UserError
+from storage_model.health.report import list_names
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.site import SITE_REPLACE, SiteReplaceResult, SiteRequest
+from storage_model.management.site import SITE_REMOVE, SITE_REPLACE, SiteRemoveResult, SiteReplaceResult, SiteRequest
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
 from target.array.peer import Peer
 from target.configuration.config import ArrayConfig
+from target.configuration.schema import Document
 from target.management.context import Context, handles
-from target.management.link import check_not_overridden, is_this_site, wait_until
-from target.management.setup.site_directory import Outage, SiteDirectory, read_file
+from target.management.grants import replace_admin_secret
+from target.management.link import (
+    GENERATED_FILES,
+    check_not_overridden,
+    is_this_site,
+    remove_unused_secrets,
+    wait_until,
+)
+from target.management.setup.site_directory import (
+    CERTIFICATE,
+    PEER_CERTIFICATE,
+    PRIVATE_KEY,
+    Outage,
+    SetupRecord,
+    SiteDirectory,
+    read_file,
+)
 from target.replication.control.first_contact import Hold
 from target.replication.link.tls import is_self_signed
 
@@ -53,6 +70,42 @@ async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceRes
     external = tuple(volume.name for volume in paired if volume.file is None or PurePath(volume.file).is_absolute())
     address = config.remote_copy.peer
     return SiteReplaceResult(lost, context.site, "invited", token.encode(), token.expires_at, *address, external)
+
+
+@handles(SITE_REMOVE)
+async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResult:
+    """Retire the peer, connected or not, and leave this array as it was before the join. The link is removed last."""
+    async with context.this_site():
+        config, peer = context.reloader.config, _require_other_site(context, request.name)
+        assert config.remote_copy is not None
+        name, serial, link = config.peer_site_name, config.remote_copy.peer_serial, context.drop_ins.read("link")
+        if link is None or context.drop_ins.read("site") is None:
+            fix = "remove the pairs there and run pairctl reload, and then do the same with [remote_copy]"
+            raise UserError("[remote_copy] is in a hand-written file", fix=fix)
+        if volumes := [pair.volume for pair in config.pairs]:
+            fix = f"for each, first run pairctl volume set {volumes[0]} --local"
+            raise UserError(f"volumes are still replicated to {name}: {list_names(volumes)}", fix=fix)
+        actions = f"lock {name} out, and remove the link", "replace the administrator's secret"
+        loss = Loss(LossKind.REDUNDANCY, f"no volume could be replicated until an empty site joins in place of {name}")
+        await context.present(Plan(actions, (loss,)))
+        with context.job.protected():
+            await asyncio.to_thread(_prepare_next_join, SiteDirectory(context.drop_ins.store.state_dir), link)
+            await peer.replacement.retire_peer()
+            peer.link.reconnect(f"{context.site} has removed {name}")  # so that it never receives the new secret
+            await context.catalog.change(lambda catalog: catalog.without_site(serial))
+            await replace_admin_secret(context)
+            await context.array.metadata.delete_peer_identity()
+            await context.apply({"link": None})
+            await context.drop_ins.write_secret(PEER_CERTIFICATE, None)
+            await remove_unused_secrets(context, GENERATED_FILES)
+    return SiteRemoveResult(name, context.site)
+
+
+def _prepare_next_join(directory: SiteDirectory, link: Document) -> None:
+    """Store the address and the certificate of ``link`` where ``pairvol token`` finds them, and void all tokens."""
+    own = directory.load_link_certificate(link["remote_copy"])
+    directory.store_secrets([(PRIVATE_KEY, own.private_key.encode()), (CERTIFICATE, own.certificate.encode())])
+    directory.save_record(SetupRecord(listen=link["remote_copy"]["listen"]))
 
 
 def _require_other_site(context: Context, name: str) -> Peer:

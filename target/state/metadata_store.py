@@ -307,6 +307,10 @@ class MetadataStore:
         statement = "INSERT OR REPLACE INTO peer (serial, identity) VALUES (?, ?)"
         await self._execute("the peer's identity", statement, (serial, identity))
 
+    async def delete_peer_identity(self) -> None:
+        """Durably delete the peer's identity and generation number. Raises MediumFailure."""
+        await self._execute("the peer's identity", "DELETE FROM peer", ())
+
     def load_retired_peers(self) -> tuple[str, ...]:
         """Return the identities of the former peers that were replaced, oldest first."""
         return tuple(str(row[0]) for row in self._fetch_all("SELECT identity FROM retired_peer ORDER BY rowid"))

@@ -1,9 +1,9 @@
-"""The command ``pairctl site replace``. [IO]"""
+"""The commands ``pairctl site replace`` and ``remove``. [IO]"""
 
 import time
 
 from initiator_shim.pairctl.commands.registry import array_command
-from storage_model.management.site import SITE_REPLACE, SiteReplaceResult
+from storage_model.management.site import SITE_REMOVE, SITE_REPLACE, SiteRemoveResult, SiteReplaceResult
 
 _EPILOG = """\
 Run this on the machine of the site that survives. Nothing changes until the token is used. Then the lost machine is
@@ -29,6 +29,13 @@ def _format_replace(result: SiteReplaceResult) -> str:
     return "\n".join(lines)
 
 
+def _format_removal(result: SiteRemoveResult) -> str:
+    return (
+        f"{result.site} is removed, and {result.survivor} has a new administrator's secret.\n"
+        f"To keep using {result.site} alone, run there: pairctl site remove {result.survivor}"
+    )
+
+
 COMMANDS = [
     array_command(
         SITE_REPLACE,
@@ -36,5 +43,11 @@ COMMANDS = [
         _format_replace,
         lambda parser: parser.add_argument("name", metavar="SITE", help="the lost site"),
         epilog=_EPILOG,
+    ),
+    array_command(
+        SITE_REMOVE,
+        "remove the other site for good, once no volume is replicated",
+        _format_removal,
+        lambda parser: parser.add_argument("name", metavar="SITE", help="the other site"),
     ),
 ]

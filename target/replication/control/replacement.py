@@ -164,11 +164,16 @@ class Replacement:
         finally:
             self.is_in_progress = False
 
+    async def retire_peer(self) -> None:
+        """Durably refuse all further connections of the current peer. Raises VolumeError."""
+        identity = self._peer.identity
+        if identity and identity not in self.retired_peers:
+            self.retired_peers = (*self.retired_peers, identity)[-MAX_RETIRED_PEERS:]
+        await self._store.save_retired_peers(self.retired_peers)
+
     async def _take_steps(self, *, rebuild: bool) -> None:
         peer = self._peer
-        if peer.identity and peer.identity not in self.retired_peers:
-            self.retired_peers = (*self.retired_peers, peer.identity)[-MAX_RETIRED_PEERS:]
-        await self._store.save_retired_peers(self.retired_peers)
+        await self.retire_peer()
         offline = {name: self._store.load_pair(name) for name in peer.offline_pairs}
         if offline:
             await self._store.save_pairs(
@@ -224,6 +229,11 @@ class Replacement:
             await control.replica.save_rolled_back({self._serials[0]})
 
     def _describe_retirement(self) -> str:
+        if not (self._peer.controls or self._peer.offline_pairs):
+            name = self._sites.peer_site or self._sites.peer_serial
+            return (
+                f"{self._sites.peer} has removed or replaced this site; to use it alone, run pairctl site remove {name}"
+            )
         return (
             f"{self._sites.of(self._serials[1])} has replaced this array with a new one, so the replicas here are stale"
             " and reject host I/O; stop this array. To read its data under new WWIDs first, run pairctl delete NAME"

@@ -248,6 +248,39 @@ async def test_site_that_has_lost_only_its_metadata_needs_no_token(sites: Manage
     await until_protected(berlin, paris)
 
 
+@pytest.mark.parametrize(("kept", "removed", "is_lost"), [("berlin", "paris", False), ("paris", "berlin", True)])
+async def test_removed_site_is_locked_out_and_another_can_join(
+    sites: ManagedSites, kept: str, removed: str, is_lost: bool
+) -> None:
+    survivor, old = sites[kept], sites[removed]
+    await survivor.manage("link rekey")
+    session = await log_in(survivor, survivor)
+    if is_lost:
+        await old.kill()
+        await until_state(survivor, DB, PairState.PSUE)
+    with pytest.raises(UserError, match=r"first run pairctl volume set db --local$"):
+        await survivor.manage("site remove", name=removed, force=True)
+    await survivor.manage("volume set", name="db", mode="local", force=True)
+    await survivor.manage("site remove", name=removed, force=True)
+    assert (await execute(session, write_cdb(0, 1), b"x" * 512)).status == 0
+    session.close()
+    assert (await survivor.manage("health"))["level"] == "healthy" and not await list_grants(survivor, "link")
+    assert len({(site.state / "secrets/admin.chap").read_bytes() for site in (survivor, old)}) == 2
+    if is_lost:
+        await old.start()
+        assert not await can_read(old)
+    else:
+        await old.manage("site remove", name=kept, force=True)
+        assert (await old.manage("health"))["level"] == "healthy"
+    new, token = sites.new_machine(removed), commands.issue_token(survivor.state)["token"]
+    await new.join(token)
+    await new.start()
+    await new.until_linked()
+    await survivor.manage("volume set", name="db", mode="stretched")
+    await until_protected(survivor, new)
+    assert (new.state / "db.img").read_bytes().startswith(b"x" * 512)
+
+
 async def replace_site(survivor: ManagedSite, new: ManagedSite, steps: asyncio.Queue[str]) -> None:
     """Follow the procedure from its beginning, and put the name of each step in ``steps`` when it begins."""
     steps.put_nowait("site replace")
