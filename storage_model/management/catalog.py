@@ -132,6 +132,8 @@ class Catalog(Stored, frozen=True):
     kept: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The sites that have kept a formerly replicated volume. After a restore from a backup, they keep it again."""
     hosts: dict[str, Host] = field(default_factory=dict)
+    admin: Account | None = None
+    """The account for remote administration, once its first secret has been replaced."""
 
     def list_host_volumes(self, host: Host, site: str) -> list[str]:
         """Return the names of the volumes that ``host`` may use at ``site``."""

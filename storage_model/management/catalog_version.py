@@ -145,6 +145,8 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
         yield ("size", name), size_bytes
     for name, sites in catalog.kept.items():
         yield ("kept", name), sites
+    if catalog.admin is not None:
+        yield ("admin", "account"), catalog.admin
     for name, host in catalog.hosts.items():
         yield ("host", name), True
         yield from ((("host", name, setting), getattr(host, setting)) for setting in _HOST_SETTINGS)
@@ -156,7 +158,9 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
     catalog = Catalog()
     for (kind, name), paths in groupby(sorted(facts), lambda path: path[:2]):
         values = {path[2:]: facts[path].value for path in paths}
-        if kind == "size":
+        if kind == "admin":
+            catalog = replace(catalog, admin=values[()])
+        elif kind == "size":
             catalog.sizes[name] = values[()]
         elif kind == "kept":
             catalog.kept[name] = values[()]

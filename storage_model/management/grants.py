@@ -51,6 +51,8 @@ class GrantRotateResult(Message, frozen=True):
 
     sites: tuple[str, ...]
     file: str
+    absent_site: str | None = None
+    """The peer, if it gets the new secret only when it connects."""
 
 
 class GrantRevokeRequest(Request, frozen=True):

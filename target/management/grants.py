@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.management.catalog import Account, Catalog
 from storage_model.management.command import Request
 from storage_model.management.grants import (
     GRANT_LIST,
@@ -26,17 +27,20 @@ from storage_model.management.grants import (
 )
 from storage_model.management.plan import Plan
 from storage_model.options.secret import SecretSource
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from target.management.catalog.admin_account import ADMIN, apply_admin
+from target.management.catalog.change import changing_catalog
 from target.management.catalog.host_drop_in import NOBODY
 from target.management.context import Context, PeerUnavailable, handles, step
 from target.management.greeting import format_fingerprint
-from target.management.setup.site_directory import ADMIN_SECRET, WEB_PASSWORD, SiteDirectory, generate_secret
+from target.management.setup.site_directory import (
+    ADMIN_SECRET,
+    ADMIN_USER,
+    WEB_PASSWORD,
+    SiteDirectory,
+    generate_secret,
+)
 from target.replication.link.tls import is_self_signed, list_expiry_dates
 from target.state.drop_in_store import SECRETS_DIRECTORY
-
-
-class _AdminSecret(Request, frozen=True):
-    secret: str
 
 
 @handles(GRANT_LIST)
@@ -168,33 +172,22 @@ async def rotate(context: Context, request: GrantRotateRequest) -> GrantRotateRe
             await context.drop_ins.write_secret(WEB_PASSWORD, generate_secret().encode())
             await context.apply({})
         return GrantRotateResult((context.site,), str(_secret_path(context, WEB_PASSWORD)))
-    async with context.all_sites() as sites:
-        await context.present(
-            Plan(("replace the administrator's secret, and end the sessions of remote pairctl commands",))
-        )
-        secret = _AdminSecret(generate_secret())
-        for site in sites:
-            await site.run(set_admin_secret, secret)
-    return GrantRotateResult(tuple(site.site for site in sites), str(_secret_path(context, ADMIN_SECRET)))
+    async with changing_catalog(context, needs_peer=False) as change:
+        action = "replace the administrator's secret, and end the sessions of remote pairctl commands"
+        await context.present(Plan((action,)))
+        await change.commit(_with_new_admin_secret, ADMIN)
+    sites = tuple(site.site for site in change.sites)
+    return GrantRotateResult(sites, str(_secret_path(context, ADMIN_SECRET)), change.absent_site)
 
 
 async def replace_admin_secret(context: Context) -> None:
-    """Give this array a new administrator's secret, because its peer is retired. Raises UserError."""
-    await context.run(set_admin_secret, _AdminSecret(generate_secret()))
+    """Replace the administrator's secret, because a retired site has it. Raises UserError."""
+    await context.catalog.change(_with_new_admin_secret)
+    await apply_admin(context.array, context.reloader, context.catalog.version.catalog)  # a pass may wait for a disk
 
 
-@step("grants.set_admin_secret")
-async def set_admin_secret(context: Context, request: _AdminSecret) -> None:
-    """Store the secret, and end the sessions that have logged in with the previous one."""
-    await context.drop_ins.write_secret(ADMIN_SECRET, request.secret.encode())
-    await context.apply({})
-    for connection in list(context.array.portal.logged_in):
-        if (
-            connection.local_user is None
-            and connection.nexus
-            and connection.nexus.initiator_name == PAIRCTL_INITIATOR_NAME
-        ):
-            connection.drop("the administrator's secret has changed")
+def _with_new_admin_secret(catalog: Catalog) -> Catalog:
+    return replace(catalog, admin=Account(ADMIN_USER, generate_secret()))
 
 
 @handles(GRANT_REVOKE)

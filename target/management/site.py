@@ -1,4 +1,4 @@
-"""The commands ``site replace`` and ``site remove``, and the conditions under which this array can rebuild its peer. [IO]"""
+"""The commands ``site replace`` and ``site remove``, and the conditions for rebuilding the peer. [IO]"""
 
 import asyncio
 import time

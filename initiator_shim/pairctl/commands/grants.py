@@ -38,7 +38,8 @@ def _add_rotate_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _format_rotation(result: GrantRotateResult) -> str:
-    return f"the old secret no longer works at {' and '.join(result.sites)}; the new one is in {result.file}"
+    text = f"the old secret no longer works at {' and '.join(result.sites)}; the new one is in {result.file}"
+    return f"{text}\n{result.absent_site} accepts the old one until it connects" if result.absent_site else text
 
 
 COMMANDS = [

@@ -36,6 +36,7 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.configuration.volumes import Pending
+from target.management.catalog.admin_account import ADMIN, apply_admin
 from target.management.catalog.host_drop_in import apply_hosts
 from target.management.catalog.revocations import watch_witness
 from target.management.catalog.shared import HOSTS, Progress, SharedCatalog, name_volume
@@ -82,7 +83,8 @@ class Reconciler:
         """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do."""
         catalog, waiting, problems = self._catalog, [], dict[str, Failure]()
         version = catalog.version
-        # The hosts come first, so that neither a slow peer nor a slow disk delays a revocation.
+        # The accounts come first, so that neither a slow peer nor a slow disk delays a revocation.
+        await self._attempt(ADMIN, partial(apply_admin, self._array, self._reloader, version.catalog), problems)
         await self._attempt(HOSTS, partial(apply_hosts, self._array, self._reloader, version.catalog), problems)
         await self._attempt(_EXCHANGE, self._exchange, {})  # so that the peer works on a new version at the same time
         for subject, work in self._list_work(version):

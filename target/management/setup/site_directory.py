@@ -26,6 +26,7 @@ from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
 
 MAX_TOKENS = 8
 """The number of issued tokens that are remembered. Issuing one more invalidates the oldest."""
+ADMIN_USER = "admin"
 _RECORD = "setup.json"
 
 # File names in the directory of secrets.
@@ -229,5 +230,5 @@ def link_document(listen: str, peer: str, peer_site: str, peer_serial: str) -> D
 
 def admin_document() -> Document:
     """Return ``admin.toml``. Because this rule exists, an initiator that matches no rule cannot log in."""
-    account = {"chap_user": "admin", "chap_secret_file": f"secrets/{ADMIN_SECRET}"}
+    account = {"chap_user": ADMIN_USER, "chap_secret_file": f"secrets/{ADMIN_SECRET}"}
     return {"access": [{"initiator": PAIRCTL_INITIATOR_NAME, "admin": True, **account}]}

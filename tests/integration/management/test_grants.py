@@ -110,6 +110,8 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         await sites.linked()
         revoked = {grant["detail"] for grant in await list_grants(current, "link")}
         await current.manage("link rekey")
+        await current.manage("grant rotate", name="admin")
+        old_secret = (backup / "secrets/admin.chap").read_bytes()
         await restored.kill()
         shutil.rmtree(restored.state)
         backup.rename(restored.state)
@@ -128,3 +130,5 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         resync, *_ = await wait_until(partial(list_advice, current, "resync"), within=TIMEOUT_SECONDS)
         assert (await current.pairctl(*resync.split()[1:], "--wait")).status == 0
         assert await can_read(restored)
+        with pytest.raises(LoginRefused):
+            await log_in_as_admin(restored, old_secret)
