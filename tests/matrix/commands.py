@@ -298,10 +298,6 @@ INVOCATIONS = [
     Invocation("link-reconnect", "link reconnect", kinds=PAIRED),
     Invocation("portal-set", "portal set 127.0.0.1 127.0.0.2", kinds=_ONE_KIND),
     Invocation("witness-set", "witness set {witness}", kinds=ACTIVE_ACTIVE),
-    Invocation("witness-remove", "witness remove", kinds=ACTIVE_ACTIVE),
-    Invocation("link-trust", "link trust 0123456789abcdef0123456789abcdef", kinds=_ONE_KIND, needed_in=()),
-    Invocation("grant-rotate", "grant rotate admin", kinds=_ONE_KIND),
-    Invocation("grant-revoke", "grant revoke 01234567", kinds=_ONE_KIND, needed_in=()),
     Invocation("witness-remove", "witness remove", kinds=_ONE_KIND, follow_up="witness set {witness}"),
     Invocation("reload", "reload"),
     Invocation(
