@@ -180,15 +180,12 @@ class Handshake:
         """
         return self._replica.is_rolled_back and status.committed != self._replica.record.prepared
 
-    async def merge_rollback_flags(self, status: PeerStatus, *, stays: bool) -> None:
+    async def merge_rollback_flags(self, status: PeerStatus) -> None:
         """Durably record which replicas the peer reports as restored to an earlier state (rolled back).
 
-        ``stays`` is True if the local replica must be marked as rolled back again, because adopting the peer's epoch
-        may have wrongly cleared the mark. The caller holds ``change_lock``.
+        The caller holds ``change_lock``.
         """
         replica, health_flags = self._replica, status.rollback_flags
-        if stays:
-            await replica.save_rolled_back({replica.identity.serial})
         if status.committed.epoch != replica.record.committed.epoch:
             return  # the peer's flags belong to a past epoch
         rolled_back = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_ROLLED_BACK in health_flags else set()

@@ -111,7 +111,7 @@ class Reconnection:
         The caller has locked and quiesced ``pairs``.
         """
         agreed = {name: pair for name, pair in pairs.items() if pair.handshake.try_reconcile(statuses[name])}
-        stays = {name: pair.handshake.stays_rolled_back(statuses[name]) for name, pair in agreed.items()}
+        stays = [name for name, pair in agreed.items() if pair.handshake.stays_rolled_back(statuses[name])]
         for name, pair in agreed.items():
             # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
             if (
@@ -124,15 +124,14 @@ class Reconnection:
         catch_up = plan_catch_up(
             records, {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}
         )
-        await self._votes.apply(
-            catch_up.epochs, {name: each.dirty_bitmap for name, each in statuses.items()}, catch_up.aborted
-        )
+        bitmaps = {name: each.dirty_bitmap for name, each in statuses.items()}
+        await self._votes.apply(catch_up.epochs, bitmaps, catch_up.aborted, still_rolled_back=stays)
         for name, pair in agreed.items():
             await pair.handshake.merge_faults(statuses[name])
         swap_resolved = [name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(statuses[name])]
         await self._replicas.clear_swap_doubt(swap_resolved)
         for name, pair in agreed.items():
-            await pair.handshake.merge_rollback_flags(statuses[name], stays=stays[name])
+            await pair.handshake.merge_rollback_flags(statuses[name])
             await pair.handshake.adopt_reservations(statuses[name])
         for name, pair in agreed.items():
             pair.handshake.on_connected(statuses[name])

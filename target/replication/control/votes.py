@@ -18,7 +18,14 @@ from typing import Any
 
 from storage_model.errors import LocalProtocolError
 from storage_model.pair.agreement import EpochsByPair, ProposalVerdict, RecordsByPair, can_prepare, evaluate_proposal
-from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRefused, commit_epoch, is_handover
+from storage_model.pair.record import (
+    MIRRORED_STATES,
+    PairEpoch,
+    PairRefused,
+    commit_epoch,
+    is_handover,
+    with_rolled_back,
+)
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal, decode_dirty_bitmaps, encode_dirty_bitmaps
@@ -142,18 +149,24 @@ class Votes:
         aborted: Collection[str] = (),
         *,
         has_peer_kept_cache: bool = False,
+        still_rolled_back: Collection[str] = (),
     ) -> None:
         """Apply committed epochs: persist the dirty bitmaps, save all records in one transaction, start the copies.
 
         ``peer_bitmaps`` are the peer's compressed dirty bitmaps, by pair name. ``aborted`` names further pairs whose
         prepared epoch can never commit and is dropped. ``has_peer_kept_cache`` is passed to ``Resync.prepare``.
+        The local replicas of the pairs ``still_rolled_back`` keep that mark, unless their pairs are deleted.
         """
         if not epochs:
             return
 
         def committed(records: RecordsByPair) -> RecordsByPair:
             dropped = {name: replace(records[name], prepared=None) for name in aborted}
-            return dropped | {name: commit_epoch(records[name], value) for name, value in epochs.items()}
+            applied = {name: commit_epoch(records[name], value) for name, value in epochs.items()}
+            for name in applied.keys() & still_rolled_back:
+                if applied[name].state is not PairState.SMPL:
+                    applied[name] = with_rolled_back(applied[name], self._replicas[name].identity.serial)
+            return dropped | applied
 
         pairs = {name: self._pairs[name] for name in epochs}
         with self._track_pending(epochs):

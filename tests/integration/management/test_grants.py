@@ -129,6 +129,6 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         assert revoked.isdisjoint(grant["detail"] for grant in await list_grants(current, "link"))
         resync, *_ = await wait_until(partial(list_advice, current, "resync"), within=TIMEOUT_SECONDS)
         assert (await current.pairctl(*resync.split()[1:], "--wait")).status == 0
-        assert await can_read(restored)
+        assert await can_read(restored) and "ROLLED_BACK -> UP_TO_DATE" not in restored.log
         with pytest.raises(LoginRefused):
             await log_in_as_admin(restored, old_secret)
