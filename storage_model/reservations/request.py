@@ -181,7 +181,8 @@ class PrOutRequest(Stored, frozen=True):
     def validate(self) -> None:
         actions = Scsi2Action if self.service_action >= min(Scsi2Action) else PersistentReserveOut
         force_setattr(self, "service_action", actions(self.service_action))
-        if not all(0 <= self.port_offset ^ port <= 0xFFFF for port in (*self.target_ports, self.nexus.target_port)):
+        own_port = self.port_offset + self.nexus.target_port  # unlike ``target_ports``, it cannot be one of the peer's
+        if not all(0 <= port <= 0xFFFF for port in (own_port, self.port_offset, *self.target_ports)):
             raise ValueError("a relative target port does not fit in sixteen bits")
 
 

@@ -50,9 +50,12 @@ def test_malformed_text_is_rejected(kind: type[ReservationUpdate], text: str) ->
         kind.decode(text)
 
 
-@pytest.mark.parametrize(("port", "first"), [(0x8000, SECOND_ARRAY_PORT_OFFSET), (1, 0x10000), (1, -2)])
-def test_relative_target_port_beyond_sixteen_bits_is_rejected(port: int, first: int) -> None:
-    request = replace(REQUEST, target_ports=(port,), port_offset=first)
+@pytest.mark.parametrize(
+    ("own", "listed", "first"), [(0x8000, 1, SECOND_ARRAY_PORT_OFFSET), (1, 0x10000, 0), (1, 1, 0x10000), (1, 1, -2)]
+)
+def test_relative_target_port_beyond_sixteen_bits_is_rejected(own: int, listed: int, first: int) -> None:
+    nexus = replace(REQUEST.nexus, target_port=own)
+    request = replace(REQUEST, nexus=nexus, target_ports=(listed,), port_offset=first)
     with pytest.raises(ValueError, match="sixteen bits"):
         PrOutRequest.decode(request.encode())
 
