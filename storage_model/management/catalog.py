@@ -1,7 +1,7 @@
 """The catalog: the part of the configuration on which both sites must agree, as one immutable value.
 
-It has the replicated volumes and the hosts. A command computes the next catalog from the current one, and each array's
-reconciler makes its own configuration match. Sites are identified by their serial numbers.
+It has the replicated volumes, the hosts and the witness. A command computes the next catalog from the current one, and
+each array's reconciler makes its own configuration match. Sites are identified by their serial numbers.
 
 The catalog has nothing that belongs to one site alone: the paths of backing stores, and volumes that are not
 replicated. Nor does it have pair states, roles, committed sizes or WWIDs, which are in the epochs of the pairs.
@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 from msgspec import field
 
 from storage_model.formats import Stored, Unsigned
+from storage_model.management.witness import WitnessSettings
 
 _T = TypeVar("_T")
 
@@ -134,6 +135,8 @@ class Catalog(Stored, frozen=True):
     hosts: dict[str, Host] = field(default_factory=dict)
     admin: Account | None = None
     """The account for remote administration, once its first secret has been replaced."""
+    witness: WitnessSettings | None = None
+    """The witness, once a command has changed it. It has no endpoints if it was removed."""
 
     def list_host_volumes(self, host: Host, site: str) -> list[str]:
         """Return the names of the volumes that ``host`` may use at ``site``."""

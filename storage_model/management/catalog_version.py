@@ -79,6 +79,10 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         """Return the change that added ``volume``, which distinguishes it from earlier volumes of that name."""
         return self.stamps.get(f"volume {volume}")
 
+    def find_setting_change(self, name: str) -> Change:
+        """Return the change that wrote the field ``name`` of the catalog, which is not None."""
+        return self.stamps[f"setting {name}"]
+
     def commit(self, catalog: Catalog, nonce: str) -> "CatalogVersion":
         """Return the next version, which has ``catalog``. ``nonce`` must be random."""
         change = Change(max((each.number for each in self.history), default=self.horizon) + 1, nonce)
@@ -145,8 +149,9 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
         yield ("size", name), size_bytes
     for name, sites in catalog.kept.items():
         yield ("kept", name), sites
-    if catalog.admin is not None:
-        yield ("admin", "account"), catalog.admin
+    for name in ("admin", "witness"):
+        if (value := getattr(catalog, name)) is not None:
+            yield ("setting", name), value
     for name, host in catalog.hosts.items():
         yield ("host", name), True
         yield from ((("host", name, setting), getattr(host, setting)) for setting in _HOST_SETTINGS)
@@ -158,8 +163,8 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
     catalog = Catalog()
     for (kind, name), paths in groupby(sorted(facts), lambda path: path[:2]):
         values = {path[2:]: facts[path].value for path in paths}
-        if kind == "admin":
-            catalog = replace(catalog, admin=values[()])
+        if kind == "setting":
+            catalog = replace(catalog, **{name: values[()]})
         elif kind == "size":
             catalog.sizes[name] = values[()]
         elif kind == "kept":

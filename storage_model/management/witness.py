@@ -1,10 +1,12 @@
 """The declarations of ``witness set`` and ``witness remove``."""
 
+from dataclasses import asdict, replace
+
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
 
 
-class WitnessSetRequest(Request, frozen=True):
+class WitnessSettings(Request, frozen=True):
     """The URLs of an etcd cluster, and the contents of the files with its credentials.
 
     With ``keep_credentials``, each site keeps its current setting for each field that is None.
@@ -18,8 +20,15 @@ class WitnessSetRequest(Request, frozen=True):
     private_key: str | None = None
     password: str | None = None
 
+    def applied_to(self, previous: "WitnessSettings | None") -> "WitnessSettings":
+        """Return these settings with the credentials that they keep from ``previous``."""
+        if previous is None or not self.keep_credentials:
+            return self
+        given = {name: value for name, value in asdict(self).items() if value is not None}
+        return replace(replace(previous, **given), keep_credentials=previous.keep_credentials)
+
     def __repr__(self) -> str:
-        return "WitnessSetRequest()"  # without the secrets
+        return "WitnessSettings()"  # without the secrets
 
 
 class WitnessResult(Message, frozen=True):
@@ -30,5 +39,5 @@ class WitnessResult(Message, frozen=True):
     unprotected: dict[str, str]
 
 
-WITNESS_SET = CommandSpec("witness set", WitnessSetRequest, WitnessResult, local_only=True)
+WITNESS_SET = CommandSpec("witness set", WitnessSettings, WitnessResult, local_only=True)
 WITNESS_REMOVE = CommandSpec("witness remove", Request, WitnessResult)

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import json
 import logging
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
@@ -25,7 +27,7 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
-from target.configuration.config import ArrayConfig
+from target.configuration.config import ArrayConfig, config_document
 from target.configuration.credentials import Secrets, changed_secrets, load_secrets, load_witness
 from target.configuration.lun_history import update_history
 from target.configuration.pairs import PairConfig
@@ -45,7 +47,7 @@ from target.replication.link.tls import LinkTls
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
 from target.runtime.worker_threads import WorkerThreads
-from target.state.drop_in_store import DropInChanges, DropInStore
+from target.state.drop_in_store import SECRETS_DIRECTORY, DropInChanges, DropInStore
 
 if TYPE_CHECKING:
     from target.replication.control.control import PairControl
@@ -155,6 +157,14 @@ class Reloader:
             logged = lines if len(lines) <= MAX_LOGGED_CHANGES else [*lines[:MAX_LOGGED_CHANGES], "and more"]
             log.info("configuration reloaded%s", f": {'; '.join(logged)}" if logged else "")
             return lines
+
+    async def remove_unused_secrets(self, names: re.Pattern[str]) -> None:
+        """Delete the secret files whose names match, unless the configuration in effect or a drop-in refers to them."""
+        store = self.drop_ins.store
+        in_use = json.dumps([config_document(self._array.config), await self._threads.run(store.read_all)])
+        for path in await self._threads.run(lambda: list((store.state_dir / SECRETS_DIRECTORY).glob("*"))):
+            if names.fullmatch(path.name) and f'/{path.name}"' not in in_use:
+                await self.drop_ins.write_secret(path.name, None)
 
     async def _apply(self, changes: DropInChanges, prepare: Preparation | None, *, should_reread: bool) -> None:
         drop_ins = self.drop_ins if changes else self._drop_ins

@@ -230,16 +230,6 @@ class Context:
             yield PeerSession(config.peer_site_name, connection, lock_id, self, STEP_TIMEOUT_SECONDS)
 
     @asynccontextmanager
-    async def all_sites(self) -> AsyncIterator[tuple["Site", ...]]:
-        """Enter :meth:`both_sites` or, if the array has no peer, :meth:`this_site`. Yield the sites, this one first."""
-        if self.array.peer is None:
-            async with self.this_site():
-                yield (self,)
-        else:
-            async with self.both_sites() as peer:
-                yield self, peer
-
-    @asynccontextmanager
     async def observing_peer(self) -> AsyncIterator[PeerSession]:
         """Like :meth:`both_sites`, for a block with only read-only steps. An untrusted peer is not locked."""
         await self._wait_for_first_connection()

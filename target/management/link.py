@@ -10,7 +10,6 @@ listens:
 
 import asyncio
 import errno
-import json
 import re
 import secrets
 import ssl
@@ -39,7 +38,6 @@ from storage_model.management.plan import Plan
 from storage_model.options.address import Address, is_wildcard_address, split_address
 from storage_model.pair.states import FenceLevel, PairState
 from target.array.peer import Peer
-from target.configuration.config import config_document
 from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
 from target.management.context import Context, PeerSession, PeerUnavailable, Site, handles, step
 from target.management.greeting import fetch_greeting, format_fingerprint
@@ -107,15 +105,6 @@ def check_not_overridden(context: Context, keys: Iterable[str]) -> None:
                 " no effect",
                 fix="move the key to a file whose name sorts before link.toml, and run pairctl reload",
             )
-
-
-async def remove_unused_secrets(context: Context, names: re.Pattern[str]) -> None:
-    """Delete the secret files whose names match, unless the configuration in effect or a drop-in refers to them."""
-    store = context.drop_ins.store
-    in_use = json.dumps([config_document(context.array.config), await asyncio.to_thread(store.read_all)])
-    for path in await asyncio.to_thread(list, (store.state_dir / SECRETS_DIRECTORY).glob("*")):
-        if names.fullmatch(path.name) and f'/{path.name}"' not in in_use:
-            await context.drop_ins.write_secret(path.name, None)
 
 
 async def _probe_link(context: Context, peer: PeerSession) -> _Probe:
@@ -422,6 +411,6 @@ async def switch(context: Context, request: _Attempt) -> None:
 async def finish(context: Context, request: _Attempt) -> None:
     """Accept only the peer's new certificate, and delete the files that are no longer used."""
     await change_link(context, ca_file=f"{SECRETS_DIRECTORY}/link-{request.tag}-peer.crt")
-    await remove_unused_secrets(context, GENERATED_FILES)
+    await context.reloader.remove_unused_secrets(GENERATED_FILES)
     if context.drop_ins.read("site") is not None:
-        await remove_unused_secrets(context, _SETUP_FILES)
+        await context.reloader.remove_unused_secrets(_SETUP_FILES)

@@ -21,7 +21,6 @@ from target.management.link import (
     GENERATED_FILES,
     check_not_overridden,
     is_this_site,
-    remove_unused_secrets,
     wait_until,
 )
 from target.management.setup.site_directory import (
@@ -97,7 +96,7 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
             await context.array.metadata.delete_peer_identity()
             await context.apply({"link": None})
             await context.drop_ins.write_secret(PEER_CERTIFICATE, None)
-            await remove_unused_secrets(context, GENERATED_FILES)
+            await context.reloader.remove_unused_secrets(GENERATED_FILES)
     return SiteRemoveResult(name, context.site)
 
 

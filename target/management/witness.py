@@ -1,51 +1,48 @@
 """The commands ``witness set`` and ``witness remove``, which change the witness of both arrays. [IO]
 
-The commands only test and distribute the settings. ``target.replication.witness.registers`` makes the change itself
-safe, also if a command is interrupted after one site.
+The commands only test the settings and put them into the catalog. ``target.replication.witness.registers`` makes the
+change itself safe, also while only one site has applied it.
 """
 
 import asyncio
-import os
-import re
 import secrets
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSetRequest
+from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 from storage_model.pair.states import Arbiter
 from storage_model.pair.tiebreak import Protection
-from target.configuration.config import config_document
 from target.configuration.credentials import load_witness
 from target.configuration.drop_ins import merge_drop_ins
 from target.configuration.schema import Document
 from target.configuration.witness import parse_witness
+from target.management.catalog.change import changing_catalog
+from target.management.catalog.witness_drop_in import WITNESS, render_witness, storing_files
 from target.management.context import Context, PeerUnavailable, handles, step
-from target.management.link import remove_unused_secrets, require_link, wait_until
+from target.management.link import require_link, wait_until
 from target.replication.witness.registers import StoreUnreachable
 
 PROTECTION_WAIT_SECONDS = 30.0
-_FILE_SUFFIXES = {"ca": "-ca.crt", "certificate": ".crt", "private_key": ".key", "password": ".password"}
-"""The fields that carry the contents of a file. Its configuration key is the name with ``_file`` appended."""
-_GENERATED_FILES = re.compile(r"witness(-[0-9a-f]{8})?(-ca\.crt|\.crt|\.key|\.password)")
 _WAITING_FOR_WITNESS = (Protection.WITNESS_UNUSABLE, Protection.WITNESS_UNUSABLE_AT_PEER, Protection.ARBITER_PENDING)
 
 
 class _TestRequest(Request, frozen=True):
     """A test of a witness: its test key must have the value ``expect``, if given, and is then set to ``write``."""
 
-    settings: WitnessSetRequest
+    settings: WitnessSettings
     write: str
     expect: str | None = None
 
 
 @handles(WITNESS_SET)
-async def set_witness(context: Context, request: WitnessSetRequest) -> WitnessResult:
+async def set_witness(context: Context, request: WitnessSettings) -> WitnessResult:
     """Test the witness from both arrays, apply its settings, and wait until the pairs are protected."""
     peer, _ = require_link(context)
-    async with context.both_sites() as session:
+    async with changing_catalog(context, needs_peer=True) as change:
+        session, request = change.peer, request.applied_to(change.catalog.witness)
+        assert session is not None
         if (request.private_key or request.password) and not peer.link.is_encrypted:
             raise UserError(
                 f"the credentials cannot be sent to {session.site}, because the replication link is not encrypted",
@@ -64,15 +61,7 @@ async def set_witness(context: Context, request: WitnessSetRequest) -> WitnessRe
         for line in failed:
             context.progress(f"warning: {line}")
         context.progress("both sites reach the same witness")
-        async with _storing_files(context, request) as table:  # keeps the previous files, for the undo
-            before = context.drop_ins.read("witness")
-            await context.apply({"witness": {"witness": table}})
-            try:
-                await session.run(apply, request)
-            except UserError as error:
-                if not isinstance(error, PeerUnavailable):
-                    await context.apply({"witness": before})
-                raise
+        await change.commit(lambda catalog: replace(catalog, witness=request), WITNESS)
 
     def is_settled() -> bool:
         return not any(replica.protection in _WAITING_FOR_WITNESS for replica in peer.replicas)
@@ -90,11 +79,12 @@ async def set_witness(context: Context, request: WitnessSetRequest) -> WitnessRe
 async def remove_witness(context: Context, request: Request) -> WitnessResult:
     """Remove the witness at both arrays, and wait until no pair depends on it for its next tiebreak."""
     peer = context.array.peer
-    async with context.all_sites() as sites:
-        plans = [await site.run(plan_removal, request) for site in sites]
-        await context.present(sum(plans, Plan()))
-        for site in sites:
-            await site.run(remove, request)
+    async with changing_catalog(context, needs_peer=peer is not None) as change:
+        await context.present(plan := sum([await site.run(plan_removal, request) for site in change.sites], Plan()))
+        if plan.actions:
+            await change.commit(lambda catalog: replace(catalog, witness=WitnessSettings(())), WITNESS)
+        for site in change.sites:
+            await site.run(plan_removal, request)  # reports a hand-written witness that the drop-in was hiding
 
     def is_unused() -> bool:
         replicas = () if peer is None else peer.replicas
@@ -111,27 +101,11 @@ async def plan_removal(context: Context, request: Request) -> Plan:
     config = context.reloader.config
     if config.witness is None:
         return Plan()
-    if context.drop_ins.read("witness") is None:
+    if context.drop_ins.read(WITNESS) is None:
         raise UserError("[witness] is in a hand-written file", fix="remove it there, and run pairctl reload")
     stretched = ", ".join(pair.volume for pair in config.pairs if pair.is_stretched)
     loss = Loss(LossKind.REDUNDANCY, f"{stretched} would no longer fail over automatically")
     return Plan((f"remove the witness and its credentials at {context.site}",), (loss,) if stretched else ())
-
-
-@step("witness.remove")
-async def remove(context: Context, request: Request) -> None:
-    """Delete the witness's drop-in and its files."""
-    await context.apply({"witness": None})
-    await remove_unused_secrets(context, _GENERATED_FILES)
-    if context.array.config.witness is not None:
-        raise UserError("[witness] of a hand-written file now applies", fix="remove it there, and run pairctl reload")
-
-
-@step("witness.apply")
-async def apply(context: Context, request: WitnessSetRequest) -> None:
-    """Make this witness the array's."""
-    async with _storing_files(context, request) as table:
-        await context.apply({"witness": {"witness": table}})
 
 
 @step("witness.test")
@@ -140,30 +114,9 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
 
     Raises UserError if no endpoint works, if the key has another value, or if the endpoints are not one cluster.
     """
-    async with _storing_files(context, request.settings) as table:
+    table, files = render_witness(context.array.config, request.settings, request.write)
+    async with storing_files(context.reloader, files):
         return await _test(context, table, write=request.write, expect=request.expect)
-
-
-@asynccontextmanager
-async def _storing_files(context: Context, settings: WitnessSetRequest) -> AsyncIterator[Document]:
-    """Write the files in ``settings``, and yield ``[witness]``. Afterwards, delete the files that are not in use."""
-    table, tag = _current_table(context) if settings.keep_credentials else {}, secrets.token_hex(4)
-    table["endpoints"] = list(settings.endpoints)
-    try:
-        if settings.user:
-            table["user"] = settings.user
-        for name, suffix in _FILE_SUFFIXES.items():
-            if (text := getattr(settings, name)) is not None:
-                table.pop(f"{name}_env", None)
-                table[f"{name}_file"] = await context.drop_ins.write_secret(f"witness-{tag}{suffix}", text.encode())
-        yield table
-    finally:
-        await remove_unused_secrets(context, _GENERATED_FILES)
-
-
-def _current_table(context: Context) -> Document:
-    table: Document = config_document(context.array.config).get("witness", {})
-    return {key: os.path.abspath(value) if key.endswith("_file") else value for key, value in table.items()}
 
 
 async def _test(context: Context, table: Document, *, write: str, expect: str | None) -> list[str]:

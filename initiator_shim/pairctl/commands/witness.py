@@ -5,7 +5,7 @@ from pathlib import Path
 
 from initiator_shim.pairctl.commands.registry import array_command
 from storage_model.errors import UserError
-from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSetRequest
+from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 from storage_model.options.secret import SecretSource
 from storage_model.process.secret_files import read_secret_file
 
@@ -24,13 +24,13 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _build_request(args: argparse.Namespace) -> WitnessSetRequest:
+def _build_request(args: argparse.Namespace) -> WitnessSettings:
     """Return the settings with the contents of their files, which the array's user may be unable to read."""
     if bool(args.certificate) != bool(args.private_key):
         raise UserError("--certificate and --private-key must be given together")
     if bool(args.user) != bool(args.password_file) and not args.keep_credentials:
         raise UserError("--user and --password-file must be given together")
-    return WitnessSetRequest(
+    return WitnessSettings(
         tuple(args.endpoints),
         args.keep_credentials,
         args.user,

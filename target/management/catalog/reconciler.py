@@ -1,4 +1,4 @@
-"""The reconciler, which makes the access rules, volumes and pairs of this array match the catalog. [IO]
+"""The reconciler, which makes the access rules, witness, volumes and pairs of this array match the catalog. [IO]
 
 It runs a pass after each change of the catalog, at each connection to the peer, and at the start. A pass compares each
 subject with the array's state and takes the steps that are possible now, so an interrupted command completes by itself.
@@ -41,6 +41,7 @@ from target.management.catalog.host_drop_in import apply_hosts
 from target.management.catalog.revocations import watch_witness
 from target.management.catalog.shared import HOSTS, Progress, SharedCatalog, name_volume
 from target.management.catalog.volume_drop_in import PREFIX, VolumeDropIn, read_origin
+from target.management.catalog.witness_drop_in import WITNESS, apply_witness
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
 
@@ -121,8 +122,9 @@ class Reconciler:
         self._array.remote.catalog_problems = found
 
     def _list_work(self, version: CatalogVersion) -> Iterator[tuple[str, _Work]]:
-        """Yield the work for each volume. Leftovers come first, because they may have the LUN of a new volume."""
+        """Yield the work for the witness and each volume. Leftovers precede new volumes, which may need their LUNs."""
         catalog = version.catalog
+        yield WITNESS, partial(apply_witness, self._reloader, version)
         for key, document in list(self._reloader.drop_ins.documents.items()):
             name, origin = key.removeprefix(PREFIX), read_origin(document)
             if origin is not None and origin != version.find_origin(name) and version.includes(origin):
