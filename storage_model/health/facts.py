@@ -171,7 +171,8 @@ class FileSystemFacts(Message, frozen=True):
     unallocated_bytes: int = 0
     """The space that the holes of the volume files would take if hosts filled them."""
     has_state_directory: bool = False
-    has_snapshots: bool = False
+    snapshot_volumes: tuple[str, ...] = ()
+    """The volumes whose snapshots have their side files here."""
 
 
 class CertificateFacts(Message, frozen=True):
@@ -197,6 +198,7 @@ class SnapshotFacts(Message, frozen=True):
     """The reason why its export is not served."""
     is_restore_failed: bool = False
     """True if it became invalid during its restore. Its volumes are not ready until it is deleted."""
+    volumes: tuple[str, ...] = ()
 
 
 class CatalogProblem(Message, frozen=True):

@@ -40,7 +40,7 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
     for each in site.file_systems:
         if risk := _describe_space_risk(each):
             text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
-            fixes = suggest_freeing_space(site) if each.has_snapshots else ()
+            fixes = suggest_freeing_space(site, each)
             yield Finding(Kind.LOW_SPACE, name, text, f"free space there, or {risk}", site=name, fixes=fixes)
     if site.link is not None and site.link.settings_problem:
         yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
@@ -64,7 +64,7 @@ def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Findi
 def _describe_space_risk(file_system: FileSystemFacts) -> str:
     """Return the consequence if a file system that is low on space fills further, or "" if it is not low."""
     reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
-    if file_system.has_snapshots and file_system.free_bytes < 2 * reserve_bytes:
+    if file_system.snapshot_volumes and file_system.free_bytes < 2 * reserve_bytes:
         return f"snapshots will become invalid below {format_bytes(reserve_bytes)}"
     return "writes will fail" if _is_low_on_space(file_system) else ""
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from storage_model.health.facts import SiteFacts, SnapshotFacts
+from storage_model.health.facts import FileSystemFacts, SiteFacts, SnapshotFacts
 from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
@@ -24,10 +24,11 @@ def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
             yield Finding(Kind.EXPORT_FAILED, each.scope, text, each.export_problem, site=site.name, fixes=(fix,))
 
 
-def suggest_freeing_space(site: SiteFacts) -> tuple[Fix, ...]:
-    """Return the deletion of the oldest snapshot that uses space. No other snapshot depends on all of its data."""
+def suggest_freeing_space(site: SiteFacts, file_system: FileSystemFacts) -> tuple[Fix, ...]:
+    """Return the deletion of the oldest snapshot in ``file_system``, on all of whose data no other one depends."""
     for each in site.snapshots:
-        if each.used_bytes and not (each.is_resync_image or each.problem):
+        is_there = not set(each.volumes).isdisjoint(file_system.snapshot_volumes)
+        if is_there and each.used_bytes and not (each.is_resync_image or each.problem):
             return (_suggest_deletion(site, each, f"To free up to {format_bytes(each.used_bytes)}"),)
     return ()
 

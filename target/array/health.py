@@ -89,11 +89,12 @@ _SERVICES = {
 
 
 def measure_file_systems(
-    state_dir: Path | None, volume_files: Iterable[Path], side_file_directories: Iterable[Path] = ()
+    state_dir: Path | None, volume_files: Iterable[Path], side_files: Iterable[tuple[str, Path]] = ()
 ) -> tuple[FileSystemFacts, ...]:
     """Return the space of each file system with one of these paths. Blocks for as long as a file system does.
 
-    Block devices are left out, and so are paths that cannot be examined.
+    ``side_files`` has the name and the snapshot directory of each volume. Block devices are left out, and so are paths
+    that cannot be examined.
     """
     found: dict[int, FileSystemFacts] = {}
     for path in (*filter(None, [state_dir]), *volume_files):
@@ -111,10 +112,11 @@ def measure_file_systems(
             unallocated_bytes=facts.unallocated_bytes + holes,
             has_state_directory=facts.has_state_directory or is_directory,
         )
-    for path in side_file_directories:
+    for volume, path in side_files:
         with suppress(OSError):
             device = path.stat().st_dev
-            found[device] = replace(found.get(device) or _measure(path), has_snapshots=True)
+            facts = found.get(device) or _measure(path)
+            found[device] = replace(facts, snapshot_volumes=(*facts.snapshot_volumes, volume))
     return tuple(found.values())
 
 
@@ -176,6 +178,7 @@ def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> 
             exported_to=next((each.export.host for each in records if each.export), ""),
             export_problem=_find_export_problem(snapshots, exports, records),
             is_restore_failed=any(each.is_restore_failed for each in records),
+            volumes=tuple(each.volume for each in records),
         )
 
 
@@ -282,15 +285,15 @@ class HealthMonitor:
             with suppress(OSError, StoreUnresponsive):
                 path = Path(self._volumes.config.state_dir)
                 state_dirs[(await access_store(path, path.stat)).st_dev] = path
-        stores, side_files = self._volumes.group_files_by_disk(), dict[int, list[Path]]()
-        for each in self._volumes.list_side_files():
+        stores, side_files = self._volumes.group_files_by_disk(), dict[int, list[tuple[str, Path]]]()
+        for name, each in self._volumes.list_side_files().items():
             if each.device is not None:
-                side_files.setdefault(each.device, []).append(each.directory)
+                side_files.setdefault(each.device, []).append((name, each.directory))
         found: list[FileSystemFacts] = []
         for disk in {**state_dirs, **stores, **side_files}:
             files = [store.path for store in stores.get(disk, {}).values() if not store.is_device]
             state_dir, directories = state_dirs.get(disk), side_files.get(disk, [])
-            if paths := [*files, *directories, *filter(None, [state_dir])]:
+            if paths := [*files, *(path for _, path in directories), *filter(None, [state_dir])]:
                 with suppress(StoreUnresponsive):
                     found += await access_store(paths[0], partial(measure_file_systems, state_dir, files, directories))
         return tuple(found)

@@ -438,10 +438,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     # Services for the snapshots
 
-    def list_side_files(self) -> list[SideFileDirectory]:
-        """Return the directories with the side files of the snapshots that are not lost."""
+    def list_side_files(self) -> dict[str, SideFileDirectory]:
+        """Return the directories with the side files of the snapshots that are not lost, by volume name."""
         names = {record.volume for record in self.snapshots.list_records() if not record.problem}
-        return [each.side_files for each in self.values() if each.side_files and each.name in names]
+        return {name: each.side_files for name, each in self.items() if each.side_files and name in names}
 
     async def revoke_exports(self, rules: Sequence[AccessRule], old_rules: Sequence[AccessRule] = ()) -> None:
         """End the exports to the hosts that ``rules`` do not admit, or that only ``old_rules`` name.

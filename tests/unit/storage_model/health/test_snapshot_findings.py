@@ -15,7 +15,7 @@ from target.array.health import measure_file_systems
 from tests.support.health import P_VOL
 
 GIB = 1 << 30
-NIGHTLY = SnapshotFacts("shop", "nightly", 1.0, GIB)
+NIGHTLY = SnapshotFacts("shop", "nightly", 1.0, GIB, volumes=("db", "logs"))
 BERLIN = SiteFacts("berlin", "1", link=LinkFacts("paris", "2", is_up=True))
 
 
@@ -63,13 +63,18 @@ def test_deletion_that_would_serve_a_half_restored_volume_is_suggested_with_a_wa
 
 
 def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
-    disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, has_snapshots=True)
+    disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, snapshot_volumes=("db",))
     assert "snapshots will become invalid below 4.0 GiB" in describe(NIGHTLY, disk)
     assert "To free up to 1.0 GiB: pairctl snapshot delete shop nightly --site paris --force" in describe(NIGHTLY, disk)
-    for harmless in (replace(disk, free_bytes=9 * GIB), replace(disk, has_snapshots=False)):
+    for harmless in (replace(disk, free_bytes=9 * GIB), replace(disk, snapshot_volumes=())):
         assert describe(NIGHTLY, harmless).startswith("HEALTHY")
 
 
+def test_snapshot_in_another_file_system_is_not_suggested_for_deletion() -> None:
+    text = describe(NIGHTLY, FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, snapshot_volumes=("mail",)))
+    assert "snapshots will become invalid" in text and "snapshot delete" not in text
+
+
 def test_file_system_with_side_files_is_marked(tmp_path: Path) -> None:
-    assert [each.has_snapshots for each in measure_file_systems(tmp_path, [], [tmp_path / "missing"])] == [False]
-    assert [each.has_snapshots for each in measure_file_systems(tmp_path, [], [tmp_path])] == [True]
+    (found,) = measure_file_systems(tmp_path, [], [("db", tmp_path), ("mail", tmp_path / "missing")])
+    assert found.snapshot_volumes == ("db",)
