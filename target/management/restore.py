@@ -22,6 +22,7 @@ from target.array.snapshots.pairs import POLL_SECONDS, SETTLE_SECONDS, RestoredP
 from target.array.snapshots.restore import Restore
 from target.management.context import Context, PeerUnavailable, handles, step
 from target.management.snapshots import (
+    check_disks_respond,
     check_names,
     describe_snapshot,
     list_abort_losses,
@@ -116,7 +117,7 @@ async def _plan_restore(
     if records[0].state is SnapshotState.RESTORING:
         return Plan((f"continue the restore of {label}",))
     pairs.check_usable()
-    await list_space_needs(context, {each.volume: 0 for each in records})  # the next step has no deadline
+    await check_disks_respond(array, (each.volume for each in records))
     sizes = {each.volume: await array.snapshots.measure_restore(each) for each in records}
     hosts, peer = _find_hosts(context, list(sizes)), await _query_peer(context, pairs, sizes)
     names, changed = ", ".join(sizes), format_bytes(sum(each.changed_bytes for each in sizes.values()))
@@ -159,6 +160,7 @@ async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerE
     array, needs = context.array, {}
     for pair in array.config.pairs:
         if (size := request.sizes.get(pair.name)) is not None:
+            await check_disks_respond(array, [pair.volume])
             kinds = {each.kind for each in array.snapshots.list_records(volume=pair.volume) if not each.problem}
             copied_bytes = size.overwritten_bytes if SnapshotKind.USER in kinds else 0
             needs[pair.volume] = _count_growth(array.volumes.require(pair.volume), size) + copied_bytes

@@ -1,7 +1,7 @@
 """The commands ``snapshot create``, ``list`` and ``delete``. [IO]"""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict, replace
 from itertools import groupby
@@ -130,6 +130,7 @@ async def create(context: Context, request: SnapshotRequest) -> SnapshotResult:
 @step("snapshot.plan-creation", is_read_only=True)
 async def _plan_creation(context: Context, request: SnapshotRequest) -> Plan:
     volumes = check_creation(context.array, request.name, request.snapshot)
+    await check_disks_respond(context.array, volumes)
     space = await list_space_needs(context, dict.fromkeys(volumes, REGION_BYTES), leaves_reserve=False)
     for files in filter(None, (context.array.volumes[volume].side_files for volume in volumes)):
         await files.check_space(REGION_BYTES)  # concurrent commands would each claim a reserve that is in the plan
@@ -145,6 +146,12 @@ async def _create(context: Context, request: SnapshotRequest) -> SnapshotResult:
     return SnapshotResult(**asdict(info), notes=notes)
 
 
+async def check_disks_respond(array: Array, volumes: Iterable[str]) -> None:
+    """Raise UserError if the disk of one of ``volumes`` hangs. The work on snapshots has no deadline of its own."""
+    for volume in filter(None, map(array.volumes.get, volumes)):
+        await volume.check_responds()
+
+
 async def list_space_needs(
     context: Context, sizes: Mapping[str, int], *, leaves_reserve: bool = True
 ) -> tuple[SpaceNeed, ...]:
@@ -154,10 +161,8 @@ async def list_space_needs(
     """
     needs: dict[int, SpaceNeed] = {}  # by file system
     for name, size_bytes in sizes.items():
-        if (files := context.array.volumes[name].side_files) is not None:
+        if size_bytes and (files := context.array.volumes[name].side_files) is not None:
             device, reserve_bytes = await files.measure_reserve()
-            if not size_bytes:  # the measurement has still shown that the file system responds
-                continue
             need = needs.get(device) or SpaceNeed(context.site, str(files.directory), reserve_bytes * leaves_reserve)
             needs[device] = replace(need, size_bytes=need.size_bytes + size_bytes)
     return tuple(needs.values())
@@ -181,6 +186,7 @@ async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
         losses = list_abort_losses(array, records)
     elif all(each.state is SnapshotState.VALID for each in records):
         losses = (Loss(LossKind.SNAPSHOTS, f"{label} is lost"),)
+    await check_disks_respond(array, (each.volume for each in records))
     chains = {each.volume: array.volumes[each.volume].filter.chain for each in records if each.volume in array.volumes}
     sizes = {volume: await chain.measure_merge(records[0].number) for volume, chain in chains.items()}
     return Plan((f"delete {label}",), losses, await list_space_needs(context, sizes, leaves_reserve=False))
